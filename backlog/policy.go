@@ -35,6 +35,16 @@ type Policy struct {
 	StreamRetention *time.Duration
 }
 
+// The names of a policy's bounds, as in the protocol and in SQL.
+const (
+	FieldBacklog         = "backlog"
+	FieldRetentionAge    = "retention_age"
+	FieldStreamRetention = "stream_retention"
+)
+
+// PolicyFields lists the names of all of a policy's bounds.
+var PolicyFields = []string{FieldBacklog, FieldRetentionAge, FieldStreamRetention}
+
 // Bounds are a stream's effective retention settings; see [Policy].
 type Bounds struct {
 	Backlog         uint64
@@ -53,6 +63,29 @@ var DefaultBounds = Bounds{Backlog: 1000, StreamRetention: 7 * 24 * time.Hour}
 // HasBounds reports whether p sets at least one bound.
 func (p *Policy) HasBounds() bool {
 	return p.Backlog != nil || p.RetentionAge != nil || p.StreamRetention != nil
+}
+
+// Without returns p with the named bounds cleared; see [PolicyFields].
+func (p Policy) Without(fields ...string) Policy {
+	for _, field := range fields {
+		switch field {
+		case FieldBacklog:
+			p.Backlog = nil
+		case FieldRetentionAge:
+			p.RetentionAge = nil
+		case FieldStreamRetention:
+			p.StreamRetention = nil
+		}
+	}
+	return p
+}
+
+// Merge returns p with every bound that update sets replaced by update's value.
+func (p Policy) Merge(update Policy) Policy {
+	p.Backlog = cmp.Or(update.Backlog, p.Backlog)
+	p.RetentionAge = cmp.Or(update.RetentionAge, p.RetentionAge)
+	p.StreamRetention = cmp.Or(update.StreamRetention, p.StreamRetention)
+	return p
 }
 
 // Validate checks p against every limit. The error is a *LimitError.

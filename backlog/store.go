@@ -52,11 +52,14 @@ type Store interface {
 	// nothing if the stream is already sealed. It waits for locks like PublishBatch.
 	SealStream(ctx context.Context, stream StreamName) (SealOutcome, error)
 
-	// SetPolicy replaces the policy for p's channel or prefix, or removes it if p sets
-	// no bounds. The new bounds apply to replay immediately; frames outside the bounds are
-	// deleted after a grace period, so that running subscriptions can finish reading.
-	// SetPolicy may return ErrTooManyPolicies.
-	SetPolicy(ctx context.Context, p Policy) error
+	// SetPolicy atomically updates the policy for p's channel or prefix: it clears the
+	// bounds named in reset (see [PolicyFields]) and then stores the bounds that p sets.
+	// Other bounds are unchanged. A policy that is left without bounds is removed.
+	//
+	// The new bounds apply to replay immediately; frames outside the bounds are deleted
+	// after a grace period, so that running subscriptions can finish reading. SetPolicy may
+	// return ErrTooManyPolicies.
+	SetPolicy(ctx context.Context, p Policy, reset ...string) error
 
 	// Run commits submitted publications and enforces retention until ctx ends. It then
 	// finishes in-flight transactions and fails queued publications with ErrUnavailable.

@@ -192,15 +192,16 @@ func (s *fakeStore) positionLocked(stream backlog.StreamName, sequence uint64) b
 	return backlog.Position{Epoch: fakeEpoch, Sequence: sequence}
 }
 
-func (s *fakeStore) SetPolicy(_ context.Context, p backlog.Policy) error {
+func (s *fakeStore) SetPolicy(_ context.Context, p backlog.Policy, reset ...string) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.err != nil {
 		return s.err
 	}
-	s.policies = slices.DeleteFunc(s.policies, func(old backlog.Policy) bool {
-		return backlog.ComparePolicies(old, p) == 0
-	})
+	if i := slices.IndexFunc(s.policies, func(old backlog.Policy) bool { return backlog.ComparePolicies(old, p) == 0 }); i >= 0 {
+		p = s.policies[i].Without(reset...).Merge(p)
+		s.policies = slices.Delete(s.policies, i, i+1)
+	}
 	if p.HasBounds() {
 		s.policies = append(s.policies, p)
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -58,11 +59,15 @@ func (s *Server) SetPolicy(ctx context.Context, req *fanfarev1.SetPolicyRequest)
 	if err != nil {
 		return nil, toRPCError(prefixField("policy", err))
 	}
-	if err := s.store.SetPolicy(ctx, policy); err != nil {
+	policy, reset, err := applyUpdateMask(policy, req.GetUpdateMask().GetPaths())
+	if err != nil {
+		return nil, toRPCError(err)
+	}
+	if err := s.store.SetPolicy(ctx, policy, reset...); err != nil {
 		return nil, toPolicyError(err)
 	}
 	// A policy can delete frames permanently, so log every change for auditing.
-	s.logger.InfoContext(ctx, "policy set", policyAttrs(policy)...)
+	s.logger.InfoContext(ctx, "policy set", append(policyAttrs(policy), slog.Any("update_mask", reset))...)
 	policies, err := s.store.Policies(ctx)
 	if err != nil {
 		// The policy has already been stored. Report an unknown outcome, because UNAVAILABLE
@@ -72,6 +77,32 @@ func (s *Server) SetPolicy(ctx context.Context, req *fanfarev1.SetPolicyRequest)
 	return &fanfarev1.SetPolicyResponse{
 		Effective: boundsProto(backlog.BoundsOf(policies, policy.Channel, policy.Prefix)),
 	}, nil
+}
+
+// applyUpdateMask returns p without the bounds that the mask leaves out, and the bounds to
+// clear before storing it. It follows https://google.aip.dev/134.
+func applyUpdateMask(p backlog.Policy, paths []string) (_ backlog.Policy, reset []string, _ error) {
+	switch {
+	case len(paths) == 0 && !p.HasBounds():
+		return p, nil, &backlog.LimitError{Field: "update_mask", Message: `must name the limits to clear if the policy sets none; "*" removes the policy`}
+	case len(paths) == 0:
+		return p, nil, nil
+	case slices.Equal(paths, []string{"*"}):
+		return p, backlog.PolicyFields, nil
+	}
+	for _, path := range paths {
+		if !slices.Contains(backlog.PolicyFields, path) {
+			return p, nil, &backlog.LimitError{Field: "update_mask", Message: fmt.Sprintf(`has the path %.64q; use any of %q, or only "*"`, path, backlog.PolicyFields)}
+		}
+	}
+	for _, field := range backlog.PolicyFields {
+		if slices.Contains(paths, field) {
+			reset = append(reset, field)
+		} else {
+			p = p.Without(field)
+		}
+	}
+	return p, reset, nil
 }
 
 func toPolicyError(err error) *rpcError {

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/fieldmaskpb"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -19,9 +20,10 @@ import (
 	"github.com/fanfare-io/fanfare/service/internal/hub"
 )
 
+// setPolicy replaces a policy, or removes it if p sets no limits.
 func setPolicy(t *testing.T, s *Server, p *fanfarev1.Policy) *fanfarev1.Bounds {
 	t.Helper()
-	response, err := s.SetPolicy(t.Context(), &fanfarev1.SetPolicyRequest{Policy: p})
+	response, err := s.SetPolicy(t.Context(), &fanfarev1.SetPolicyRequest{Policy: p, UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"*"}}})
 	require.NoError(t, err)
 	return response.GetEffective()
 }
@@ -71,6 +73,36 @@ func TestPolicy_SetGetList(t *testing.T) {
 	// The empty prefix matches every channel.
 	setPolicy(t, s, &fanfarev1.Policy{Prefix: true, Backlog: proto.Uint64(7)})
 	require.EqualValues(t, 7, get("elsewhere", false).GetEffective().GetBacklog())
+}
+
+func TestPolicy_UpdateMask(t *testing.T) {
+	t.Parallel()
+	s := testServer(nil)
+	frames, hour, minute := proto.Uint64(5000), durationpb.New(time.Hour), durationpb.New(time.Minute)
+	set := func(p *fanfarev1.Policy, paths ...string) error {
+		p.Channel = "c"
+		_, err := s.SetPolicy(t.Context(), &fanfarev1.SetPolicyRequest{Policy: p, UpdateMask: &fieldmaskpb.FieldMask{Paths: paths}})
+		return err
+	}
+	for _, step := range []struct {
+		update *fanfarev1.Policy
+		mask   string
+		want   *fanfarev1.Policy
+	}{
+		{&fanfarev1.Policy{Backlog: frames}, "", &fanfarev1.Policy{Backlog: frames}},
+		{&fanfarev1.Policy{RetentionAge: hour}, "", &fanfarev1.Policy{Backlog: frames, RetentionAge: hour}},
+		{&fanfarev1.Policy{Backlog: proto.Uint64(1), StreamRetention: minute}, "stream_retention retention_age", &fanfarev1.Policy{Backlog: frames, StreamRetention: minute}},
+		{&fanfarev1.Policy{RetentionAge: minute}, "*", &fanfarev1.Policy{RetentionAge: minute}},
+	} {
+		require.NoError(t, set(step.update, strings.Fields(step.mask)...))
+		got, err := s.GetPolicy(t.Context(), &fanfarev1.GetPolicyRequest{Channel: "c"})
+		require.NoError(t, err)
+		step.want.Channel = "c"
+		requireProtoEqual(t, step.want, got.GetPolicy())
+	}
+	for _, mask := range []string{"", "channel", "policy.backlog", "backlog *"} {
+		requireInvalidField(t, set(&fanfarev1.Policy{}, strings.Fields(mask)...), "update_mask")
+	}
 }
 
 func TestPolicy_Validation(t *testing.T) {
@@ -164,7 +196,7 @@ func TestPolicy_ChangeIsLogged(t *testing.T) {
 	s, log := serverWithLogs(nil)
 	setPolicy(t, s, &fanfarev1.Policy{Channel: "chat/", Prefix: true, Backlog: proto.Uint64(3), RetentionAge: durationpb.New(time.Hour)})
 	require.Len(t, log.Lines(`msg="policy set"`, "channel=chat/", "prefix=true", "backlog=3", "retention_age=1h0m0s"), 1)
-	require.NotContains(t, log.String(), "stream_retention")
+	require.NotContains(t, log.String(), "stream_retention=")
 }
 
 // The hub caches the limits of each resident (in-memory) stream. After a policy change,

@@ -18,7 +18,9 @@ var policyTests = []test{
 	{"DefaultsWithoutPolicies", testNoPolicies},
 	{"MostSpecificPolicyApplies", testPolicyResolution},
 	{"ZeroOverridesInheritedValue", testPolicyZeroOverrides},
-	{"SetReplacesAllFields", testPolicyReplaced},
+	{"SetChangesOnlyGivenFields", testPolicyUpdated},
+	{"ConcurrentUpdatesOfDifferentFields", testPolicyConcurrentFields},
+	{"ResettingAllFieldsReplacesPolicy", testPolicyReplaced},
 	{"SetWithoutBoundsRemovesPolicy", testPolicyRemoved},
 	{"SpecialNames", testPolicyUnusualNames},
 	{"ListedInByteOrder", testPolicyOrder},
@@ -141,8 +143,35 @@ func testPolicyZeroOverrides(h *harness) {
 	checkBounds(h, streamName("others"), backlog.Bounds{})
 }
 
-// SetPolicy replaces all fields. An exact-match policy and a prefix policy are independent
-// even if they have the same channel name.
+func testPolicyUpdated(h *harness) {
+	frames, age, retention := new(uint64(5000)), new(time.Hour), new(time.Minute)
+	for _, step := range []struct {
+		update backlog.Policy
+		reset  []string
+		want   backlog.Policy
+	}{
+		{backlog.Policy{Backlog: frames}, nil, backlog.Policy{Backlog: frames}},
+		{backlog.Policy{RetentionAge: age}, nil, backlog.Policy{Backlog: frames, RetentionAge: age}},
+		{backlog.Policy{StreamRetention: retention}, []string{backlog.FieldBacklog}, backlog.Policy{RetentionAge: age, StreamRetention: retention}},
+		{backlog.Policy{Backlog: frames}, []string{backlog.FieldRetentionAge}, backlog.Policy{Backlog: frames, StreamRetention: retention}},
+		{backlog.Policy{}, []string{backlog.FieldStreamRetention}, backlog.Policy{Backlog: frames}},
+	} {
+		step.update.Channel, step.want.Channel = "a", "a"
+		require.NoError(h, h.SetPolicy(h.context(), step.update, step.reset...))
+		checkPolicies(h, "policies", []backlog.Policy{step.want})
+	}
+}
+
+func testPolicyConcurrentFields(h *harness) {
+	want := backlog.Policy{Channel: "a", Backlog: new(uint64(1)), RetentionAge: new(time.Hour), StreamRetention: new(time.Minute)}
+	updates := []backlog.Policy{backlogPolicy("a", false, 1), agePolicy("a", false, time.Hour), {Channel: "a", StreamRetention: want.StreamRetention}}
+	errs := concurrently(h, len(updates), func(ctx context.Context, i int) error { return h.SetPolicy(ctx, updates[i]) })
+	require.NoError(h, errors.Join(errs...))
+	checkPolicies(h, "policies", []backlog.Policy{want})
+}
+
+// An exact-match policy and a prefix policy are independent even if they have the same
+// channel name.
 func testPolicyReplaced(h *harness) {
 	stream := streamName("a")
 	h.publish(durable(stream, "x"))
@@ -453,7 +482,7 @@ func testPolicyConcurrent(h *harness) {
 			if err := h.SetPolicy(ctx, backlogPolicy(fmt.Sprint(i), round%2 == 0, uint64(n))); err != nil {
 				return err
 			}
-			if err := h.SetPolicy(ctx, backlog.Policy{Channel: fmt.Sprint(i), Prefix: round%2 == 0}); err != nil {
+			if err := h.SetPolicy(ctx, backlog.Policy{Channel: fmt.Sprint(i), Prefix: round%2 == 0}, backlog.FieldBacklog); err != nil {
 				return err
 			}
 			if _, err := backlog.Publish(ctx, h.Store, durable(stream, "x")); err != nil {

@@ -165,9 +165,10 @@ func (h *harness) close(stream backlog.StreamName) backlog.CloseOutcome {
 	return outcome
 }
 
+// setPolicy replaces a policy, or removes it if p sets no bounds.
 func (h *harness) setPolicy(p backlog.Policy) {
 	h.Helper()
-	if err := h.SetPolicy(h.context(), p); err != nil {
+	if err := h.SetPolicy(h.context(), p, backlog.PolicyFields...); err != nil {
 		h.Fatalf("set the policy of %q: %v", p.Channel, err)
 	}
 }

@@ -23,8 +23,10 @@ const policyLockTimeout = 5 * time.Second
 const (
 	policiesSQL = `select channel, prefix, backlog, (extract(epoch from retention_age) * 1000000)::bigint, (extract(epoch from stream_retention) * 1000000)::bigint
 		from fanfare.policies`
-	setPolicyCall        = "._set_policy($1::text, $2::boolean, $3::bigint, $4::interval, $5::interval, $6::int)"
-	setDefaultBacklogSQL = "select fanfare._set_default_backlog($1::bigint, $2::int)"
+	setPolicyCall = "._set_policy($1::text, $2::boolean, $3::bigint, $4::interval, $5::interval, $6::text[], $7::int)"
+	// An unchanged backlog needs no lock, so an open transaction cannot delay a restart.
+	setDefaultBacklogSQL = `select case when exists (select from fanfare.policies where channel = '' and prefix and backlog = $1::bigint) then false
+		else fanfare._set_policy('', true, $1::bigint, null, null, null, $2::int) end`
 )
 
 var errPoliciesLocked = errors.New("timed out waiting for policies locked by another transaction")
@@ -32,17 +34,17 @@ var errPoliciesLocked = errors.New("timed out waiting for policies locked by ano
 // SetPolicy implements backlog.Store. If an open transaction has called set_policy,
 // SetPolicy waits until that transaction or ctx ends. If ctx has no deadline, the wait fails
 // with backlog.ErrUnavailable after 30 s.
-func (s *Store) SetPolicy(ctx context.Context, p backlog.Policy) error {
+func (s *Store) SetPolicy(ctx context.Context, p backlog.Policy, reset ...string) error {
 	if err := p.Validate(); err != nil {
 		return err
 	}
-	return s.committer.setPolicy(ctx, p)
+	return s.committer.setPolicy(ctx, p, reset)
 }
 
-// setPolicy stores p. The write is idempotent, so a commit with an unknown outcome is
+// setPolicy updates a policy. The write is idempotent, so a commit with an unknown outcome is
 // retried. The semaphore c.policySlot admits one caller at a time, so that callers waiting
 // for the policy lock do not use up the connection pool.
-func (c *committer) setPolicy(ctx context.Context, p backlog.Policy) error {
+func (c *committer) setPolicy(ctx context.Context, p backlog.Policy, reset []string) error {
 	var backlogFrames *int64
 	if p.Backlog != nil {
 		n := int64(*p.Backlog)
@@ -53,7 +55,7 @@ func (c *committer) setPolicy(ctx context.Context, p backlog.Policy) error {
 	err := c.runDirect(retryCtx, c.policySlot, &item{op: &operation{retryable: true}}, func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) error {
 		var changed bool
 		err := c.transact(ctx, conn, timeouts, []any{&changed}, c.setPolicySQL,
-			p.Channel, p.Prefix, backlogFrames, p.RetentionAge, p.StreamRetention, c.rowLockTimeoutMillis(timeouts))
+			p.Channel, p.Prefix, backlogFrames, p.RetentionAge, p.StreamRetention, reset, c.rowLockTimeoutMillis(timeouts))
 		if hasCode(err, codeTooManyPolicies) {
 			return &rejectedError{backlog.ErrTooManyPolicies}
 		}

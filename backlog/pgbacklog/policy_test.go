@@ -37,6 +37,9 @@ func TestPolicy_SQLAndGoResolutionAgree(t *testing.T) {
 		pgtest.Exec(t, conn, "truncate fanfare.policies")
 		for range rand.IntN(40) {
 			p := randomPolicy(randomName(4))
+			if !p.HasBounds() {
+				continue
+			}
 			pgtest.Exec(t, conn, "select fanfare.set_policy($1, $2, $3, $4, $5)", p.Channel, p.Prefix, p.Backlog, p.RetentionAge, p.StreamRetention)
 		}
 		policies, err := s.Policies(t.Context())
@@ -124,13 +127,12 @@ func TestSQLSetPolicy_VisibleToStore(t *testing.T) {
 	s := openStore(t)
 	app := dialAsApp(t, s)
 	role := query[string](t, s.url, "select current_database() || '_app'")
-	execute(t, s.url, "grant execute on function fanfare.set_policy to "+role)
+	execute(t, s.url, "grant execute on function fanfare.set_policy, fanfare.reset_policy to "+role)
 	hour := time.Hour
 	for _, c := range []struct {
 		call string
-		want *backlog.Policy // nil if no policy should exist
+		want *backlog.Policy
 	}{
-		{"'a'", nil},
 		{"'a', backlog => 7", &backlog.Policy{Channel: "a", Backlog: new(uint64(7))}},
 		{"'a', true, 0", &backlog.Policy{Channel: "a", Prefix: true, Backlog: new(uint64(0))}},
 		{"'', true, retention_age => '0'", &backlog.Policy{Prefix: true, RetentionAge: new(time.Duration)}},
@@ -144,15 +146,33 @@ func TestSQLSetPolicy_VisibleToStore(t *testing.T) {
 		pgtest.Exec(t, app, "select fanfare.set_policy("+c.call+")")
 		policies, err := s.Policies(t.Context())
 		require.NoError(t, err)
-		if c.want == nil {
-			require.Empty(t, policies, c.call)
-			continue
-		}
 		require.Equal(t, []backlog.Policy{*c.want}, policies)
 		require.NoError(t, s.SetPolicy(t.Context(), *c.want))
-		pgtest.Exec(t, app, "select fanfare.set_policy($1, $2)", c.want.Channel, c.want.Prefix)
+		pgtest.Exec(t, app, "select fanfare.reset_policy($1, $2)", c.want.Channel, c.want.Prefix)
 	}
 	require.Zero(t, query[int](t, s.url, "select count(*) from fanfare.policies"))
+}
+
+func TestSQLSetPolicy_ChangesOnlyGivenLimits(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	for _, step := range []struct{ call, want string }{
+		{"set_policy('c', backlog => 5000)", "(c,f,5000,,)"},
+		{"set_policy('c', retention_age => '1 hour')", "(c,f,5000,01:00:00,)"},
+		{"set_policy('c', backlog => null, stream_retention => '2 hours')", "(c,f,5000,01:00:00,02:00:00)"},
+		{"set_policy('c', backlog => 0)", "(c,f,0,01:00:00,02:00:00)"},
+		{"reset_policy('c', prefix => true)", "(c,f,0,01:00:00,02:00:00)"},
+		{"reset_policy('c', fields => '{retention_age}')", "(c,f,0,,02:00:00)"},
+		{"reset_policy('c', fields => '{backlog}')", "(c,f,,,02:00:00)"},
+		{"reset_policy('c', fields => '{stream_retention}')", ""},
+	} {
+		pgtest.Exec(t, conn, "select fanfare."+step.call)
+		require.Equal(t, step.want, pgtest.Query[string](t, conn, "select coalesce(max(p::text), '') from fanfare.policies p"), step.call)
+	}
+	for _, fields := range []string{"null", "'{}'", "'{null}'", "'{backlog,age}'"} {
+		_, err := conn.Exec(t.Context(), "select fanfare.reset_policy('c', fields => "+fields+")")
+		requireErrorContains(t, err, "22023", "fields must")
+	}
 }
 
 func TestSQLSetPolicy_Limits(t *testing.T) {
@@ -161,6 +181,7 @@ func TestSQLSetPolicy_Limits(t *testing.T) {
 	conn := pgtest.Dial(t, s.url)
 	for call, want := range map[string]string{
 		"''":                       "channel must not be empty",
+		"'a'":                      "at least one of backlog, retention_age and stream_retention",
 		"null":                     "channel must not be null",
 		"null, true":               "channel must not be null",
 		"'a', null":                "prefix must not be null",
@@ -187,7 +208,7 @@ func TestSQLSetPolicy_Limits(t *testing.T) {
 	_, err := conn.Exec(t.Context(), "select fanfare.set_policy('one more', false, 1)")
 	requireCode(t, err, codeTooManyPolicies)
 	pgtest.Exec(t, conn, "select fanfare.set_policy('1', false, 2)")
-	pgtest.Exec(t, conn, "select fanfare.set_policy('1')")
+	pgtest.Exec(t, conn, "select fanfare.reset_policy('1')")
 	pgtest.Exec(t, conn, "select fanfare.set_policy('one more', false, 1)")
 }
 
@@ -204,10 +225,13 @@ func TestSQLSetPolicy_Transactional(t *testing.T) {
 	pgtest.Exec(t, app, "begin")
 	pgtest.Exec(t, app, "select fanfare.set_policy('kept', false, 1, '1 day')")
 	pgtest.Exec(t, app, "commit")
-	for _, noOpArgs := range []string{"'kept', false, 1, '24 hours'", "'rolled back'", "'rolled back', true"} {
-		pgtest.Exec(t, app, "select fanfare.set_policy("+noOpArgs+")")
+	for _, noOp := range []string{
+		"set_policy('kept', retention_age => '24 hours')", "reset_policy('kept', fields => '{stream_retention}')",
+		"reset_policy('rolled back')", "reset_policy('rolled back', true)",
+	} {
+		pgtest.Exec(t, app, "select fanfare."+noOp)
 	}
-	pgtest.Exec(t, app, "select fanfare.set_policy('kept')")
+	pgtest.Exec(t, app, "select fanfare.reset_policy('kept')")
 	pgtest.Exec(t, app, "select fanfare.publish('marker', '', '')")
 	// The first letter of a notification entry gives its kind: H for a policy change and
 	// D for a durable frame.
@@ -258,7 +282,7 @@ func TestOpen_SetsDefaultBacklog(t *testing.T) {
 		{"", nil, " t 7", false},
 		{"select fanfare.set_policy('', true, null, '1 hour', '2 days')", &zero, " t 0 01:00:00 48:00:00", true},
 		{"", &zero, " t 0 01:00:00 48:00:00", false},
-		{"select fanfare.set_policy('', true, 8, '1 hour')", &seven, " t 7 01:00:00", true},
+		{"select fanfare.set_policy('', true, 8, '2 hours')", &seven, " t 7 02:00:00 48:00:00", true},
 	} {
 		if step.setupSQL != "" {
 			execute(t, url, step.setupSQL)

@@ -164,6 +164,7 @@ func TestSQL_AcceptsAnyCollation(t *testing.T) {
 		"publish_batch(array[s], array[s], array[s], idempotency_keys => array[s || 2])", "publish_batch_bytes(array[s], array[s], '{x}')",
 		`send(s, s, s, s, s, '{"a": "b"}')`, `send_json(s, s, '1', s, s, '{"a": "b"}')`, `send_bytes(s, s, '', s, s, '{"a": "b"}')`,
 		`send_change(s, s, '{"truncated": true}', 0)`, "head(s, s)", "close_stream(s, s)", "seal_stream(s, s)", "set_policy(s, backlog => 1)",
+		"reset_policy(s, fields => array[left(s, 0) || 'backlog'])",
 		"enqueue(s, s, s, s, unique_key => s)", "enqueue_json(s, s, '1', s, unique_key => s)", "enqueue_bytes(s, s, '', s, unique_key => s)",
 		"complete_task((task).id, left(s, 0) || (task).lease_token)",
 	}
@@ -195,7 +196,7 @@ func TestSQL_RequiresPrivileges(t *testing.T) {
 	for _, sql := range []string{
 		"select * from fanfare.announcement_keys", "select * from fanfare.channel_frames", "select * from fanfare.streams", "select * from fanfare.stream_states",
 		"delete from fanfare.streams", "insert into fanfare.policies values ('x', false, 1)", "select * from fanfare.policies", "select fanfare.set_policy('x', false, 1)",
-		"select fanfare._set_policy('x', false, 1, null, null, null)", "select fanfare._set_default_backlog(1, null)", "select fanfare._trim('a', 'b')",
+		"select fanfare._set_policy('x', false, 1, null, null, null, null)", "select fanfare.reset_policy('x')", "select fanfare._trim('a', 'b')",
 		"select fanfare.publish_ephemeral('a', '', 'x')", "select fanfare._announce(array['D'], 1)", "select fanfare._announce_parts('D', 1, 1)", "select fanfare._close('a', 'b', null, null)",
 		"select fanfare._publish('lane', null, '{a}', '{b}', '{x}', '{t}', '{e}', null)",
 		"select fanfare._publish_one('lane', null, 'a', '', '', '', '', null)", "select * from fanfare.announcement_config",

@@ -307,8 +307,8 @@ func TestOpen_MissingSchemaObjects(t *testing.T) {
 		change string
 		want   string
 	}{
-		{"drop function fanfare._set_policy, fanfare._set_default_backlog",
-			"missing function _set_policy(text,boolean,bigint,interval,interval,int), function _set_default_backlog(bigint,int);"},
+		{"drop function fanfare._set_policy, fanfare._trim",
+			"missing function _trim(text,text), function _set_policy(text,boolean,bigint,interval,interval,text[],int);"},
 		{"drop function fanfare._close; create function fanfare._close(text, text) returns int language sql return 1",
 			"missing function _close(text,text,bigint,int);"},
 		{"drop view fanfare.fanfare_version; create table fanfare.goose_db_version ()", "pre-release build"},

@@ -37,7 +37,7 @@ func (s *runningStore) countRows(t *testing.T, table string) int {
 
 func (s *runningStore) setPolicy(t *testing.T, p backlog.Policy) {
 	t.Helper()
-	require.NoError(t, s.SetPolicy(t.Context(), p))
+	require.NoError(t, s.SetPolicy(t.Context(), p, backlog.PolicyFields...))
 }
 
 // The janitor is the background job that deletes expired data. This test gives every table

@@ -101,7 +101,7 @@ func clonePointer[T any](p *T) *T {
 
 // SetPolicy implements backlog.Store. It also asks the server to reread the streams held in
 // memory, so that their new retention bounds take effect.
-func (s *Store) SetPolicy(ctx context.Context, p backlog.Policy) error {
+func (s *Store) SetPolicy(ctx context.Context, p backlog.Policy, reset ...string) error {
 	if err := p.Validate(); err != nil {
 		return err
 	}
@@ -113,6 +113,9 @@ func (s *Store) SetPolicy(ctx context.Context, p backlog.Policy) error {
 		return fmt.Errorf("set a policy: %w", ctx.Err())
 	}
 	oldPolicies := cache.set.Load().all
+	if i, found := slices.BinarySearchFunc(oldPolicies, p, backlog.ComparePolicies); found {
+		p = oldPolicies[i].Without(reset...).Merge(p)
+	}
 	newPolicies := withPolicy(oldPolicies, p)
 	if len(newPolicies) > max(len(oldPolicies), backlog.MaxPolicies) {
 		return backlog.ErrTooManyPolicies
@@ -161,8 +164,7 @@ func (s *Store) setDefaultBacklog(ctx context.Context, frames uint64) error {
 	if p.Backlog != nil && *p.Backlog == frames {
 		return nil
 	}
-	p.Prefix, p.Backlog = true, &frames
-	err := s.SetPolicy(ctx, p)
+	err := s.SetPolicy(ctx, backlog.Policy{Prefix: true, Backlog: &frames})
 	if errors.Is(err, backlog.ErrTooManyPolicies) {
 		return fmt.Errorf("set the default backlog in %q: %w, or start without a default backlog", s.Path(), err)
 	}

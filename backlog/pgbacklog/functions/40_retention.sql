@@ -166,16 +166,27 @@ begin
   return v_new_floor - s.floor;
 end $$;
 
--- Implements set_policy for validated arguments. Returns whether anything changed.
+-- Implements set_policy and reset_policy for validated arguments. It clears the limits named in
+-- p_reset, which may be null, and then stores the limits that are not null. A policy that is left
+-- without limits is removed. Returns whether anything changed.
 create or replace function _set_policy(p_channel text, p_prefix boolean, p_backlog bigint, p_retention_age interval,
-  p_stream_retention interval, p_lock_timeout_ms int) returns boolean
+  p_stream_retention interval, p_reset text[], p_lock_timeout_ms int) returns boolean
 language plpgsql volatile security definer set search_path from current as $$
 declare
   c_max_policies constant int := 1000;
+  v_old          policies;
 begin
   perform _pin_settings(p_lock_timeout_ms);
   -- Serialize changes, so that concurrent inserts cannot exceed the limit.
   lock table policy_lock in share update exclusive mode;
+  -- At REPEATABLE READ, FOR UPDATE fails instead of returning an outdated policy.
+  select * into v_old from policies p where p.channel = p_channel and p.prefix = p_prefix for update;
+  if 'backlog' = any (p_reset) then v_old.backlog := null; end if;
+  if 'retention_age' = any (p_reset) then v_old.retention_age := null; end if;
+  if 'stream_retention' = any (p_reset) then v_old.stream_retention := null; end if;
+  p_backlog := coalesce(p_backlog, v_old.backlog);
+  p_retention_age := coalesce(p_retention_age, v_old.retention_age);
+  p_stream_retention := coalesce(p_stream_retention, v_old.stream_retention);
   if num_nonnulls(p_backlog, p_retention_age, p_stream_retention) = 0 then
     delete from policies p where p.channel = p_channel and p.prefix = p_prefix;
     if not found then return false; end if;
@@ -198,21 +209,6 @@ begin
   end if;
   perform _announce(array['H'], _server_origin()); -- 'H' tells replicas to reread their streams
   return true;
-end $$;
-
--- Sets only the backlog of the default policy. Returns whether it changed.
-create or replace function _set_default_backlog(p_backlog bigint, p_lock_timeout_ms int) returns boolean
-language plpgsql volatile security definer set search_path from current as $$
-declare
-  p policies;
-begin
-  if exists (select from policies q where q.channel = '' and q.prefix and q.backlog = p_backlog) then
-    return false;
-  end if;
-  perform _pin_settings(p_lock_timeout_ms);
-  lock table policy_lock in share update exclusive mode; -- lock before reading the other fields
-  select * into p from policies q where q.channel = '' and q.prefix;
-  return _set_policy('', true, p_backlog, p.retention_age, p.stream_retention, null);
 end $$;
 
 -- Streams with their effective policy. base is the sequence just before the oldest

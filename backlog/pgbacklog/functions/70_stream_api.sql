@@ -299,20 +299,30 @@ begin
   end if;
 end $$;
 
--- Sets the retention policy of a channel or channel prefix, replacing any previous one.
--- backlog and retention_age limit replay. stream_retention is how long a stream is kept once it
--- is closed, sealed, or empty and idle.
+create or replace function _check_policy_name(p_channel text, p_prefix boolean) returns void
+language plpgsql immutable as $$
+begin
+  if p_prefix is null then
+    raise exception using errcode = '22023', message = 'fanfare: prefix must not be null';
+  end if;
+  perform _check_text('channel', p_channel, case when p_prefix then 0 else 1 end, 255);
+end $$;
+
+-- Changes the retention policy of a channel or channel prefix. backlog and retention_age limit
+-- replay. stream_retention is how long a stream is kept once it is closed, sealed, or empty and
+-- idle. A null limit stays unchanged.
 --
--- Null settings are inherited. If all three are null, the policy is removed.
 -- Errors: 22023 invalid argument, FN005 too many policies.
 create or replace function set_policy(channel text, prefix boolean default false, backlog bigint default null,
   retention_age interval default null, stream_retention interval default null) returns void
 language plpgsql volatile security definer set search_path from current as $$
 begin
-  if prefix is null then
-    raise exception using errcode = '22023', message = 'fanfare: prefix must not be null';
+  perform _check_policy_name(channel, prefix);
+  if num_nonnulls(backlog, retention_age, stream_retention) = 0 then
+    raise exception using errcode = '22023',
+      message = 'fanfare: at least one of backlog, retention_age and stream_retention is required',
+      hint = 'To clear a limit or remove a policy, call reset_policy.';
   end if;
-  perform _check_text('channel', channel, case when prefix then 0 else 1 end, 255);
   if backlog < 0 then
     raise exception using errcode = '22023', message = 'fanfare: backlog must not be negative';
   end if;
@@ -321,5 +331,19 @@ begin
   if extract(epoch from stream_retention) = 0 then
     raise exception using errcode = '22023', message = 'fanfare: stream_retention must not be 0';
   end if;
-  perform _set_policy(channel collate "C", prefix, backlog, retention_age, stream_retention, null);
+  perform _set_policy(channel collate "C", prefix, backlog, retention_age, stream_retention, null, null);
+end $$;
+
+-- Clears the named limits of a policy, so that they are inherited again. A policy without
+-- limits is removed. Error: 22023 invalid argument.
+create or replace function reset_policy(channel text, prefix boolean default false,
+  fields text[] default '{backlog,retention_age,stream_retention}') returns void
+language plpgsql volatile security definer set search_path from current as $$
+begin
+  perform _check_policy_name(channel, prefix);
+  if (cardinality(fields) > 0 and fields collate "C" <@ '{backlog,retention_age,stream_retention}') is not true then
+    raise exception using errcode = '22023',
+      message = 'fanfare: fields must list one or more of backlog, retention_age and stream_retention';
+  end if;
+  perform _set_policy(channel collate "C", prefix, null, null, null, fields, null);
 end $$;

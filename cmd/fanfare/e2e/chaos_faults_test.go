@@ -16,6 +16,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/types/known/fieldmaskpb"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -433,7 +434,7 @@ func (c *chaosRun) shrinkBacklog(f chaosFault) error {
 	setPolicy := func(policy *fanfarev1.Policy) error {
 		policy.Channel = "shrinking"
 		return c.callWithRetry("set a policy", f.replica, func(ctx context.Context, client fanfarev1.FanfareServiceClient) error {
-			_, err := client.SetPolicy(ctx, &fanfarev1.SetPolicyRequest{Policy: policy})
+			_, err := client.SetPolicy(ctx, &fanfarev1.SetPolicyRequest{Policy: policy, UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"backlog"}}})
 			return err
 		})
 	}

@@ -28,7 +28,7 @@ http:
     - selector: fanfare.v1.FanfareService.ListPolicies
       get: /v1/policies
     - selector: fanfare.v1.FanfareService.SetPolicy
-      put: /v1/policy
+      patch: /v1/policy
       body: "*"
     - selector: fanfare.v1.TaskService.Enqueue
       post: /v1/tasks/enqueue

@@ -109,7 +109,7 @@ func corsMiddleware(allowed []string, allowCookies bool) func(http.Handler) http
 	}
 	return cors.New(cors.Options{
 		AllowedOrigins: allowed,
-		AllowedMethods: []string{http.MethodGet, http.MethodPost, http.MethodPut},
+		AllowedMethods: []string{http.MethodGet, http.MethodPost, http.MethodPatch},
 		AllowedHeaders: []string{
 			"Authorization", "Content-Type", "Content-Encoding", "Idempotency-Key", "X-Server-Timeout", "Traceparent", "Tracestate",
 			"Connect-Protocol-Version", "Connect-Timeout-Ms", "Connect-Content-Encoding", "Connect-Accept-Encoding",

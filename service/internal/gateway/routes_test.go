@@ -48,7 +48,13 @@ func TestREST_ServesUnaryRPCs(t *testing.T) {
 	require.Equal(t, 0.0, stream.field(t, "stream", "subscribers"))
 	require.Len(t, get(t, api+"/streams?page_size=1").field(t, "streams"), 1)
 
-	require.Equal(t, 200, send(t, api+"/policy", `{"policy": {"channel": "c", "backlog": "7"}}`, withMethod(http.MethodPut)).status)
+	for _, body := range []string{
+		`{"policy": {"channel": "c", "backlog": "7"}}`,
+		`{"policy": {"channel": "c", "retention_age": "60s"}}`,
+		`{"policy": {"channel": "other"}, "update_mask": "backlog"}`,
+	} {
+		require.Equal(t, 200, send(t, api+"/policy", body, withMethod(http.MethodPatch)).status, body)
+	}
 	require.Equal(t, "7", get(t, api+"/policy?channel=c").field(t, "effective", "backlog"))
 	require.Len(t, get(t, api+"/policies").field(t, "policies"), 1)
 
@@ -430,12 +436,12 @@ func TestOpenAPI_MatchesRoutes(t *testing.T) {
 
 	t.Run("every HTTP transcoding rule is documented", func(t *testing.T) {
 		var config struct {
-			Rules []struct{ Get, Post, Put string }
+			Rules []struct{ Get, Post, Patch string }
 		}
 		require.NoError(t, json.Unmarshal(openapi.Rules, &config))
 		require.NotEmpty(t, config.Rules)
 		for _, rule := range config.Rules {
-			for method, path := range map[string]string{"get": rule.Get, "post": rule.Post, "put": rule.Put} {
+			for method, path := range map[string]string{"get": rule.Get, "post": rule.Post, "patch": rule.Patch} {
 				if path != "" {
 					assert.Contains(t, doc.Paths[path], method, path)
 				}

@@ -13,7 +13,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -91,12 +90,7 @@ func TestConnection_LostAfterRequest(t *testing.T) {
 		"close c s":                       "may have been closed",
 		"policy set c --backlog 1":        "may have been changed",
 	} {
-		s := startFake(t, func(call *fakeCall) error {
-			if call.method == fanfarev1.FanfareService_ListPolicies_FullMethodName {
-				return call.send(&fanfarev1.ListPoliciesResponse{})
-			}
-			return call.disconnect()
-		})
+		s := startFake(t, (*fakeCall).disconnect)
 		s.run(line).expectError(exitFailed, "connection to "+s.address+" lost", want)
 	}
 }

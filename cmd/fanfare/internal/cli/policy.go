@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/fieldmaskpb"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
@@ -217,11 +218,7 @@ more specific policy.`,
 			if err != nil {
 				return err
 			}
-			allPolicies, err := o.fetchPolicies(cmd.Context())
-			if err != nil {
-				return err
-			}
-			return p.printPolicy(&o, allPolicies, target, allPolicies.effectiveLimits(target))
+			return p.printPolicy(cmd.Context(), &o, target)
 		}),
 	}
 	o.addFlags(cmd)
@@ -234,20 +231,30 @@ func (o *policyOptions) fetchPolicies(ctx context.Context) (policySet, error) {
 	return decodePolicySet(response), err
 }
 
-// setPolicy replaces a policy and returns the new effective limits.
-func (o *policyOptions) setPolicy(ctx context.Context, policy backlog.Policy) (bounds backlog.Bounds, err error) {
-	err = o.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
-		response, err := fanfarev1.NewFanfareServiceClient(conn).SetPolicy(ctx, &fanfarev1.SetPolicyRequest{Policy: service.EncodePolicy(policy)})
-		bounds = decodeBounds(response.GetEffective())
+// updatePolicy changes the limits named in mask and prints the resulting policy.
+func (p *program) updatePolicy(ctx context.Context, o *policyOptions, policy backlog.Policy, mask ...string) error {
+	request := &fanfarev1.SetPolicyRequest{Policy: service.EncodePolicy(policy), UpdateMask: &fieldmaskpb.FieldMask{Paths: mask}}
+	err := o.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
+		_, err := fanfarev1.NewFanfareServiceClient(conn).SetPolicy(ctx, request)
 		return err
 	})
-	return bounds, withRetryAdvice(err, "the policy may have been changed; it is safe to retry")
+	if err != nil {
+		return withRetryAdvice(err, "the policy may have been changed; it is safe to retry")
+	}
+	if err := p.printPolicy(ctx, o, policyTarget{policy.Channel, policy.Prefix}); err != nil {
+		return fmt.Errorf("%w; the policy was changed", err)
+	}
+	return nil
 }
 
-// printPolicy prints the limits set for t, the effective limits b, and their sources.
-func (p *program) printPolicy(o *policyOptions, allPolicies policySet, t policyTarget, b backlog.Bounds) error {
+// printPolicy fetches and prints the limits set for t, the effective limits and their sources.
+func (p *program) printPolicy(ctx context.Context, o *policyOptions, t policyTarget) error {
+	allPolicies, err := o.fetchPolicies(ctx)
+	if err != nil {
+		return err
+	}
 	d := p.display(p.stdout)
-	policy, sources := allPolicies.policy(t), allPolicies.sources(t)
+	policy, b, sources := allPolicies.policy(t), allPolicies.effectiveLimits(t), allPolicies.sources(t)
 	return p.writeOutput(func(out io.Writer) error {
 		if o.json {
 			object := newPolicyJSON(policy, b)
@@ -290,35 +297,36 @@ func (l *limitFlags) addFlags(cmd *cobra.Command) {
 	markCommandLineOnly(cmd, "backlog", "retention-age", "stream-retention")
 }
 
-func (l *limitFlags) anySet(cmd *cobra.Command) bool {
-	f := cmd.Flags()
-	return f.Changed("backlog") || f.Changed("retention-age") || f.Changed("stream-retention")
-}
-
-// apply updates policy with the flags that were set, and validates it.
-func (l *limitFlags) apply(cmd *cobra.Command, policy *backlog.Policy) error {
-	var err error
+// parse returns the limits given by the flags, and an update mask that names them.
+func (l *limitFlags) parse(cmd *cobra.Command, t policyTarget) (policy backlog.Policy, mask []string, err error) {
+	policy = backlog.Policy{Channel: t.channel, Prefix: t.prefix}
 	f := cmd.Flags()
 	if f.Changed("backlog") {
+		mask = append(mask, backlog.FieldBacklog)
 		if policy.Backlog, err = parseBacklog(l.backlog); err != nil {
-			return err
+			return policy, nil, err
 		}
 	}
 	if f.Changed("retention-age") {
+		mask = append(mask, backlog.FieldRetentionAge)
 		text := l.retentionAge
 		if text == keywordAny {
 			text = "0"
 		}
 		if policy.RetentionAge, err = parseDurationLimit("retention-age", text, `"any" or "inherit"`); err != nil {
-			return err
+			return policy, nil, err
 		}
 	}
 	if f.Changed("stream-retention") {
+		mask = append(mask, backlog.FieldStreamRetention)
 		if policy.StreamRetention, err = parseDurationLimit("stream-retention", l.streamRetention, `or "inherit"`); err != nil {
-			return err
+			return policy, nil, err
 		}
 	}
-	return checkPolicy(*policy)
+	if len(mask) == 0 {
+		return policy, nil, usagef("at least one of --backlog, --retention-age and --stream-retention is required")
+	}
+	return policy, mask, checkPolicy(policy)
 }
 
 func (p *program) policySetCommand() *cobra.Command {
@@ -332,10 +340,7 @@ stay unchanged. The value "inherit" unsets a limit, so that a more general polic
 applies. A policy is removed once all of its limits are unset.
 
 Changes apply to existing streams immediately. Frames outside the new limits are
-deleted soon afterward, and raising a limit does not restore them.
-
-The command reads the policy and writes it back, so concurrent changes to the
-same policy can overwrite each other.`,
+deleted soon afterward, and raising a limit does not restore them.`,
 		Example: `  fanfare policy set chat/messages --backlog 5000
   fanfare policy set chat/messages --retention-age 7d            # the backlog stays 5000
   fanfare policy set chat/messages --backlog inherit
@@ -346,39 +351,16 @@ same policy can overwrite each other.`,
 			if err != nil {
 				return err
 			}
-			if !limits.anySet(cmd) {
-				return usagef("at least one of --backlog, --retention-age and --stream-retention is required")
-			}
-			// Validate the flags before contacting the server.
-			if err := limits.apply(cmd, &backlog.Policy{Channel: target.channel, Prefix: target.prefix}); err != nil {
-				return err
-			}
-			allPolicies, err := o.fetchPolicies(cmd.Context())
+			policy, mask, err := limits.parse(cmd, target)
 			if err != nil {
 				return err
 			}
-			policy := allPolicies.policy(target)
-			if err := limits.apply(cmd, &policy); err != nil {
-				return err
-			}
-			effective, err := o.setPolicy(cmd.Context(), policy)
-			if err != nil {
-				return err
-			}
-			return withPolicyChangedNote(p.printPolicy(&o, allPolicies.withPolicy(policy), target, effective))
+			return p.updatePolicy(cmd.Context(), &o, policy, mask...)
 		}),
 	}
 	o.addFlags(cmd)
 	limits.addFlags(cmd)
 	return cmd
-}
-
-// withPolicyChangedNote extends an output error to say that the policy was changed.
-func withPolicyChangedNote(err error) error {
-	if err == nil {
-		return nil
-	}
-	return fmt.Errorf("%w; the policy was changed", err)
 }
 
 func (p *program) policyRemoveCommand() *cobra.Command {
@@ -401,16 +383,10 @@ an error.`,
 			if err != nil {
 				return err
 			}
-			// Setting a policy that has no limits removes it.
-			emptyPolicy := backlog.Policy{Channel: target.channel, Prefix: target.prefix}
-			effective, err := o.setPolicy(cmd.Context(), emptyPolicy)
-			if err != nil {
-				return err
-			}
 			if before := allPolicies.policy(target); !before.HasBounds() {
 				fmt.Fprintln(p.stderr, "policy does not exist")
 			}
-			return withPolicyChangedNote(p.printPolicy(&o, allPolicies.withPolicy(emptyPolicy), target, effective))
+			return p.updatePolicy(cmd.Context(), &o, backlog.Policy{Channel: target.channel, Prefix: target.prefix}, "*")
 		}),
 	}
 	o.addFlags(cmd)
@@ -434,25 +410,12 @@ func decodePolicySet(response *fanfarev1.ListPoliciesResponse) policySet {
 
 // policy returns t's policy, or a policy without limits if t has none.
 func (s policySet) policy(t policyTarget) backlog.Policy {
-	if i := s.index(t); i >= 0 {
-		return s.policies[i]
+	for _, p := range s.policies {
+		if (policyTarget{p.Channel, p.Prefix}) == t {
+			return p
+		}
 	}
 	return backlog.Policy{Channel: t.channel, Prefix: t.prefix}
-}
-
-func (s policySet) index(t policyTarget) int {
-	return slices.IndexFunc(s.policies, func(p backlog.Policy) bool { return policyTarget{p.Channel, p.Prefix} == t })
-}
-
-// withPolicy returns a copy of the set in which p is added or replaced.
-func (s policySet) withPolicy(p backlog.Policy) policySet {
-	s.policies = slices.Clone(s.policies)
-	if i := s.index(policyTarget{p.Channel, p.Prefix}); i >= 0 {
-		s.policies[i] = p
-	} else {
-		s.policies = append(s.policies, p)
-	}
-	return s
 }
 
 // effectiveLimits returns the limits that apply to t after inheritance.

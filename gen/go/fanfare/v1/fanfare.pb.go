@@ -13,6 +13,7 @@ import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	durationpb "google.golang.org/protobuf/types/known/durationpb"
+	fieldmaskpb "google.golang.org/protobuf/types/known/fieldmaskpb"
 	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
@@ -3620,8 +3621,16 @@ func (x *ListPoliciesResponse) GetBuiltIn() *Bounds {
 // SetPolicyRequest is the request for SetPolicy.
 type SetPolicyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The new policy. Required.
-	Policy        *Policy `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The policy's channel or prefix, and its new limits. Required.
+	Policy *Policy `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The limits to change: any of "backlog", "retention_age" and "stream_retention", or
+	// "*" for all. A named limit that is unset in policy is cleared, so that it is inherited
+	// again. Limits that are not named are ignored.
+	//
+	// An absent or empty mask names the limits that are set in policy, of which there must
+	// be at least one. Over REST, the mask is a comma-separated string, such as
+	// "backlog,retention_age".
+	UpdateMask    *fieldmaskpb.FieldMask `protobuf:"bytes,2,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3659,6 +3668,13 @@ func (*SetPolicyRequest) Descriptor() ([]byte, []int) {
 func (x *SetPolicyRequest) GetPolicy() *Policy {
 	if x != nil {
 		return x.Policy
+	}
+	return nil
+}
+
+func (x *SetPolicyRequest) GetUpdateMask() *fieldmaskpb.FieldMask {
+	if x != nil {
+		return x.UpdateMask
 	}
 	return nil
 }
@@ -3714,7 +3730,7 @@ var File_fanfare_v1_fanfare_proto protoreflect.FileDescriptor
 const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\n" +
 	"\x18fanfare/v1/fanfare.proto\x12\n" +
-	"fanfare.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"<\n" +
+	"fanfare.v1\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"<\n" +
 	"\bPosition\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x06R\x05epoch\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\"\xdf\x02\n" +
@@ -3936,9 +3952,11 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x13ListPoliciesRequest\"u\n" +
 	"\x14ListPoliciesResponse\x12.\n" +
 	"\bpolicies\x18\x01 \x03(\v2\x12.fanfare.v1.PolicyR\bpolicies\x12-\n" +
-	"\bbuilt_in\x18\x02 \x01(\v2\x12.fanfare.v1.BoundsR\abuiltIn\">\n" +
+	"\bbuilt_in\x18\x02 \x01(\v2\x12.fanfare.v1.BoundsR\abuiltIn\"{\n" +
 	"\x10SetPolicyRequest\x12*\n" +
-	"\x06policy\x18\x01 \x01(\v2\x12.fanfare.v1.PolicyR\x06policy\"E\n" +
+	"\x06policy\x18\x01 \x01(\v2\x12.fanfare.v1.PolicyR\x06policy\x12;\n" +
+	"\vupdate_mask\x18\x02 \x01(\v2\x1a.google.protobuf.FieldMaskR\n" +
+	"updateMask\"E\n" +
 	"\x11SetPolicyResponse\x120\n" +
 	"\teffective\x18\x01 \x01(\v2\x12.fanfare.v1.BoundsR\teffective*\xf8\x06\n" +
 	"\vErrorReason\x12\x1c\n" +
@@ -4062,6 +4080,7 @@ var file_fanfare_v1_fanfare_proto_goTypes = []any{
 	nil,                             // 50: fanfare.v1.FrameInput.HeadersEntry
 	(*timestamppb.Timestamp)(nil),   // 51: google.protobuf.Timestamp
 	(*durationpb.Duration)(nil),     // 52: google.protobuf.Duration
+	(*fieldmaskpb.FieldMask)(nil),   // 53: google.protobuf.FieldMask
 }
 var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	2,  // 0: fanfare.v1.Frame.position:type_name -> fanfare.v1.Position
@@ -4137,38 +4156,39 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	41, // 70: fanfare.v1.ListPoliciesResponse.policies:type_name -> fanfare.v1.Policy
 	42, // 71: fanfare.v1.ListPoliciesResponse.built_in:type_name -> fanfare.v1.Bounds
 	41, // 72: fanfare.v1.SetPolicyRequest.policy:type_name -> fanfare.v1.Policy
-	42, // 73: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
-	5,  // 74: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
-	7,  // 75: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
-	9,  // 76: fanfare.v1.FanfareService.PublishPipeline:input_type -> fanfare.v1.PublishPipelineRequest
-	12, // 77: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
-	21, // 78: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
-	30, // 79: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
-	32, // 80: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
-	35, // 81: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
-	37, // 82: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
-	39, // 83: fanfare.v1.FanfareService.SealStream:input_type -> fanfare.v1.SealStreamRequest
-	43, // 84: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
-	45, // 85: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
-	47, // 86: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
-	6,  // 87: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
-	8,  // 88: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
-	10, // 89: fanfare.v1.FanfareService.PublishPipeline:output_type -> fanfare.v1.PublishPipelineResponse
-	13, // 90: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
-	26, // 91: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
-	31, // 92: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
-	33, // 93: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
-	36, // 94: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
-	38, // 95: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
-	40, // 96: fanfare.v1.FanfareService.SealStream:output_type -> fanfare.v1.SealStreamResponse
-	44, // 97: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
-	46, // 98: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
-	48, // 99: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
-	87, // [87:100] is the sub-list for method output_type
-	74, // [74:87] is the sub-list for method input_type
-	74, // [74:74] is the sub-list for extension type_name
-	74, // [74:74] is the sub-list for extension extendee
-	0,  // [0:74] is the sub-list for field type_name
+	53, // 73: fanfare.v1.SetPolicyRequest.update_mask:type_name -> google.protobuf.FieldMask
+	42, // 74: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
+	5,  // 75: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
+	7,  // 76: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
+	9,  // 77: fanfare.v1.FanfareService.PublishPipeline:input_type -> fanfare.v1.PublishPipelineRequest
+	12, // 78: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
+	21, // 79: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
+	30, // 80: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
+	32, // 81: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
+	35, // 82: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
+	37, // 83: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
+	39, // 84: fanfare.v1.FanfareService.SealStream:input_type -> fanfare.v1.SealStreamRequest
+	43, // 85: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
+	45, // 86: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
+	47, // 87: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
+	6,  // 88: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
+	8,  // 89: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
+	10, // 90: fanfare.v1.FanfareService.PublishPipeline:output_type -> fanfare.v1.PublishPipelineResponse
+	13, // 91: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
+	26, // 92: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
+	31, // 93: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
+	33, // 94: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
+	36, // 95: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
+	38, // 96: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
+	40, // 97: fanfare.v1.FanfareService.SealStream:output_type -> fanfare.v1.SealStreamResponse
+	44, // 98: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
+	46, // 99: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
+	48, // 100: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
+	88, // [88:101] is the sub-list for method output_type
+	75, // [75:88] is the sub-list for method input_type
+	75, // [75:75] is the sub-list for extension type_name
+	75, // [75:75] is the sub-list for extension extendee
+	0,  // [0:75] is the sub-list for field type_name
 }
 
 func init() { file_fanfare_v1_fanfare_proto_init() }

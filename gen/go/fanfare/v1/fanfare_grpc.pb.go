@@ -185,8 +185,9 @@ type FanfareServiceClient interface {
 	//
 	// Errors: UNAVAILABLE.
 	ListPolicies(ctx context.Context, in *ListPoliciesRequest, opts ...grpc.CallOption) (*ListPoliciesResponse, error)
-	// SetPolicy replaces the policy for a channel or prefix, or deletes it if no limit is
-	// set.
+	// SetPolicy atomically changes some limits of the policy for a channel or prefix, and
+	// leaves the others unchanged. It creates the policy if necessary, and deletes it once
+	// no limit is set.
 	//
 	// The change applies to existing streams immediately. Frames outside the new limits
 	// are permanently deleted after a grace period.
@@ -499,8 +500,9 @@ type FanfareServiceServer interface {
 	//
 	// Errors: UNAVAILABLE.
 	ListPolicies(context.Context, *ListPoliciesRequest) (*ListPoliciesResponse, error)
-	// SetPolicy replaces the policy for a channel or prefix, or deletes it if no limit is
-	// set.
+	// SetPolicy atomically changes some limits of the policy for a channel or prefix, and
+	// leaves the others unchanged. It creates the policy if necessary, and deletes it once
+	// no limit is set.
 	//
 	// The change applies to existing streams immediately. Frames outside the new limits
 	// are permanently deleted after a grace period.

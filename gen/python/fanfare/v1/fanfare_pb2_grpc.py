@@ -330,8 +330,9 @@ class FanfareServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SetPolicy(self, request, context):
-        """SetPolicy replaces the policy for a channel or prefix, or deletes it if no limit is
-        set.
+        """SetPolicy atomically changes some limits of the policy for a channel or prefix, and
+        leaves the others unchanged. It creates the policy if necessary, and deletes it once
+        no limit is set.
 
         The change applies to existing streams immediately. Frames outside the new limits
         are permanently deleted after a grace period.
