@@ -1,6 +1,7 @@
 package backlog
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 	"time"
@@ -18,15 +19,16 @@ const (
 	MaxBatchFrames         = 1000
 	MaxBatchBytes          = 4 << 20 // sum of Publication.Size over a batch
 	DefaultMaxFrameBytes   = 1 << 20
-	// ReservedEventTypePrefix is reserved for events that Fanfare itself generates.
-	ReservedEventTypePrefix = "fanfare."
+	// ReservedPrefix starts the channels, header names and event types that only Fanfare
+	// itself may create.
+	ReservedPrefix = "fanfare."
 )
 
 // GeneratedKeyWindow is how long a store keeps an idempotency key that a client library
 // generated; see Publication.GeneratedKey.
 const GeneratedKeyWindow = 15 * time.Minute
 
-// Validate checks a stream's name. The error is a *LimitError.
+// Validate checks a stream's name, which may be reserved. The error is a *LimitError.
 func (n StreamName) Validate() error {
 	if n.Channel == "" {
 		return &LimitError{"channel", "must not be empty"}
@@ -37,13 +39,28 @@ func (n StreamName) Validate() error {
 	return checkName("scope", n.Scope, MaxScopeBytes)
 }
 
+// ValidateUnreserved is like Validate, but also rejects a reserved channel.
+func (n StreamName) ValidateUnreserved() error {
+	return cmp.Or(n.Validate(), checkUnreserved("channel", n.Channel))
+}
+
+// IsReserved reports whether a channel, header name or event type starts with ReservedPrefix.
+func IsReserved(name string) bool { return strings.HasPrefix(name, ReservedPrefix) }
+
+func checkUnreserved(field, name string) error {
+	if IsReserved(name) {
+		return &LimitError{field, fmt.Sprintf("must not begin with %q, which is reserved", ReservedPrefix)}
+	}
+	return nil
+}
+
 // Validate checks a publication against every limit, with maxFrameBytes for the
 // payload (0 means DefaultMaxFrameBytes). The error is a *LimitError.
 func (p *Publication) Validate(maxFrameBytes int) error {
 	if maxFrameBytes == 0 {
 		maxFrameBytes = DefaultMaxFrameBytes
 	}
-	if err := p.Stream.Validate(); err != nil {
+	if err := p.Stream.ValidateUnreserved(); err != nil {
 		return err
 	}
 	if len(p.Payload) > maxFrameBytes {
@@ -55,8 +72,8 @@ func (p *Publication) Validate(maxFrameBytes int) error {
 	if err := checkName("event_type", p.EventType, MaxTypeBytes); err != nil {
 		return err
 	}
-	if strings.HasPrefix(p.EventType, ReservedEventTypePrefix) {
-		return &LimitError{"event_type", fmt.Sprintf("must not begin with %q, which is reserved", ReservedEventTypePrefix)}
+	if err := checkUnreserved("event_type", p.EventType); err != nil {
+		return err
 	}
 	if err := checkName("idempotency_key", p.IdempotencyKey, MaxIdempotencyKeyBytes); err != nil {
 		return err
@@ -116,7 +133,7 @@ func ValidateBatch(batch []Publication, maxFrameBytes int) error {
 
 // ValidateClose checks the arguments of CloseStream. The error is a *LimitError.
 func ValidateClose(stream StreamName, epoch *uint64) error {
-	if err := stream.Validate(); err != nil {
+	if err := stream.ValidateUnreserved(); err != nil {
 		return err
 	}
 	if epoch != nil && *epoch > MaxPositionValue {
@@ -208,6 +225,9 @@ func ValidateHeaders(headers map[string]string) error {
 		}
 		if err := checkName("headers", name, MaxHeaderBytes); err != nil {
 			return err
+		}
+		if IsReserved(name) {
+			return &LimitError{"headers", fmt.Sprintf("has an entry %q whose name begins with %q, which is reserved", name, ReservedPrefix)}
 		}
 		if !utf8.ValidString(value) {
 			return &LimitError{"headers", fmt.Sprintf("has an entry %q whose value is not valid UTF-8", name)}

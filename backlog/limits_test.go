@@ -28,6 +28,7 @@ func TestPublication_Validate(t *testing.T) {
 		{"channel", func(p *Publication) { p.Stream.Channel = strings.Repeat("c", 255) }, func(p *Publication) { p.Stream.Channel = strings.Repeat("c", 256) }},
 		{"channel", func(p *Publication) { p.Stream.Channel = " " }, func(p *Publication) { p.Stream.Channel = "" }},
 		{"channel", func(p *Publication) { p.Stream.Channel = "\u00a0\u2028" }, func(p *Publication) { p.Stream.Channel = "a\u0085" }},
+		{"channel", func(p *Publication) { p.Stream = StreamName{"fanfare", "fanfare.x"} }, func(p *Publication) { p.Stream.Channel = "fanfare." }},
 		{"scope", func(p *Publication) { p.Stream.Scope = strings.Repeat("é", 127) }, func(p *Publication) { p.Stream.Scope = strings.Repeat("é", 128) }},
 		{"scope", func(p *Publication) { p.Stream.Scope = "\ufffd" }, func(p *Publication) { p.Stream.Scope = "\xff" }},
 		{"content_type", func(p *Publication) { p.ContentType = strings.Repeat("t", 255) }, func(p *Publication) { p.ContentType = strings.Repeat("t", 256) }},

@@ -18,7 +18,7 @@ const MaxPolicyAge = 100 * 365 * 24 * time.Hour
 // a channel, each bound is taken from the most specific policy in which that bound is not
 // nil. The order of precedence is the exact channel, then prefixes from longest to
 // shortest, then [DefaultBounds]. The empty prefix matches every channel and so sets the
-// store's defaults.
+// store's defaults. As an exception, no prefix matches a reserved channel.
 type Policy struct {
 	// Channel is a channel name or prefix. It may be empty only if Prefix is set.
 	Channel string
@@ -91,7 +91,7 @@ func (p Policy) Merge(update Policy) Policy {
 // Validate checks p against every limit. The error is a *LimitError.
 func (p *Policy) Validate() error {
 	if p.Channel != "" || !p.Prefix {
-		if err := (StreamName{Channel: p.Channel}).Validate(); err != nil {
+		if err := (StreamName{Channel: p.Channel}).ValidateUnreserved(); err != nil {
 			return err
 		}
 	}
@@ -155,7 +155,7 @@ func BoundsOf(policies []Policy, channel string, prefix bool) Bounds {
 
 func (p *Policy) matches(channel string, prefix bool) bool {
 	if p.Prefix {
-		return strings.HasPrefix(channel, p.Channel)
+		return strings.HasPrefix(channel, p.Channel) && !IsReserved(channel)
 	}
 	return !prefix && p.Channel == channel
 }

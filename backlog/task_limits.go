@@ -10,7 +10,7 @@ import (
 
 // Validate checks a group's name. The error is a *LimitError.
 func (n GroupName) Validate() error {
-	return cmp.Or(checkRequiredName("channel", n.Channel, MaxChannelBytes), checkRequiredName("group", n.Group, MaxGroupBytes))
+	return cmp.Or(checkRequiredName("channel", n.Channel, MaxChannelBytes), checkUnreserved("channel", n.Channel), checkRequiredName("group", n.Group, MaxGroupBytes))
 }
 
 // Validate checks a task against every limit, using maxFrameBytes as the payload limit

@@ -313,6 +313,36 @@ func TestAuth_SealingFrameNeedsBothPermissions(t *testing.T) {
 	}
 }
 
+// Even a token that names a reserved channel cannot use it.
+func TestAuth_ReservedNamesAreRejected(t *testing.T) {
+	t.Parallel()
+	fx := newAuthFixture(t)
+	const reserved = "fanfare.feed"
+	grants := []auth.Permission{{Channel: reserved, Scope: "*"}, {Channel: "chat", Scope: "*"}}
+	ctx := withAuthorization(t.Context(), "Bearer "+signToken(t, auth.Grant{Lifetime: testLifetime, Permissions: auth.Permissions{
+		Subscribe: grants, Publish: grants, Seal: grants, Enqueue: grants, Admin: true,
+	}}))
+	requireRejected := func(requests map[string]proto.Message) {
+		for method, request := range requests {
+			assert.Equal(t, "INVALID_FIELD", fx.requestOutcome(t, ctx, method, request), "%s: %v", method, request)
+		}
+	}
+	for _, frame := range []*fanfarev1.FrameInput{{Channel: reserved}, {Channel: "chat", Headers: map[string]string{"fanfare.sender": "x"}}} {
+		requireRejected(map[string]proto.Message{
+			fanfarev1.FanfareService_Publish_FullMethodName:         &fanfarev1.PublishRequest{Frame: frame},
+			fanfarev1.FanfareService_PublishBatch_FullMethodName:    &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{newLobbyFrame(), frame}},
+			fanfarev1.FanfareService_PublishPipeline_FullMethodName: &fanfarev1.PublishPipelineRequest{Frame: frame},
+		})
+	}
+	requireRejected(map[string]proto.Message{
+		fanfarev1.FanfareService_Subscribe_FullMethodName:   &fanfarev1.SubscribeRequest{Channel: reserved},
+		fanfarev1.FanfareService_ReadFrames_FullMethodName:  &fanfarev1.ReadFramesRequest{Channel: reserved},
+		fanfarev1.FanfareService_CloseStream_FullMethodName: &fanfarev1.CloseStreamRequest{Channel: reserved},
+		fanfarev1.FanfareService_SealStream_FullMethodName:  &fanfarev1.SealStreamRequest{Channel: reserved},
+		fanfarev1.TaskService_Enqueue_FullMethodName:        &fanfarev1.EnqueueRequest{Channel: reserved, Group: "g"},
+	})
+}
+
 // The exemption for health checks must match exact method names, not prefixes.
 func TestAuth_LookalikeMethodsAreNotPublic(t *testing.T) {
 	t.Parallel()

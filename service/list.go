@@ -6,6 +6,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"google.golang.org/grpc/codes"
@@ -112,8 +113,11 @@ const (
 func (s *Server) listVisibleStreams(ctx context.Context, channel string, after backlog.StreamName, size int) (visible []backlog.StreamState, hasMore bool, err error) {
 	caller := s.caller(ctx)
 	if caller.AllowsAll(auth.Subscribe) {
-		visible, err = s.store.ListStreams(ctx, channel, after, size)
-		return visible, false, err
+		// Only a page that includes a reserved stream needs filtering.
+		states, err := s.store.ListStreams(ctx, channel, after, size)
+		if !slices.ContainsFunc(states, func(state backlog.StreamState) bool { return backlog.IsReserved(state.Stream.Channel) }) {
+			return states, false, err
+		}
 	}
 	if err := s.listSem.Acquire(ctx, 1); err != nil {
 		return nil, false, err

@@ -44,12 +44,12 @@ func newLister(t *testing.T, states []backlog.StreamState, allowed ...auth.Permi
 
 func TestListStreams_FiltersByPermission(t *testing.T) {
 	t.Parallel()
-	states := slices.Concat(makeStreams("a", 2500), makeStreams("b", 10), makeStreams("c", 2500))
+	states := slices.Concat(makeStreams("a", 2500), makeStreams("b", 10), makeStreams("c", 2500), makeStreams("fanfare.x", 1))
 	for name, c := range map[string]struct {
 		allowed []auth.Permission
 		visible func(backlog.StreamName) bool
 	}{
-		"everything":            {[]auth.Permission{{Channel: "*", Scope: "*"}}, func(backlog.StreamName) bool { return true }},
+		"everything":            {[]auth.Permission{{Channel: "*", Scope: "*"}}, func(s backlog.StreamName) bool { return s.Channel != "fanfare.x" }},
 		"nothing":               {nil, func(backlog.StreamName) bool { return false }},
 		"a channel":             {[]auth.Permission{{Channel: "b", Scope: "*"}}, func(s backlog.StreamName) bool { return s.Channel == "b" }},
 		"first stream":          {[]auth.Permission{{Channel: "a", Scope: "0000000"}}, func(s backlog.StreamName) bool { return s.Channel == "a" && s.Scope == "0000000" }},

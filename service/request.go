@@ -19,7 +19,7 @@ func parseStreamName(channel, scope string) (backlog.StreamName, error) {
 		return backlog.StreamName{}, err
 	}
 	name := backlog.StreamName{Channel: channel, Scope: scope}
-	return name, name.Validate()
+	return name, name.ValidateUnreserved()
 }
 
 // parsePosition converts and validates p. A nil p is the zero position.

@@ -501,9 +501,6 @@ func (s *session) reauthenticate(ctx context.Context, r *fanfarev1.SessionAuthen
 
 // endForbiddenSubscriptionsLocked ends the subscriptions that the token does not allow.
 func (s *session) endForbiddenSubscriptionsLocked() {
-	if s.caller.AllowsAll(auth.Subscribe) {
-		return
-	}
 	forbidden := map[*subscriptionGroup]struct{}{}
 	for _, m := range s.members.entries {
 		if stream := m.group.sub.Stream(); !s.caller.Allows(auth.Subscribe, stream.Channel, stream.Scope) {

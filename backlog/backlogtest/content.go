@@ -181,6 +181,8 @@ func invalidCases() []invalidCase {
 	}
 	list := []invalidCase{
 		{"channel", "empty", func(p *backlog.Publication) { p.Stream.Channel = "" }},
+		{"channel", "reserved", func(p *backlog.Publication) { p.Stream.Channel = "fanfare.feed" }},
+		{"headers", "reserved name", func(p *backlog.Publication) { p.Headers = map[string]string{"fanfare.sender": "x"} }},
 		{"event_type", "reserved", func(p *backlog.Publication) { p.EventType = "fanfare.gap" }},
 		{"payload", "too long", func(p *backlog.Publication) { p.Payload = make([]byte, backlog.DefaultMaxFrameBytes+1) }},
 		{"headers", "too many", func(p *backlog.Publication) { p.Headers = headers(backlog.MaxHeaders+1, 1) }},

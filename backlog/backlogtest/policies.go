@@ -258,6 +258,7 @@ func testPolicyInvalid(h *harness) {
 		policy        backlog.Policy
 	}{
 		{"channel", "empty", backlogPolicy("", false, 1)},
+		{"channel", "reserved", backlogPolicy("fanfare.", true, 1)},
 		{"channel", "too long", backlogPolicy(strings.Repeat("x", 256), false, 1)},
 		{"channel", "prefix too long", backlogPolicy(strings.Repeat("x", 256), true, 1)},
 		{"channel", "invalid UTF-8", backlogPolicy("a\xff", false, 1)},

@@ -68,6 +68,10 @@ func testSealKeepsFrames(h *harness) {
 
 	_, err = h.SealStream(h.context(), streamName(""))
 	equal(h, "invalid field", requireErrorAs[*backlog.LimitError](h, "empty channel", err).Field, "channel")
+	_, err = h.SealStream(h.context(), streamName("fanfare.x"))
+	equal(h, "invalid field", requireErrorAs[*backlog.LimitError](h, "seal a reserved stream", err).Field, "channel")
+	_, err = h.CloseStream(h.context(), streamName("fanfare.x"), nil)
+	equal(h, "invalid field", requireErrorAs[*backlog.LimitError](h, "close a reserved stream", err).Field, "channel")
 }
 
 func testSealUnusedAndClosed(h *harness) {

@@ -366,11 +366,11 @@ func testRejectedTaskCalls(h *harness) {
 	_, _, stateErr := s.ListTasks(ctx, backlog.TaskFilter{State: "done", Limit: 1})
 	for field, errs := range map[string][]error{
 		"task_id":      errorsForTaskID(0),
-		"channel":      {enqueue(backlog.NewTask{Group: backlog.GroupName{Group: "g"}})},
+		"channel":      {enqueue(backlog.NewTask{Group: backlog.GroupName{Group: "g"}}), enqueue(backlog.NewTask{Group: backlog.GroupName{Channel: "fanfare.x", Group: "g"}})},
 		"group":        {enqueue(backlog.NewTask{Group: backlog.GroupName{Channel: "c"}})},
 		"payload":      {enqueue(backlog.NewTask{Payload: make([]byte, backlog.DefaultMaxFrameBytes+1)})},
 		"content_type": {enqueue(backlog.NewTask{ContentType: "\n"})},
-		"headers":      {enqueue(backlog.NewTask{Headers: map[string]string{"a": "\x00"}})},
+		"headers":      {enqueue(backlog.NewTask{Headers: map[string]string{"a": "\x00"}}), enqueue(backlog.NewTask{Headers: map[string]string{"fanfare.x": ""}})},
 		"delay":        {enqueue(backlog.NewTask{Delay: -1}), enqueue(backlog.NewTask{Delay: backlog.MaxTaskDelay + 1})},
 		"max_attempts": {enqueue(backlog.NewTask{MaxAttempts: backlog.MaxAttempts + 1})},
 		"unique_key":   {enqueue(backlog.NewTask{UniqueKey: strings.Repeat("k", backlog.MaxUniqueKeyBytes+1)})},

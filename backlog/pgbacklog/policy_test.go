@@ -57,6 +57,17 @@ func TestPolicy_SQLAndGoResolutionAgree(t *testing.T) {
 	}
 }
 
+func TestPolicy_ReservedChannelInheritsNothing(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	s.execute(t, "select fanfare.set_policy('', true, 1), fanfare.set_policy('fanfare', true, retention_age => '1 hour')")
+	policies, err := s.Policies(t.Context())
+	require.NoError(t, err)
+	want := []backlog.Bounds{backlog.DefaultBounds, {Backlog: 1, RetentionAge: time.Hour, StreamRetention: backlog.DefaultBounds.StreamRetention}}
+	require.Equal(t, want, queryBounds(t, pgtest.Dial(t, s.url), []string{"fanfare.feed", "fanfare"}))
+	require.Equal(t, want, []backlog.Bounds{backlog.BoundsOf(policies, "fanfare.feed", false), backlog.BoundsOf(policies, "fanfare", false)})
+}
+
 // randomPolicy returns a policy in which a random subset of the limits is set.
 func randomPolicy(channel string) backlog.Policy {
 	p := backlog.Policy{Channel: channel, Prefix: channel == "" || rand.IntN(3) > 0}

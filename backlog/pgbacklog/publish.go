@@ -47,7 +47,7 @@ func (s *Store) CloseStream(ctx context.Context, stream backlog.StreamName, epoc
 // It does not retry if the commit's outcome is unknown, because the stream may have been
 // closed and reopened since the first attempt.
 func (s *Store) SealStream(ctx context.Context, stream backlog.StreamName) (backlog.SealOutcome, error) {
-	if err := stream.Validate(); err != nil {
+	if err := stream.ValidateUnreserved(); err != nil {
 		return backlog.SealOutcome{}, err
 	}
 	c := s.committer

@@ -189,6 +189,31 @@ func TestSQL_AcceptsAnyCollation(t *testing.T) {
 	}
 }
 
+func TestSQL_RejectsReservedNames(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	pgtest.Exec(t, conn, "set search_path = public, fanfare")
+	const header = `'{"a": "", "fanfare.sender": "x"}'`
+	statements := []string{
+		"select publish_batch('{c,fanfare.x}', '{s,s}', '{1,2}')",
+		"select publish_batch('{c}', '{s}', '{1}', headers => array[" + header + "::jsonb])",
+		"select close_stream('fanfare.x', '')", "select seal_stream('fanfare.x', '')", "select head('fanfare.x', '')",
+		"select set_policy('fanfare.', true, 1)", "select reset_policy('fanfare.x')",
+		"create table t (s text);" + sendRowTrigger("'fanfare.x'") + "insert into t values ('')",
+		"insert into tasks (channel, group_name) values ('fanfare.x', 'g')",
+		"insert into tasks (channel, group_name, headers) values ('c', 'g', " + header + ")",
+	}
+	for _, function := range strings.Fields(`publish publish_json publish_bytes publish_ephemeral publish_ephemeral_bytes
+		send send_json send_bytes enqueue enqueue_json enqueue_bytes`) {
+		statements = append(statements, "select "+function+"('fanfare.x', 's', '1')", "select "+function+"('c', 's', '1', headers => "+header+")")
+	}
+	for _, statement := range statements {
+		_, err := conn.Exec(t.Context(), statement)
+		assert.ErrorContains(t, err, `"fanfare.", which is reserved`, statement)
+	}
+	pgtest.Exec(t, conn, `select send('fanfare', 'fanfare.x', ''), publish('fanfare', '*', ''), enqueue('fanfare', 'fanfare.x', '', headers => '{"fanfare": "fanfare."}')`)
+}
+
 func TestSQL_RequiresPrivileges(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)

@@ -76,7 +76,7 @@ func (s *Store) CloseStream(ctx context.Context, stream backlog.StreamName, epoc
 
 // SealStream implements backlog.Store. The seal is queued behind earlier publications.
 func (s *Store) SealStream(ctx context.Context, stream backlog.StreamName) (backlog.SealOutcome, error) {
-	if err := stream.Validate(); err != nil {
+	if err := stream.ValidateUnreserved(); err != nil {
 		return backlog.SealOutcome{}, err
 	}
 	it := &item{seal: &sealRequest{stream: stream}}

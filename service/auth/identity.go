@@ -27,7 +27,8 @@ const (
 )
 
 // Permission matches streams by channel and scope. Each pattern is an exact name or a
-// prefix followed by "*". An omitted Scope matches only the empty scope.
+// prefix followed by "*". An omitted Scope matches only the empty scope. A prefix never
+// matches a reserved channel, one that starts with "fanfare.".
 type Permission struct {
 	Channel string `json:"channel"`
 	Scope   string `json:"scope,omitempty"`
@@ -66,6 +67,7 @@ type Identity struct {
 	leeway      time.Duration // allowed clock skew
 	permissions Permissions
 	callerID    string // empty for trusted callers
+	trusted     bool   // if true, wildcards also match reserved channels
 }
 
 // QuotaOwner returns the ID under which the identity's usage is counted, and its
@@ -79,7 +81,7 @@ func (i *Identity) QuotaOwner() limits.Caller {
 
 // Trusted returns an identity that has all permissions and never expires, for callers
 // that need no token.
-func Trusted() *Identity { return &Identity{permissions: allPermissions()} }
+func Trusted() *Identity { return &Identity{permissions: allPermissions(), trusted: true} }
 
 // Deadline returns the time at which the caller's streaming calls must end: Expires plus
 // the allowed clock skew. It is zero if i is nil or never expires.
@@ -102,8 +104,9 @@ func (i *Identity) Allows(a Action, channel, scope string) bool {
 	if a == Admin {
 		return i != nil && i.permissions.Admin
 	}
+	needsExactGrant := isReserved(channel) && i != nil && !i.trusted
 	for _, p := range i.patternsFor(a) {
-		if matches(p.Channel, channel, p.exactChannel) && matches(p.Scope, scope, p.exactScope) {
+		if matches(p.Channel, channel, p.exactChannel || needsExactGrant) && matches(p.Scope, scope, p.exactScope) {
 			return true
 		}
 	}
@@ -118,7 +121,8 @@ func (i *Identity) AllowsAny(a Action) bool {
 	return len(i.patternsFor(a)) > 0
 }
 
-// AllowsAll reports whether the action is permitted on every possible stream.
+// AllowsAll reports whether the action is permitted on every possible stream, apart from
+// those of reserved channels.
 func (i *Identity) AllowsAll(a Action) bool {
 	if a == Admin {
 		return i.Allows(a, "", "")
@@ -151,6 +155,9 @@ func (i *Identity) patternsFor(a Action) []Permission {
 		return nil
 	}
 }
+
+// isReserved is like backlog.IsReserved, which this package may not import.
+func isReserved(channel string) bool { return strings.HasPrefix(channel, "fanfare.") }
 
 func matches(pattern, name string, exact bool) bool {
 	if prefix, ok := strings.CutSuffix(pattern, "*"); ok && !exact {

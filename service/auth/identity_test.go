@@ -20,7 +20,9 @@ func TestIdentity_Patterns(t *testing.T) {
 		{"chat", "", [][2]string{{"chat", ""}}, [][2]string{{"chat", "lobby"}, {"chat", "*"}}},
 		{"chat/*", "lobby", [][2]string{{"chat/", "lobby"}, {"chat/a", "lobby"}, {"chat/a/b", "lobby"}, {"chat/*", "lobby"}}, [][2]string{{"chat", "lobby"}, {"chat/a", "lobby/a"}, {"xchat/a", "lobby"}}},
 		{"chat*", "*", [][2]string{{"chat", ""}, {"chatter", "x"}, {"chat/a", "y"}}, [][2]string{{"cha", ""}, {"", ""}}},
-		{"*", "*", [][2]string{{"chat", "lobby"}, {"x", ""}, {"*", "*"}}, nil},
+		{"*", "*", [][2]string{{"chat", "lobby"}, {"x", ""}, {"*", "*"}, {"fanfare", "fanfare.x"}}, [][2]string{{"fanfare.feed", ""}}},
+		{"fanfare.*", "*", nil, [][2]string{{"fanfare.feed", ""}}},
+		{"fanfare.feed", "*", [][2]string{{"fanfare.feed", "x"}}, nil},
 		{"*", "tenant-1/*", [][2]string{{"chat", "tenant-1/"}, {"x", "tenant-1/y"}}, [][2]string{{"chat", "tenant-1"}, {"chat", "tenant-10/y"}, {"chat", "x/tenant-1/"}}},
 		{"a*b", "*", [][2]string{{"a*b", "x"}}, [][2]string{{"ab", "x"}, {"axb", "x"}, {"a*bc", "x"}}},
 		{"a**", "*", [][2]string{{"a*", "x"}, {"a*b", "x"}}, [][2]string{{"a", "x"}, {"ab", "x"}}},
@@ -46,6 +48,11 @@ func TestIdentity_Patterns(t *testing.T) {
 			require.Equal(t, c.channel == "*" && c.scope == "*", identity.AllowsAll(action), "pattern %q", patterns[1])
 		}
 	}
+}
+
+func TestTrusted_AllowsReservedChannels(t *testing.T) {
+	t.Parallel()
+	require.True(t, Trusted().Allows(Subscribe, "fanfare.feed", ""))
 }
 
 func TestIdentity_DeniesByDefault(t *testing.T) {

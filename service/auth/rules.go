@@ -176,8 +176,12 @@ func (r *Rule) expand(template Permission, payload []byte) ([]Permission, error)
 	}
 	var granted []Permission
 	for _, values := range combinations {
+		channel := substitute(template.Channel, values)
+		if isReserved(channel) && !isReserved(template.Channel) {
+			continue // a claim such as a user name must not be able to select a reserved channel
+		}
 		granted = append(granted, Permission{
-			Channel: substitute(template.Channel, values), exactChannel: !strings.HasSuffix(template.Channel, "*"),
+			Channel: channel, exactChannel: !strings.HasSuffix(template.Channel, "*"),
 			Scope: substitute(template.Scope, values), exactScope: !strings.HasSuffix(template.Scope, "*"),
 		})
 	}

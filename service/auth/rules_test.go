@@ -61,6 +61,8 @@ func TestRules_Substitution(t *testing.T) {
 	for _, c := range []struct{ channel, scope, fields, allowed, denied string }{
 		{"inbox", "{sub}", `"sub": "auth0|7"`, "inbox=auth0|7", "inbox=auth0|77 inbox={sub} other=auth0|7"},
 		{"{sub}", "{sub}", `"sub": "*"`, "*=*", "a=* *=a"},
+		{"{a}", "*", `"a": ["fanfare.feed", "fanfare"]`, "fanfare=a", "fanfare.feed=a"},
+		{"fanfare.feed", "{a}", `"a": "orders"`, "fanfare.feed=orders", "fanfare.feed=a"},
 		{"inbox", "{sub}", `"sub": "a*"`, "inbox=a*", "inbox=a inbox=ab"},
 		{"{a}", "{b}", `"a": "{b}", "b": "{a}"`, "{b}={a}", "{a}={a} {b}={b}"},
 		{"inbox", "{a}", `"b": "x"`, "", "inbox="},

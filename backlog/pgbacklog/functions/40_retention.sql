@@ -25,7 +25,7 @@ $$;
 
 -- Returns a channel's effective policy. Each field comes from the most specific policy
 -- that sets it: the exact channel, the longest prefix, then the built-in default. A null
--- retention_age means unlimited.
+-- retention_age means unlimited. No prefix matches a reserved channel.
 --
 -- The function does one primary key lookup per distinct prefix length, because scanning all
 -- policies for every stream would dominate large reads.
@@ -45,7 +45,7 @@ language sql stable begin atomic
           union all
           select left(p_channel, l.n), true
             from unnest((select array_agg(distinct length(q.channel)) from policies q where q.prefix)) l(n)
-           where l.n <= length(p_channel)) c
+           where l.n <= length(p_channel) and not starts_with(p_channel collate "C", 'fanfare.')) c
    join policies p on p.channel = c.channel and p.prefix = c.prefix;
 end;
 

@@ -4,7 +4,8 @@
 -- may conflict with the "C" collation of the tables, or be nondeterministic. Entry points
 -- therefore pass one argument with COLLATE "C", which then applies to every nested call.
 
--- Raises 22023 (invalid_parameter_value) for text that the gRPC API would reject.
+-- Raises 22023 (invalid_parameter_value) for text that the gRPC API would reject. That includes
+-- the reserved prefix in a channel, an event type or a header name.
 create or replace function _check_text(p_field text, p_value text, p_min int, p_max int) returns void
 language plpgsql immutable as $$
 begin
@@ -17,6 +18,11 @@ begin
       message = format('fanfare: %s has %s bytes, the limit is %s', p_field, octet_length(p_value), p_max);
   elsif p_value collate "C" ~ E'[\\x01-\\x1f\\x7f-\\u009f]' then
     raise exception using errcode = '22023', message = format('fanfare: %s contains a control character', p_field);
+  elsif starts_with(p_value collate "C", 'fanfare.') and p_field collate "C" in ('channel', 'event_type', 'headers')
+  then
+    raise exception using errcode = '22023',
+      message = format('fanfare: %s must not begin with "fanfare.", which is reserved',
+                       case p_field collate "C" when 'headers' then 'names in headers' else p_field end);
   end if;
 end $$;
 
@@ -34,10 +40,6 @@ begin
   v_ignored := _check_text('scope', p_scope, 0, 255);
   v_ignored := _check_text('content_type', p_content_type, 0, 255);
   v_ignored := _check_text('event_type', p_event_type, 0, 255);
-  if starts_with(p_event_type, 'fanfare.') then
-    raise exception using errcode = '22023',
-      message = 'fanfare: event_type must not begin with "fanfare.", which is reserved';
-  end if;
   if p_key is not null then
     v_ignored := _check_text('idempotency_key', p_key, 1, 255);
   end if;

@@ -88,7 +88,7 @@ declare
   v_ignored text; -- assignment is cheaper than PERFORM, which starts an executor
 begin
   if (p_headers is null and not p_seal and octet_length(p_channel) > 0 and octet_length(v_names) <= 255
-      and v_names !~ E'[\\x01-\\x1f\\x7f-\\u009f]'
+      and v_names !~ E'[\\x01-\\x1f\\x7f-\\u009f]' and not starts_with(p_channel collate "C", 'fanfare.')
       and not starts_with(p_event_type collate "C", 'fanfare.')) is not true then
     if p_fast_path_only then return false; end if;
     v_ignored := _check_frame(p_channel, p_scope, '', p_content_type, p_event_type, p_headers);

@@ -249,6 +249,7 @@ declare
   v_problem text := case
     when octet_length(new.channel) > 255 or new.channel ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]'
       then 'channel must be 1 to 255 bytes without control characters'
+    when starts_with(new.channel, 'fanfare.') then 'channel must not begin with "fanfare.", which is reserved'
     when octet_length(new.group_name) > 255 or new.group_name ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]'
       then 'group_name must be 1 to 255 bytes without control characters'
     when octet_length(new.unique_key) > 255 or new.unique_key ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]'
@@ -262,6 +263,8 @@ declare
     when jsonb_typeof(new.headers) <> 'object' or new.headers @@ 'strict $.*.type() != "string"'
        or _header_bytes(new.headers) > 8192
       then 'headers must be an object of strings, with at most 8 KiB of names and values'
+    when new.headers @@ 'strict $.keyvalue().key starts with "fanfare."'
+      then 'names in headers must not begin with "fanfare.", which is reserved'
     when new.created not between '1970-01-01Z' and '9999-01-01Z' then 'created must be in the years 1970 to 9998'
     when new.due not between '1970-01-01Z' and '9999-01-01Z' then 'due must be in the years 1970 to 9998'
     when new.finished not between '1970-01-01Z' and '9999-01-01Z' then 'finished must be in the years 1970 to 9998'

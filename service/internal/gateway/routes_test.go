@@ -115,6 +115,9 @@ func TestRawPublish_StoresBodyUnchanged(t *testing.T) {
 	send(t, pathURL, strings.Repeat("x", 1<<20+1)).requireJSONError(t, 413, "invalid_argument", "INVALID_FIELD")
 	send(t, pathURL, "x", withHeader("Content-Encoding", "br")).requireJSONError(t, 415, "invalid_argument", "INVALID_FIELD")
 	send(t, f.startEdge(t, Config{})+"/v1/events/c/s", "x").requireJSONError(t, 405, "unimplemented", "")
+	reservedURL := strings.Replace(pathURL, "a%2Fb", "fanfare.feed", 1)
+	send(t, reservedURL, "x").requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
+	require.Equal(t, 400, get(t, reservedURL).status)
 	// Six durable frames were published above, so the sealing frame has sequence 7.
 	require.Regexp(t, "-7$", send(t, pathURL+"?seal=true", "", withMethod(http.MethodPost)).field(t, "position"))
 	send(t, pathURL, "x").requireJSONError(t, 400, "failed_precondition", "STREAM_SEALED")

@@ -97,6 +97,7 @@ func TestUsageErrors_NameTheInvalidValue(t *testing.T) {
 		{"streams --channel", "\xff", "--channel"},
 		{"health", "\xff", "SERVICE"},
 		{"policy get", "", "channel"},
+		{"policy get", "fanfare.x", "reserved"},
 		{"policy set c --backlog", "9223372036854775808", "--backlog"},
 		{"policy set c --retention-age", "-1h", "--retention-age"},
 		{"policy set c --retention-age", "36501d", "--retention-age"},

@@ -238,7 +238,7 @@ func validateStreamArgs(_ *cobra.Command, args []string) error {
 	if len(args) != 2 {
 		return usagef("expected CHANNEL and SCOPE, got %s (use '' for an empty scope)", pluralize(len(args), "argument"))
 	}
-	return usageErrorFromLimitError(streamFromArgs(args).Validate(), nil)
+	return usageErrorFromLimitError(streamFromArgs(args).ValidateUnreserved(), nil)
 }
 
 // pluralize formats a count and a noun, such as "1 argument" or "2 arguments".

@@ -430,7 +430,7 @@ func (x *Frame) GetEphemeral() bool {
 // FrameInput is a frame to publish.
 type FrameInput struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 255 bytes of UTF-8 without control characters.
+	// 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// 0 to 255 bytes of UTF-8 without control characters.
 	Scope string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
@@ -445,6 +445,7 @@ type FrameInput struct {
 	EventType string `protobuf:"bytes,5,opt,name=event_type,json=eventType,proto3" json:"event_type,omitempty"`
 	// At most 32 entries and 8 KiB of valid UTF-8. Names must be non-empty and free of
 	// control characters. Values must not contain U+0000.
+	// Names that begin with "fanfare." are reserved.
 	Headers map[string]string `protobuf:"bytes,6,rep,name=headers,proto3" json:"headers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Makes retries safe. If the key was already used on this stream, nothing is stored
 	// and the response has the original position and duplicate = true. Reusing a key with
@@ -1036,7 +1037,7 @@ func (x *Error) GetRetryIn() *durationpb.Duration {
 // SubscribeRequest is the request for Subscribe.
 type SubscribeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 255 bytes of UTF-8 without control characters.
+	// 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// 0 to 255 bytes of UTF-8 without control characters.
 	Scope string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
@@ -2517,7 +2518,7 @@ func (x *Ended) GetError() *Error {
 // ReadFramesRequest is the request for ReadFrames.
 type ReadFramesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 255 bytes of UTF-8 without control characters.
+	// 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// 0 to 255 bytes of UTF-8 without control characters.
 	Scope string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
@@ -2683,7 +2684,7 @@ func (x *ReadFramesResponse) GetSealed() bool {
 // GetStreamRequest is the request for GetStream.
 type GetStreamRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 255 bytes of UTF-8 without control characters.
+	// 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// 0 to 255 bytes of UTF-8 without control characters.
 	Scope         string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
@@ -3033,7 +3034,7 @@ func (x *ListStreamsResponse) GetNextPageToken() string {
 // CloseStreamRequest is the request for CloseStream.
 type CloseStreamRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 255 bytes of UTF-8 without control characters.
+	// 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// 0 to 255 bytes of UTF-8 without control characters.
 	Scope string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
@@ -3153,7 +3154,7 @@ func (x *CloseStreamResponse) GetAlreadyClosed() bool {
 // SealStreamRequest is the request for SealStream.
 type SealStreamRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 255 bytes of UTF-8 without control characters.
+	// 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// 0 to 255 bytes of UTF-8 without control characters.
 	Scope         string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
@@ -3269,6 +3270,7 @@ func (x *SealStreamResponse) GetAlreadySealed() bool {
 type Policy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The channel name or prefix, up to 255 bytes. May be empty only if prefix is true.
+	// Must not begin with "fanfare.".
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// If true, the policy applies to all channels whose name starts with channel.
 	Prefix bool `protobuf:"varint,2,opt,name=prefix,proto3" json:"prefix,omitempty"`

@@ -311,7 +311,7 @@ func (x *TaskClaim) GetLeaseToken() string {
 // EnqueueRequest is the request for Enqueue.
 type EnqueueRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 255 bytes of UTF-8 without control characters.
+	// 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// 1 to 255 bytes of UTF-8 without control characters.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`

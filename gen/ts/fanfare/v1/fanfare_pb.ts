@@ -123,7 +123,7 @@ export const FrameSchema: GenMessage<Frame> = /*@__PURE__*/
  */
 export type FrameInput = Message<"fanfare.v1.FrameInput"> & {
   /**
-   * 1 to 255 bytes of UTF-8 without control characters.
+   * 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
    *
    * @generated from field: string channel = 1;
    */
@@ -163,6 +163,7 @@ export type FrameInput = Message<"fanfare.v1.FrameInput"> & {
   /**
    * At most 32 entries and 8 KiB of valid UTF-8. Names must be non-empty and free of
    * control characters. Values must not contain U+0000.
+   * Names that begin with "fanfare." are reserved.
    *
    * @generated from field: map<string, string> headers = 6;
    */
@@ -466,7 +467,7 @@ export const ErrorSchema: GenMessage<Error> = /*@__PURE__*/
  */
 export type SubscribeRequest = Message<"fanfare.v1.SubscribeRequest"> & {
   /**
-   * 1 to 255 bytes of UTF-8 without control characters.
+   * 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
    *
    * @generated from field: string channel = 1;
    */
@@ -1207,7 +1208,7 @@ export const EndedSchema: GenMessage<Ended> = /*@__PURE__*/
  */
 export type ReadFramesRequest = Message<"fanfare.v1.ReadFramesRequest"> & {
   /**
-   * 1 to 255 bytes of UTF-8 without control characters.
+   * 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
    *
    * @generated from field: string channel = 1;
    */
@@ -1307,7 +1308,7 @@ export const ReadFramesResponseSchema: GenMessage<ReadFramesResponse> = /*@__PUR
  */
 export type GetStreamRequest = Message<"fanfare.v1.GetStreamRequest"> & {
   /**
-   * 1 to 255 bytes of UTF-8 without control characters.
+   * 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
    *
    * @generated from field: string channel = 1;
    */
@@ -1506,7 +1507,7 @@ export const ListStreamsResponseSchema: GenMessage<ListStreamsResponse> = /*@__P
  */
 export type CloseStreamRequest = Message<"fanfare.v1.CloseStreamRequest"> & {
   /**
-   * 1 to 255 bytes of UTF-8 without control characters.
+   * 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
    *
    * @generated from field: string channel = 1;
    */
@@ -1570,7 +1571,7 @@ export const CloseStreamResponseSchema: GenMessage<CloseStreamResponse> = /*@__P
  */
 export type SealStreamRequest = Message<"fanfare.v1.SealStreamRequest"> & {
   /**
-   * 1 to 255 bytes of UTF-8 without control characters.
+   * 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
    *
    * @generated from field: string channel = 1;
    */
@@ -1632,6 +1633,7 @@ export const SealStreamResponseSchema: GenMessage<SealStreamResponse> = /*@__PUR
 export type Policy = Message<"fanfare.v1.Policy"> & {
   /**
    * The channel name or prefix, up to 255 bytes. May be empty only if prefix is true.
+   * Must not begin with "fanfare.".
    *
    * @generated from field: string channel = 1;
    */

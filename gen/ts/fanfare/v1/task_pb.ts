@@ -165,7 +165,7 @@ export const TaskClaimSchema: GenMessage<TaskClaim> = /*@__PURE__*/
  */
 export type EnqueueRequest = Message<"fanfare.v1.EnqueueRequest"> & {
   /**
-   * 1 to 255 bytes of UTF-8 without control characters.
+   * 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
    *
    * @generated from field: string channel = 1;
    */
