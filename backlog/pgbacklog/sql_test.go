@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -84,10 +85,34 @@ func TestSQLPublish_Transactional(t *testing.T) {
 
 	var epoch, sequence uint64
 	var alreadyClosed bool
-	require.NoError(t, appConn.QueryRow(t.Context(), "select * from fanfare.close_stream('orders', '')").Scan(&epoch, &sequence, &alreadyClosed))
+	require.NoError(t, appConn.QueryRow(t.Context(), "select epoch, sequence, already_closed from fanfare.close_stream('orders', '')").Scan(&epoch, &sequence, &alreadyClosed))
 	last := (backlog.Position{Epoch: epoch, Sequence: sequence})
 	require.Equal(t, result.Streams[0].State.Head, last)
 	require.False(t, alreadyClosed)
+}
+
+func TestSQL_ReturnsPositionAsText(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	conn := pgtest.Dial(t, s.url)
+	position := func(call string) string { return pgtest.Query[string](t, conn, "select position from fanfare."+call) }
+	var head string
+	for _, call := range []string{
+		"publish('c', '', 'x')", "publish_json('c', '', '1')", "publish_bytes('c', '', 'x')",
+		"publish_batch('{c}', array[''], '{x}')", "publish_batch_bytes('{c}', array[''], '{x}')", "seal_stream('c', '')",
+	} {
+		got := position(call)
+		result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: backlog.StreamName{Channel: "c"}}})
+		require.NoError(t, err)
+		head = result.Streams[0].State.Head.String()
+		require.Equal(t, head, got, call)
+	}
+	_, err := conn.Exec(t.Context(), "select fanfare.publish('c', '', 'after the seal')")
+	var pgErr *pgconn.PgError
+	require.ErrorAs(t, err, &pgErr)
+	require.Equal(t, head, pgtest.Query[string](t, conn, "select $1::text::json->>'position'", pgErr.Detail))
+	require.Equal(t, head, position("close_stream('c', '')"))
+	require.Equal(t, "0-0", position("close_stream('missing', '')"))
 }
 
 // A publish records the stream's head (its newest position) with an UPDATE. If that

@@ -95,9 +95,9 @@ func TestTaskSQL_EnqueueAndComplete(t *testing.T) {
 		assert.Empty(t, s.claimOne(t).UniqueKey)
 	}
 
-	const enqueueWithOptionsSQL = `select fanfare.enqueue('c', 'g', '', headers => '{"a":"b"}', delay => '1 day', max_attempts => 3, unique_key => 'k')`
-	id := pgtest.Query[int64](t, appConn, enqueueWithOptionsSQL)
-	require.Equal(t, id, pgtest.Query[int64](t, appConn, enqueueWithOptionsSQL))
+	const enqueueWithOptionsSQL = `fanfare.enqueue('c', 'g', '', headers => '{"a":"b"}', delay => '1 day', max_attempts => 3, unique_key => 'k')`
+	id := pgtest.Query[int64](t, appConn, "select task_id from "+enqueueWithOptionsSQL+" where not duplicate")
+	require.Equal(t, id, pgtest.Query[int64](t, appConn, "select task_id from "+enqueueWithOptionsSQL+" where duplicate"))
 	tasks, _, err := s.ListTasks(t.Context(), backlog.TaskFilter{State: backlog.TaskWaiting, Limit: 10})
 	require.NoError(t, err)
 	require.Len(t, tasks, 1)
@@ -182,13 +182,13 @@ func TestTaskSQL_InsertCannotHarmOtherTasks(t *testing.T) {
 func TestTaskSQL_DuplicateDefersClaim(t *testing.T) {
 	t.Parallel()
 	s, ctx := openStore(t), t.Context()
-	const enqueueSQL = `select fanfare.enqueue('c', 'g', '', delay => '1 hour', unique_key => 'k')`
-	id := query[int64](t, s.url, `select fanfare.enqueue('c', 'g', '', unique_key => 'k')`)
+	const enqueueSQL = `select task_id from fanfare.enqueue('c', 'g', '', delay => '1 hour', unique_key => 'k')`
+	id := query[int64](t, s.url, `select task_id from fanfare.enqueue('c', 'g', '', unique_key => 'k')`)
 	appConn := pgtest.Dial(t, s.url)
 	pgtest.Exec(t, appConn, "listen fanfare_fanfare_tasks")
 	pgtest.Exec(t, appConn, "begin")
 	require.Equal(t, id, pgtest.Query[int64](t, appConn, enqueueSQL))
-	require.Equal(t, id, query[int64](t, s.url, `select fanfare.enqueue('c', 'g', '', unique_key => 'k', notify => false)`), "duplicates must not wait for each other")
+	require.Equal(t, id, query[int64](t, s.url, `select task_id from fanfare.enqueue('c', 'g', '', unique_key => 'k', notify => false)`), "duplicates must not wait for each other")
 	claims, _, err := s.ClaimTasks(ctx, testGroup, 1, time.Hour)
 	require.NoError(t, err)
 	require.Empty(t, claims)
@@ -213,7 +213,7 @@ func TestTaskSQL_DuplicateDefersClaim(t *testing.T) {
 func TestTaskSQL_EnqueueDuringClaim(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	const enqueueSQL = `select fanfare.enqueue('c', 'g', '', unique_key => 'k', release_key_on_claim => true)`
+	const enqueueSQL = `select task_id from fanfare.enqueue('c', 'g', '', unique_key => 'k', release_key_on_claim => true)`
 	s.execute(t, enqueueSQL)
 	replicaConn, appConn := pgtest.Dial(t, s.url), pgtest.Dial(t, s.url)
 	pgtest.Exec(t, replicaConn, "begin; select from fanfare.tasks for update") // a claim's first step

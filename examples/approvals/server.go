@@ -49,7 +49,7 @@ func (s *server) advance(ctx context.Context, tx pgx.Tx, e expense) (progress st
 	if step := len(e.ApprovedBy); step < len(approverGroups) {
 		var taskID int64
 		err = tx.QueryRow(ctx, `insert into approvals.checkpoints (task_id, state)
-			values (fanfare.enqueue('expenses', $1, $2), $3) returning task_id`, approverGroups[step], e.Description, e).Scan(&taskID)
+			select task_id, $3 from fanfare.enqueue('expenses', $1, $2) returning task_id`, approverGroups[step], e.Description, e).Scan(&taskID)
 		progress = fmt.Sprintf("waiting for %s (task %d)", approverGroups[step], taskID)
 	} else {
 		_, err = tx.Exec(ctx, `insert into approvals.payments values ($1, $2)`, e.Description, e.ApprovedBy)

@@ -110,7 +110,7 @@ func TestTaskService_NotificationsShareListenConnection(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
 	conn, stream := fx.dialSQL(), fx.openIdleWorker(time.Hour)
-	receiveClaim(t, stream, pgtest.Query[int64](t, conn, `select fanfare.enqueue('jobs', 'emails', 'x')`))
+	receiveClaim(t, stream, pgtest.Query[int64](t, conn, `select task_id from fanfare.enqueue('jobs', 'emails', 'x')`))
 	connections, err := fx.db.ListenerConnections(fx.ctx)
 	require.NoError(t, err)
 	require.Equal(t, map[string]int{"fanfare-listen/" + fx.replicaB.Instance: 1}, connections)

@@ -308,7 +308,9 @@ create or replace function _raise_status(p_index int, p_status publish_status, p
   p_sequence bigint) returns void
 language plpgsql immutable as $$
 declare
-  v_detail text := json_build_object('index', p_index, 'status', p_status, 'epoch', p_epoch, 'sequence', p_sequence);
+  v_detail text := json_build_object('index', p_index, 'status', p_status,
+    'position', format('%s-%s', coalesce(p_epoch, 0), coalesce(p_sequence, 0)),
+    'epoch', p_epoch, 'sequence', p_sequence);
 begin
   case p_status
     when 'key_conflict' then raise exception using errcode = 'FN001', detail = v_detail,

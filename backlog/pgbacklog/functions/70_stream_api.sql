@@ -108,7 +108,7 @@ end $$;
 create or replace function publish_bytes(channel text, scope text, payload bytea, content_type text default '',
   event_type text default '', headers jsonb default null, idempotency_key text default null,
   expected_sequence bigint default null, expected_epoch bigint default null, seal boolean default false,
-  out epoch bigint, out sequence bigint, out duplicate boolean)
+  out "position" text, out epoch bigint, out sequence bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 declare
   r record;
@@ -119,6 +119,7 @@ begin
   r := _publish_one('lane', null, channel collate "C", scope, payload, content_type, event_type,
     nullif(headers, '{}')::text, p_key => idempotency_key, p_expected => expected_sequence,
     p_expected_epoch => expected_epoch, p_seal => seal);
+  "position" := format('%s-%s', r.epoch, r.sequence);
   epoch := r.epoch;
   sequence := r.sequence;
   duplicate := r.status = 'duplicate';
@@ -153,7 +154,7 @@ create or replace function publish_batch_bytes(channels text[], scopes text[], p
   content_types text[] default null, event_types text[] default null, headers jsonb[] default null,
   idempotency_keys text[] default null, expected_sequences bigint[] default null, expected_epochs bigint[] default null,
   seals boolean[] default null)
-returns table (epoch bigint, sequence bigint, duplicate boolean)
+returns table ("position" text, epoch bigint, sequence bigint, duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 declare
   v_frame_count int := coalesce(cardinality(channels), 0);
@@ -207,7 +208,7 @@ begin
       p_key => idempotency_keys, p_expected => expected_sequences, p_expected_epoch => expected_epochs,
       p_seal => seals);
   return query
-    select u.epoch, u.sequence, u.status = 'duplicate'
+    select format('%s-%s', u.epoch, u.sequence), u.epoch, u.sequence, u.status = 'duplicate'
       from unnest(r.epoch, r.sequence, r.status) u(epoch, sequence, status);
 end $$;
 
@@ -219,10 +220,10 @@ end $$;
 create or replace function publish(channel text, scope text, payload text, content_type text default '',
   event_type text default '', headers jsonb default null, idempotency_key text default null,
   expected_sequence bigint default null, expected_epoch bigint default null, seal boolean default false,
-  out epoch bigint, out sequence bigint, out duplicate boolean)
+  out "position" text, out epoch bigint, out sequence bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 begin
-  select * into epoch, sequence, duplicate
+  select * into "position", epoch, sequence, duplicate
     from publish_bytes(channel, scope, convert_to(payload, 'UTF8'), content_type, event_type, headers, idempotency_key,
                        expected_sequence, expected_epoch, seal);
 end $$;
@@ -230,10 +231,11 @@ end $$;
 create or replace function publish_json(channel text, scope text, payload jsonb,
   content_type text default 'application/json', event_type text default '', headers jsonb default null,
   idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
-  seal boolean default false, out epoch bigint, out sequence bigint, out duplicate boolean)
+  seal boolean default false,
+  out "position" text, out epoch bigint, out sequence bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 begin
-  select * into epoch, sequence, duplicate
+  select * into "position", epoch, sequence, duplicate
     from publish_bytes(channel, scope, convert_to(payload::text, 'UTF8'), content_type, event_type, headers,
                        idempotency_key, expected_sequence, expected_epoch, seal);
 end $$;
@@ -249,7 +251,7 @@ create or replace function publish_batch(channels text[], scopes text[], payload
   content_types text[] default null, event_types text[] default null, headers jsonb[] default null,
   idempotency_keys text[] default null, expected_sequences bigint[] default null, expected_epochs bigint[] default null,
   seals boolean[] default null)
-returns table (epoch bigint, sequence bigint, duplicate boolean)
+returns table ("position" text, epoch bigint, sequence bigint, duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 begin
   return query select * from publish_batch_bytes(channels, scopes,
@@ -258,10 +260,10 @@ begin
 end $$;
 
 -- Closes a stream in the caller's transaction. Subscribers receive the remaining frames
--- and then the close. Returns the last position, or (0, 0) if the stream does not exist.
+-- and then the close. Returns the last position, or 0-0 if the stream does not exist.
 -- Error: FN002 if the head's epoch differs from expected_epoch.
 create or replace function close_stream(channel text, scope text, expected_epoch bigint default null,
-  out epoch bigint, out sequence bigint, out already_closed boolean)
+  out "position" text, out epoch bigint, out sequence bigint, out already_closed boolean)
 language plpgsql volatile security definer set search_path from current as $$
 declare
   r record;
@@ -269,24 +271,26 @@ begin
   perform _check_text('channel', channel, 1, 255);
   perform _check_text('scope', scope, 0, 255);
   select * into strict r from _close(channel collate "C", scope, expected_epoch, null);
+  "position" := format('%s-%s', r.epoch, r.sequence);
   epoch := r.epoch;
   sequence := r.sequence;
   already_closed := r.outcome = 'already_closed';
   if r.outcome = 'epoch_mismatch' then
     raise exception using errcode = 'FN002',
-      message = format('fanfare: expected epoch mismatch: stream head is %s-%s', epoch, sequence);
+      message = format('fanfare: expected epoch mismatch: stream head is %s', "position");
   end if;
 end $$;
 
 -- Seals a stream in the caller's transaction. Frames that fanfare.send has queued for the
 -- stream are published first. The stream keeps its frames and accepts no more. Returns the
 -- last position. Error: 22023 invalid argument.
-create or replace function seal_stream(channel text, scope text, out epoch bigint, out sequence bigint,
-  out already_sealed boolean)
+create or replace function seal_stream(channel text, scope text,
+  out "position" text, out epoch bigint, out sequence bigint, out already_sealed boolean)
 language plpgsql volatile security definer set search_path from current as $$
 begin
   perform _check_text('channel', channel, 1, 255), _check_text('scope', scope, 0, 255);
   select * into epoch, sequence, already_sealed from _seal(channel collate "C", scope, null);
+  "position" := format('%s-%s', epoch, sequence);
 end $$;
 
 -- Raises 22023 for an interval outside the range that policies allow.

@@ -1,17 +1,17 @@
 -- The task functions that applications call.
 
 -- Enqueues a task in the caller's transaction and returns the task's ID. If the group already
--- has an unfinished task with the same unique key, returns that task's ID instead, and that task
--- cannot be claimed until the transaction ends. Raises SQLSTATE 22023 for an invalid argument.
+-- has an unfinished task with the same unique key, returns that task's ID with duplicate set, and
+-- that task cannot be claimed until the transaction ends. Raises SQLSTATE 22023 for an invalid
+-- argument.
 create or replace function enqueue_bytes(channel text, group_name text, payload bytea, content_type text default '',
   headers jsonb default null, delay interval default '0', max_attempts int default 10, unique_key text default null,
-  release_key_on_claim boolean default false, notify boolean default true) returns bigint
+  release_key_on_claim boolean default false, notify boolean default true, out task_id bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 #variable_conflict use_column
 declare
   v_now     timestamptz := clock_timestamp();
   v_seconds numeric := coalesce(extract(epoch from delay), 0);
-  v_id      bigint;
   v_due     timestamptz;
 begin
   perform _check_frame(channel collate "C", '', payload, content_type, '', headers),
@@ -35,34 +35,36 @@ begin
       v_now + make_interval(secs => v_seconds), coalesce(max_attempts, 10), nullif(unique_key collate "C", ''),
       coalesce(release_key_on_claim, false))
     on conflict (channel, group_name, unique_key) where unique_key is not null and finished is null do nothing
-    returning id, due into v_id, v_due;
+    returning id, due into task_id, v_due;
+    duplicate := not found;
     exit when found;
-    select t.id, t.due into v_id, v_due from _lock_task_by_key(channel collate "C", group_name, unique_key) t;
-    exit when v_id is not null;
+    select t.id, t.due into task_id, v_due from _lock_task_by_key(channel collate "C", group_name, unique_key) t;
+    exit when task_id is not null;
   end loop;
   -- A duplicate needs a notification too, because claims skip the task while it is locked.
   if notify is not false and v_due <= clock_timestamp() then
     perform _wake('_tasks', group_name);
   end if;
-  return v_id;
 end $$;
 
 create or replace function enqueue(channel text, group_name text, payload text, content_type text default '',
   headers jsonb default null, delay interval default '0', max_attempts int default 10, unique_key text default null,
-  release_key_on_claim boolean default false, notify boolean default true) returns bigint
+  release_key_on_claim boolean default false, notify boolean default true, out task_id bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 begin
-  return enqueue_bytes(channel, group_name, convert_to(payload, 'UTF8'), content_type, headers, delay, max_attempts,
+  select * into task_id, duplicate
+    from enqueue_bytes(channel, group_name, convert_to(payload, 'UTF8'), content_type, headers, delay, max_attempts,
                        unique_key, release_key_on_claim, notify);
 end $$;
 
 create or replace function enqueue_json(channel text, group_name text, payload jsonb,
   content_type text default 'application/json', headers jsonb default null, delay interval default '0',
   max_attempts int default 10, unique_key text default null, release_key_on_claim boolean default false,
-  notify boolean default true) returns bigint
+  notify boolean default true, out task_id bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 begin
-  return enqueue_bytes(channel, group_name, convert_to(payload::text, 'UTF8'), content_type, headers, delay,
+  select * into task_id, duplicate
+    from enqueue_bytes(channel, group_name, convert_to(payload::text, 'UTF8'), content_type, headers, delay,
                        max_attempts, unique_key, release_key_on_claim, notify);
 end $$;
 
