@@ -51,7 +51,7 @@ func TestREST_ServesUnaryRPCs(t *testing.T) {
 	for _, body := range []string{
 		`{"policy": {"channel": "c", "backlog": "7"}}`,
 		`{"policy": {"channel": "c", "retention_age": "60s"}}`,
-		`{"policy": {"channel": "other"}, "update_mask": "backlog"}`,
+		`{"policy": {"channel": "c"}, "update_mask": "retention_age,stream_retention"}`,
 	} {
 		require.Equal(t, 200, send(t, api+"/policy", body, withMethod(http.MethodPatch)).status, body)
 	}
