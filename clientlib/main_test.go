@@ -187,7 +187,6 @@ type fakeServer struct {
 	// onPublish, if set, decides whether a Publish, PublishBatch or Enqueue attempt fails.
 	// Attempts are numbered from 1.
 	onPublish     func(ctx context.Context, attempt int) error
-	noSession     bool
 	serverOptions []grpc.ServerOption
 	dialOptions   []grpc.DialOption
 

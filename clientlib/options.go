@@ -71,8 +71,8 @@ func newConfig(options []Option) config {
 
 // WithSession multiplexes the client's subscriptions over one Session RPC, which is more
 // efficient for clients with hundreds of subscriptions. A slow consumer pauses only its
-// own subscription. If the server does not implement Session, the client falls back to
-// one Subscribe RPC per subscription.
+// own subscription. The server sends each subscription its own copy of a frame, even if
+// several subscriptions are on the same stream.
 func WithSession() Option { return func(c *config) { c.multiplexed = true } }
 
 // WithBackoff sets the range of retry delays. The first delay is random between minDelay

@@ -38,8 +38,6 @@ type session struct {
 	mu      sync.Mutex
 	members map[*member]struct{}
 	running bool
-	// unsupported is true once a server has returned UNIMPLEMENTED.
-	unsupported bool
 
 	// The remaining fields describe the current RPC.
 
@@ -78,11 +76,7 @@ const (
 // member is a subscription in a session. The session's mutex guards it.
 type member struct {
 	*Subscription
-	// runStandalone starts a dedicated Subscribe RPC. It returns false if the client is
-	// closed.
-	runStandalone func() bool
-	// stopAfterFunc unregisters the context callback that calls session.leave. It
-	// returns false if the callback has already started.
+	// stopAfterFunc unregisters the context callback that calls session.leave.
 	stopAfterFunc func() bool
 	retry         retryPolicy
 	phase         phase
@@ -98,11 +92,11 @@ func newSession(c *Client) *session {
 }
 
 // join adds sub to the session until ctx is done. It returns false if the client is
-// closed or the server does not support sessions.
+// closed.
 func (s *session) join(ctx context.Context, sub *Subscription) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.unsupported || s.client.isClosed() {
+	if s.client.isClosed() {
 		return false
 	}
 	if !s.running {
@@ -111,7 +105,6 @@ func (s *session) join(ctx context.Context, sub *Subscription) bool {
 		}
 	}
 	m := &member{Subscription: sub, retry: s.client.newRetryPolicy()}
-	m.runStandalone = func() bool { return s.client.spawn(ctx, m.run) }
 	sub.sendCredit = func() { s.queueCredit(m) }
 	s.members[m] = struct{}{}
 	m.stopAfterFunc = context.AfterFunc(ctx, func() { s.leave(m, context.Cause(ctx)) })
@@ -299,22 +292,6 @@ func (s *session) endAll(err error, discard bool) {
 	}
 }
 
-// fallBackToSubscribeRPCs permanently switches to one Subscribe RPC per subscription.
-func (s *session) fallBackToSubscribeRPCs() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.unsupported = true
-	for m := range s.members {
-		if !m.stopAfterFunc() {
-			continue // session.leave will remove the member
-		}
-		s.removeLocked(m)
-		if !m.runStandalone() {
-			m.abort(ErrClosed)
-		}
-	}
-}
-
 func (s *session) empty() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -337,7 +314,7 @@ func (s *session) recipientsLocked(ids []uint32) []*member {
 }
 
 // run keeps a Session RPC open while there are members. It returns when the client is
-// closed or the server turns out not to support sessions.
+// closed.
 func (s *session) run(ctx context.Context) {
 	r := s.client.newRetryPolicy()
 	for s.awaitMember(ctx) {
@@ -345,11 +322,6 @@ func (s *session) run(ctx context.Context) {
 		interrupted := s.endCall()
 		if ctx.Err() != nil {
 			break
-		}
-		if e.Code == codes.Unimplemented {
-			s.client.logger.Info("server does not support Session; using one Subscribe RPC per subscription")
-			s.fallBackToSubscribeRPCs()
-			return
 		}
 		if e.RetryIn == 0 {
 			e.RetryIn = s.retryIn

@@ -30,9 +30,6 @@ type sessionCall struct {
 }
 
 func (s *fakeServer) Session(stream fanfarev1.FanfareService_SessionServer) error {
-	if s.noSession {
-		return plainError(codes.Unimplemented)
-	}
 	call := &sessionCall{s.newCall(stream), stream}
 	s.calls <- call
 	return call.wait()
@@ -90,15 +87,13 @@ func newFakeSession(t *testing.T, options ...clientlib.Option) (*fakeServer, *cl
 	return server, server.client(t, append(options, clientlib.WithSession())...)
 }
 
-func TestSession_FallsBackToSubscribe(t *testing.T) {
+func TestSession_PermanentErrorEndsSubscriptions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		server := &fakeServer{noSession: true}
-		c := server.client(t, clientlib.WithSession())
-		for range 2 { // before and after the client sees UNIMPLEMENTED
+		server, c := newFakeSession(t)
+		for range 2 { // a later subscription opens a new session
 			r := subscribe(t, c, "s", clientlib.Oldest())
-			server.acceptSubscribe(1)
-			r.expect("subscribed after 0", "1 1") // a frame is written as "SEQUENCE PAYLOAD"
-			require.NoError(t, r.Close())
+			server.acceptSession().end(plainError(codes.Unimplemented))
+			requireCode(t, r.drain(), codes.Unimplemented)
 		}
 	})
 }

@@ -13,8 +13,7 @@ import (
 // message and a field: framePayload is the number of Frame.payload. Tests check that the
 // encoders produce the same bytes as the generated code.
 const (
-	responseFrames          = 1  // SubscribeResponse.frames and SessionResponse.frames
-	responseSubscriptionIDs = 15 // SessionResponse.subscription_ids
+	responseFrames = 1 // SubscribeResponse.frames and SessionResponse.frames
 
 	framePosition    = 1
 	framePayload     = 2

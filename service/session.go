@@ -19,42 +19,33 @@ import (
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
-const (
-	// maxIDsPerMessage limits the subscription IDs in one response, so that their encoding
-	// fits in grpcsend.MaxSuffixBytes. If a frame is for more subscriptions than this, it
-	// is repeated in several responses.
-	maxIDsPerMessage = 1024
-	// maxControlQueueSize limits the size of the session.control queue, as measured by
-	// responseWeight. At the limit, the session stops reading requests.
-	maxControlQueueSize = 1024
-)
+// maxControlQueueSize limits the size of the session.control queue, as measured by
+// responseWeight. At the limit, the session stops reading requests.
+const maxControlQueueSize = 1024
 
 // session holds the state of a Session call, which carries many subscriptions. Each
-// subscription is called a member. Members that are at the same position in the same
-// stream form a subscriptionGroup and share their responses.
+// subscription is called a member.
 //
 // One goroutine handles the client's requests. The session implements messageSource to
 // supply the callWriter with responses. Control responses (Unsubscribed, Ended and
-// Authenticated) go first, followed by one message per group in round-robin order.
+// Authenticated) go first, followed by one message per member in round-robin order.
 type session struct {
 	callWriter
 	requests grpc.BidiStreamingServer[fanfarev1.SessionRequest, fanfarev1.SessionResponse]
-	ready    groupQueue
+	ready    memberQueue
 	// controlSent wakes the request goroutine after a control response is sent.
 	controlSent chan struct{}
 
 	// callWriter.mu guards the fields below.
 
 	members shrinkingMap[uint32, *member]
-	// joinable holds, for each stream, the group that other groups may merge into.
-	joinable shrinkingMap[backlog.StreamName, *subscriptionGroup]
 	// control holds the control responses that are waiting to be sent. controlQueueSize is
 	// the sum of their weights; see responseWeight.
 	control          []*fanfarev1.SessionResponse
 	controlQueueSize int
 	// current is the delivery that has been fetched from the hub but not yet sent. If
-	// there is no such delivery, current.group is nil.
-	current groupDelivery
+	// there is no such delivery, current.member is nil.
+	current memberDelivery
 	// pendingKind is the kind of the writer's pending message.
 	pendingKind messageKind
 	// listenerDown is true if the latest Status notice sent to all subscriptions reported
@@ -73,9 +64,9 @@ const (
 	kindDelivery
 )
 
-// groupDelivery is a hub delivery together with the group that fetched it.
-type groupDelivery struct {
-	group *subscriptionGroup
+// memberDelivery is a hub delivery together with the member that fetched it.
+type memberDelivery struct {
+	member *member
 	hub.Delivery
 	// broadcast is true if the delivery applies to all of the session's subscriptions.
 	broadcast bool
@@ -108,10 +99,10 @@ func (s *session) closeAll() {
 	s.endLocked(nil)
 	s.server.usedSlots.Add(-int64(len(s.members.entries)))
 	for _, m := range s.members.entries {
-		m.group.sub.Close()
+		m.sub.Close()
 		m.account.Release(limits.QuotaSubscriptions)
 	}
-	s.members, s.joinable, s.control, s.current = shrinkingMap[uint32, *member]{}, shrinkingMap[backlog.StreamName, *subscriptionGroup]{}, nil, groupDelivery{}
+	s.members, s.control, s.current = shrinkingMap[uint32, *member]{}, nil, memberDelivery{}
 }
 
 func (s *session) fail(err error) {
@@ -183,7 +174,7 @@ func (s *session) prepareNextLocked() bool {
 			s.setMessageLocked(s.control[0])
 			s.pendingKind = kindControl
 			return true
-		case s.current.group != nil:
+		case s.current.member != nil:
 			s.setDeliveryLocked()
 			return true
 		case s.closeErr != nil:
@@ -197,11 +188,11 @@ func (s *session) prepareNextLocked() bool {
 			s.setNoticeLocked(sessionHeartbeatProto())
 			return true
 		}
-		g := s.ready.pop()
-		if g == nil {
+		m := s.ready.pop()
+		if m == nil {
 			return false
 		}
-		s.pollGroupLocked(g)
+		s.pollMemberLocked(m)
 	}
 }
 
@@ -219,32 +210,32 @@ func (s *session) setDeliveryLocked() {
 		s.setMessageLocked(noticeProto(delivery.Notice))
 	}
 	if !delivery.broadcast {
-		s.pending.Suffix = delivery.group.encodeIDs()
+		s.pending.Suffix = &delivery.member.encodedID
 	}
 	s.pendingKind = kindDelivery
 }
 
-// pollGroupLocked fetches g's next delivery, if any, into s.current.
-func (s *session) pollGroupLocked(g *subscriptionGroup) {
-	if g.isEmpty() {
-		return // the group ended or merged after it was queued
+// pollMemberLocked fetches m's next delivery, if any, into s.current.
+func (s *session) pollMemberLocked(m *member) {
+	if m.removed {
+		return // the member ended after it was queued
 	}
-	d, ok, err := g.nextDelivery()
+	d, ok, err := m.nextDelivery()
 	switch {
 	case err != nil:
-		s.failGroupLocked(g, err)
+		s.failMemberLocked(m, err)
 	case !ok:
 	default:
-		s.current = groupDelivery{group: g, Delivery: d}
+		s.current = memberDelivery{member: m, Delivery: d}
 		if status, ok := d.Notice.(hub.Status); ok && !s.shouldSendStatusLocked(status) {
-			s.advanceGroupLocked()
+			s.advanceMemberLocked()
 		}
 	}
 }
 
 // shouldSendStatusLocked reports whether to send a Status notice to the client. The hub
-// delivers a copy of each notice to every group. The first copy is broadcast to all of
-// the session's subscriptions, so later copies are dropped. The exception is a group
+// delivers a copy of each notice to every member. The first copy is broadcast to all of
+// the session's subscriptions, so later copies are dropped. The exception is a member
 // that subscribed after a disconnect was broadcast: it missed the broadcast and needs
 // its own copy.
 func (s *session) shouldSendStatusLocked(status hub.Status) bool {
@@ -255,7 +246,7 @@ func (s *session) shouldSendStatusLocked(status hub.Status) bool {
 		s.current.broadcast = true
 		return true
 	}
-	return listenerDown && s.current.group.statusVersion == s.statusVersion
+	return listenerDown && s.current.member.statusVersion == s.statusVersion
 }
 
 func (s *session) onSentLocked() bool {
@@ -271,45 +262,41 @@ func (s *session) onSentLocked() bool {
 		default:
 		}
 	case kindDelivery:
-		s.advanceGroupLocked()
+		s.advanceMemberLocked()
 	default:
 		s.heartbeatDue = false
 	}
 	return true
 }
 
-// advanceGroupLocked updates the group of s.current after the delivery was sent or
-// skipped, and requeues the group if it may have more deliveries.
-func (s *session) advanceGroupLocked() {
-	g, d := s.current.group, s.current.Delivery
-	s.current = groupDelivery{}
+// advanceMemberLocked updates the member of s.current after the delivery was sent or
+// skipped, and requeues the member if it may have more deliveries.
+func (s *session) advanceMemberLocked() {
+	m, d := s.current.member, s.current.Delivery
+	s.current = memberDelivery{}
 	switch d.Notice.(type) {
 	case nil:
-		g.spendCredit(int64(s.pendingBytes))
+		if m.flowControlled {
+			m.credit -= int64(s.pendingBytes)
+		}
 	case hub.Subscribed:
-		g.statusVersion = s.statusVersion
-		s.mergeLocked(g, false)
+		m.statusVersion = s.statusVersion
 	case hub.Closed:
-		s.removeGroupLocked(g)
+		s.removeMemberLocked(m)
 	case hub.Status:
-		// If the two versions are equal, the group subscribed after the latest broadcast
-		// and may need its own Status notice. This group now knows the status, so
+		// If the two versions are equal, the member subscribed after the latest broadcast
+		// and may need its own Status notice. This member now knows the status, so
 		// give it an older version.
-		g.statusVersion = s.statusVersion - 1
+		m.statusVersion = s.statusVersion - 1
 	}
-	s.splitByCreditLocked(g)
-	switch {
-	case g.isEmpty():
-	case d.AtEnd:
-		s.mergeLocked(g, true)
-	default:
-		s.ready.push(g)
+	if !m.removed && !d.AtEnd {
+		s.ready.push(m)
 	}
 }
 
 func (s *session) startedLocked() bool { return true }
 
-func (s *session) discardLocked() { s.current = groupDelivery{} }
+func (s *session) discardLocked() { s.current = memberDelivery{} }
 
 func (s *session) queueHeartbeatLocked() { s.heartbeatDue = true }
 
@@ -330,7 +317,7 @@ func (s *session) queueControlLocked(response *fanfarev1.SessionResponse) {
 	s.controlQueueSize += responseWeight(response)
 	if n := len(s.control); n > 0 && response.GetUnsubscribed() != nil {
 		last := s.control[n-1]
-		if last.GetUnsubscribed() != nil && len(last.GetSubscriptionIds()) < maxIDsPerMessage {
+		if last.GetUnsubscribed() != nil {
 			last.SubscriptionIds = append(last.SubscriptionIds, response.GetSubscriptionIds()...)
 			return
 		}
@@ -406,11 +393,14 @@ func (s *session) addMemberLocked(r *fanfarev1.SessionSubscribe) error {
 		account.Release(limits.QuotaSubscriptions)
 		return serverLimitError(s.server.cfg.MaxSubscriptions)
 	}
-	m := &member{id: r.GetSubscriptionId(), account: account, flowControlled: r.Credit != nil, credit: int64(r.GetCredit())}
+	m := &member{
+		session: s, sub: s.server.hub.Subscribe(name, start), account: account,
+		id: r.GetSubscriptionId(), encodedID: encodeSubscriptionID(r.GetSubscriptionId()),
+		flowControlled: r.Credit != nil, credit: int64(r.GetCredit()),
+	}
 	s.members.set(m.id, m)
-	g := s.newGroupLocked(s.server.hub.Subscribe(name, start), m)
-	g.paused = !m.hasCredit()
-	g.wake()
+	m.sub.SetWake(m.wake)
+	m.wake()
 	return nil
 }
 
@@ -446,10 +436,10 @@ func (s *session) addCreditLocked(r *fanfarev1.SessionCredit) error {
 		s.queueEndedLocked(toRPCError(&backlog.LimitError{Field: "credit.bytes", Message: "must keep the total credit below 2^63"}), m.id)
 		return nil
 	}
-	m.credit += int64(r.GetBytes())
-	if m.group != s.current.group { // otherwise advanceGroupLocked does this after the send
-		s.splitByCreditLocked(m.group)
+	if m.credit <= 0 {
+		m.wake() // the hub does not wake a subscription that paused for lack of credit
 	}
+	m.credit += int64(r.GetBytes())
 	return nil
 }
 
@@ -460,11 +450,11 @@ func validateSubscriptionID(request string, id uint32) error {
 	return nil
 }
 
-func (s *session) queueEndedLocked(rpcErr *rpcError, ids ...uint32) {
+func (s *session) queueEndedLocked(rpcErr *rpcError, id uint32) {
 	s.server.callLog.logInBandError(s.stream.Context(), "session subscription failed", rpcErr)
 	s.queueControlLocked(&fanfarev1.SessionResponse{
 		Notice:          &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{Error: rpcErr.toProto()}},
-		SubscriptionIds: ids,
+		SubscriptionIds: []uint32{id},
 	})
 }
 
@@ -501,14 +491,10 @@ func (s *session) reauthenticate(ctx context.Context, r *fanfarev1.SessionAuthen
 
 // endForbiddenSubscriptionsLocked ends the subscriptions that the token does not allow.
 func (s *session) endForbiddenSubscriptionsLocked() {
-	forbidden := map[*subscriptionGroup]struct{}{}
 	for _, m := range s.members.entries {
-		if stream := m.group.sub.Stream(); !s.caller.Allows(auth.Subscribe, stream.Channel, stream.Scope) {
-			forbidden[m.group] = struct{}{}
+		if stream := m.sub.Stream(); !s.caller.Allows(auth.Subscribe, stream.Channel, stream.Scope) {
+			s.failMemberLocked(m, streamDeniedError(auth.Subscribe, stream))
 		}
-	}
-	for g := range forbidden {
-		s.failGroupLocked(g, streamDeniedError(auth.Subscribe, g.sub.Stream()))
 	}
 }
 

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"math"
 	"math/rand/v2"
-	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -238,9 +237,8 @@ func TestSession_RequestBackpressure(t *testing.T) {
 	})
 }
 
-// Frames need flow control credit, but notices do not. Subscriptions at the same position
-// in a stream form a group and receive frames in one shared message. A subscription that
-// runs out of credit leaves its group, and rejoins the group once it catches up.
+// Frames need flow control credit, but notices do not. A subscription that runs out of
+// credit pauses without affecting other subscriptions to the same stream.
 func TestSession_Credit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -272,13 +270,11 @@ func TestSession_Credit(t *testing.T) {
 		s.addCredit(4, 1<<20)
 		readFrameCounts()
 		fx.publish(name, 1)
-		s.readAll() // after this frame, all subscriptions are in one group
-		fx.publish(name, 1)
-		require.Len(t, s.readExactlyOne().GetSubscriptionIds(), 6)
+		require.Equal(t, []int{51, 51, 51, 51, 51, 51}, readFrameCounts())
 		s.addCredit(5, math.MaxInt64)
 		require.Equal(t, "credit.bytes", s.requireEnded(5).GetField())
 		for _, id := range []uint32{1, 2, 3, 4, 6} {
-			s.requireFrames(id, 52)
+			s.requireFrames(id, 51)
 		}
 		require.Equal(t, 5, fx.hub.Subscribers(name))
 	})
@@ -385,12 +381,12 @@ func TestSession_PanicIsIsolated(t *testing.T) {
 	})
 }
 
-// The hub gives each subscriptionGroup its own copy of a Status notice, but the session
-// sends only one group's copy to the client. If that group unsubscribes while the writer is
+// The hub gives each subscription its own copy of a Status notice, but the session
+// sends only one copy to the client. If that copy's subscription ends while the writer is
 // blocked, the notice must still be sent.
 func TestSession_StatusSurvivesUnsubscribe(t *testing.T) {
 	t.Parallel()
-	for survivor := range uint32(3) { // the session may have kept any group's copy
+	for survivor := range uint32(3) { // the session may have kept any subscription's copy
 		synctest.Test(t, func(t *testing.T) {
 			fx := newFixtureWithHub(t, hub.Config{StatusNotices: true}, nil)
 			s := fx.startSession(newConn())
@@ -580,95 +576,9 @@ func TestSession_SendsNeverBlock(t *testing.T) {
 	}
 }
 
-// Subscriptions share messages even if they started at different times.
-func TestSession_SharesLiveFrames(t *testing.T) {
+func TestSession_EncodedIDFitsInMaxSuffixBytes(t *testing.T) {
 	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		const members = 100
-		fx := newFixture(t, nil)
-		name := backlog.StreamName{Channel: "shared"}
-		s := fx.startSession(newConn())
-		for id := range uint32(members) {
-			s.subscribe(id+1, name)
-			if id%10 == 0 {
-				s.readAll()
-				fx.publish(name, 1)
-			}
-		}
-		s.readAll()
-		fx.publish(name, 1) // after this frame, all subscriptions are in one group
-		s.readAll()
-		for range 20 {
-			fx.publish(name, 1)
-			require.Len(t, s.readExactlyOne().GetSubscriptionIds(), members)
-		}
-		require.Equal(t, members, fx.hub.Subscribers(name))
-		for id := range uint32(members / 2) {
-			s.unsubscribe(id + 1)
-		}
-		s.readAll()
-		fx.publish(name, 1)
-		require.Len(t, s.readExactlyOne().GetSubscriptionIds(), members/2)
-		require.Equal(t, members/2, fx.hub.Subscribers(name))
-		for id := range uint32(members / 2) {
-			s.requireFrames(id+1+members/2, int(fx.head(name)))
-		}
-	})
-}
-
-func TestSession_SharesReplay(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		const frames = 100
-		fx := newFixture(t, nil)
-		fx.store.size = 5000
-		name := backlog.StreamName{Channel: "replay"}
-		fx.publish(name, frames)
-		s := fx.startSession(newConn())
-		resume := fx.pauseSends() // so that no subscription gets ahead of the others
-		for id := range uint32(10) {
-			s.subscribe(id+1, name)
-		}
-		synctest.Wait()
-		resume()
-		// Three frames fit in a message, so a shared replay needs about frames/3 messages.
-		// Ten separate replays would need ten times as many.
-		require.LessOrEqual(t, countFrameMessages(s.readAll()), frames/2)
-		for id := range uint32(10) {
-			s.requireFrames(id+1, frames)
-		}
-	})
-}
-
-func TestSession_EncodedIDsFitInMaxSuffixBytes(t *testing.T) {
-	t.Parallel()
-	g := &subscriptionGroup{members: slices.Repeat([]*member{{id: math.MaxUint32}}, maxIDsPerMessage)}
-	require.LessOrEqual(t, len(*g.encodeIDs()), grpcsend.MaxSuffixBytes)
-}
-
-func TestSession_LimitsIDsPerMessage(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		const members = 2*maxIDsPerMessage + 10
-		fx := newFixture(t, nil)
-		name := backlog.StreamName{Channel: "many"}
-		s := fx.startSession(newConn())
-		for id := range uint32(members) {
-			s.subscribe(id+1, name)
-		}
-		s.readAll()
-		for range 2 {
-			fx.publish(name, 1)
-			got := s.readAll()
-			require.Len(t, got, 3)
-			for _, r := range got {
-				require.LessOrEqual(t, len(r.GetSubscriptionIds()), maxIDsPerMessage)
-			}
-		}
-		for id := range uint32(members) {
-			s.requireFrames(id+1, 2)
-		}
-	})
+	require.LessOrEqual(t, len(encodeSubscriptionID(math.MaxUint32)), grpcsend.MaxSuffixBytes)
 }
 
 func TestSession_ControlResponsesOvertakeFrames(t *testing.T) {

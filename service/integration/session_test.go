@@ -31,8 +31,6 @@ type sessionCall struct {
 	// Heartbeat notices are omitted.
 	frames  map[int][]*fanfarev1.Frame
 	notices map[int][]*fanfarev1.SessionResponse
-	// frameMessages counts the responses that carried frames.
-	frameMessages int
 }
 
 func (fx *fixture) openSession(client fanfarev1.FanfareServiceClient) *sessionCall {
@@ -64,9 +62,6 @@ func (s *sessionCall) recv() error {
 	response, err := s.call.Recv()
 	if err != nil {
 		return err
-	}
-	if len(response.GetFrames()) > 0 {
-		s.frameMessages++
 	}
 	ids := response.GetSubscriptionIds()
 	if len(ids) == 0 {
@@ -195,31 +190,6 @@ func TestSession_OutageSendsGapPerSubscriptionAndStatusOnce(t *testing.T) {
 	for _, notice := range session.notices[0] {
 		require.NotNil(t, notice.GetStatus())
 	}
-}
-
-func TestSession_SharedFramesAreSentOnce(t *testing.T) {
-	parallel(t)
-	fx := newFixture(t, postgres(t))
-	const subscriptions, frames = 200, 6
-	session := fx.openSession(fx.replicaB.Client)
-	session.subscribe(slices.Repeat([]*fanfarev1.SubscribeRequest{live(testStream)}, subscriptions)...)
-	publishAndReceive := func(frame *fanfarev1.FrameInput) {
-		want := len(session.frames[1]) + 1
-		fx.publish(frame)
-		for id := 1; id <= subscriptions; id++ {
-			for len(session.frames[id]) < want {
-				require.NoError(t, session.recv())
-			}
-		}
-	}
-	publishAndReceive(durable(testStream, "first"))
-	require.EqualValues(t, subscriptions, fx.getStream(testStream).GetSubscribers())
-	session.frameMessages = 0
-	for _, size := range []int{1, 3000, 200_000} {
-		publishAndReceive(durable(testStream, paddedNumber(0, size)))
-		publishAndReceive(ephemeral(testStream, paddedNumber(0, size)))
-	}
-	require.Equal(t, frames, session.frameMessages)
 }
 
 func TestSession_EvictedAfterWriteTimeout(t *testing.T) {

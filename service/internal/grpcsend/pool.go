@@ -21,7 +21,7 @@ const (
 	// together with others. A larger message is sent alone.
 	MaxMessageBytes = 16 << 10
 	// MaxSuffixBytes is the largest Message.Suffix that a Stream may send.
-	MaxSuffixBytes = 5<<10 + 64
+	MaxSuffixBytes = 64
 	// MaxInFlight is the maximum number of unwritten messages per Stream.
 	MaxInFlight = 4
 )

@@ -239,9 +239,7 @@ func (s *stream) recordIfDroppedLocked(a *backlog.Announcement) {
 		return
 	}
 	switch known, ok := t.positionAt(p.Sequence); {
-	case p.Sequence > t.head.Sequence:
-		// Forget the highest announced sequence, which may come from this invalid announcement.
-		t.announcedSequence = 0
+	case p.Sequence > t.head.Sequence: // the store does not have the row
 	case p.Sequence <= min(t.base.Sequence, s.state.Floor): // retention deleted the row
 	case ok && known != p: // a failover lost the row, and another frame has its sequence
 	default:

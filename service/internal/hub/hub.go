@@ -320,12 +320,12 @@ func (h *Hub) acquire(name backlog.StreamName) *stream {
 	return s
 }
 
-// release drops n references. An unreferenced stream stays resident for Config.Linger.
-func (h *Hub) release(s *stream, n int) {
+// release drops a reference. An unreferenced stream stays resident for Config.Linger.
+func (h *Hub) release(s *stream) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	s.references -= n
-	h.subscribers -= n
+	s.references--
+	h.subscribers--
 	if s.references == 0 {
 		s.idleSince = time.Now()
 		h.idle = append(h.idle, idleStream{s, s.idleSince})

@@ -332,7 +332,7 @@ func (s *stream) finishLoad(load *streamLoad, session backlog.ListenSession, loa
 	if t := s.current; s.lastReadSessionID != 0 && s.lastReadSessionID != session.ID {
 		// Commits announced in the previous session may have been lost in a failover, so forget
 		// the sequences that were announced.
-		t.maxHeldSequence, t.announcedSequence = t.head.Sequence, 0
+		t.maxHeldSequence = t.head.Sequence
 	}
 	s.lastReadSessionID, s.origin = session.ID, session.Origin
 	s.lastUsed = time.Now()

@@ -192,7 +192,7 @@ func TestLoad_PrunesClosedSubscriptions(t *testing.T) {
 		fx.bus.disconnect() // no load can finish while the bus is disconnected
 		h := fx.hub
 		s := h.acquire(name)
-		defer h.release(s, 1)
+		defer h.release(s)
 		for range 10_000 {
 			sub := &Subscription{hub: h, stream: h.acquire(name)}
 			s.mu.Lock()

@@ -97,9 +97,6 @@ func (s *stream) handleAnnouncement(a *backlog.Announcement, atArrival arrivalSt
 // encoded, frame is that encoding. Otherwise frame is nil.
 func (s *stream) handleAnnouncementLocked(a *backlog.Announcement, frame *entry, atArrival arrivalState, hooks *wakeHooks) {
 	t, p := s.current, a.Frame.Position
-	if t != nil {
-		t.recordAnnouncement(a)
-	}
 	switch {
 	case t == nil:
 		s.holdLocked(a, frame, atArrival)
@@ -494,7 +491,6 @@ func (s *stream) createTailsLocked(l backlog.Loaded, newEntries []*entry, hooks 
 	}
 	s.current = newTail(l, newEntries)
 	s.current.maxHeldSequence = s.held.maxAnnouncedSequence(s.current.streamEpoch)
-	s.current.announcedSequence = s.current.maxHeldSequence
 	s.enforceLimitsLocked(s.current, hooks)
 	if l.State.Closed {
 		s.closeLocked(s.current, true, hooks)
@@ -525,7 +521,6 @@ func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*ent
 	t.epochAtSeqZero = loadedPositionAt(l, 0).Epoch
 	t.base, t.head = l.Before, l.Before
 	t.maxHeldSequence = s.held.maxAnnouncedSequence(t.streamEpoch)
-	t.announcedSequence = t.maxHeldSequence
 	t.backlogBase = l.State.Base.Sequence
 	t.add(newEntries)
 	s.hub.counters.loadedFrames.Add(t.head.Sequence - l.Before.Sequence)

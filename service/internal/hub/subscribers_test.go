@@ -139,7 +139,7 @@ func TestMaxLag_RandomOperations(t *testing.T) {
 			var subs []*subscriber
 			published := 0
 			for step := range 300 {
-				switch operation := random.IntN(6); {
+				switch operation := random.IntN(5); {
 				case operation == 0 || len(subs) == 0:
 					subs = append(subs, fx.subscribe(name, Oldest()))
 				case operation == 1:
@@ -149,11 +149,6 @@ func TestMaxLag_RandomOperations(t *testing.T) {
 					i := random.IntN(len(subs))
 					subs[i].sub.Close()
 					subs = append(subs[:i], subs[i+1:]...)
-				case operation == 3: // merge two subscriptions and split them again
-					a, b := subs[random.IntN(len(subs))], subs[random.IntN(len(subs))]
-					if a.sub.Join(b.sub) {
-						b.sub = a.sub.Split(1)
-					}
 				default:
 					_, _, err := subs[random.IntN(len(subs))].sub.TryNext(1)
 					require.NoError(t, err)

@@ -79,8 +79,6 @@ type Subscription struct {
 	// to 0 when the subscription moves to another tail. The subscription skips ephemeral
 	// frames that precede this sequence, because they were published before it started.
 	startSequence uint64
-	// extraMembers is the number of subscriptions merged into this one by Join.
-	extraMembers int
 }
 
 // Stream returns the name of the subscription's stream.
@@ -173,24 +171,19 @@ func (s *Subscription) ensureWakeupChannel() chan struct{} {
 	return s.wakeup
 }
 
-// Close ends the subscription, including all subscriptions merged into it by
-// [Subscription.Join]. It is idempotent.
+// Close ends the subscription. It is idempotent.
 func (s *Subscription) Close() {
-	if n := s.close(); n > 0 {
-		s.hub.release(s.stream, n)
+	if s.close() {
+		s.hub.release(s.stream)
 	}
 }
 
-// close ends the subscription and returns the number of stream references to release.
-func (s *Subscription) close() (references int) {
+// close ends the subscription. It returns false if the subscription was already closed.
+func (s *Subscription) close() bool {
 	s.stream.mu.Lock()
 	defer s.stream.mu.Unlock()
-	return s.closeLocked()
-}
-
-func (s *Subscription) closeLocked() (references int) {
 	if s.closed {
-		return 0
+		return false
 	}
 	s.closed = true
 	s.err = ErrSubscriptionClosed
@@ -208,7 +201,7 @@ func (s *Subscription) closeLocked() (references int) {
 	if s.wakeup != nil {
 		signal(s.wakeup)
 	}
-	return 1 + s.extraMembers
+	return true
 }
 
 // fail ends a subscription that could not start.
@@ -226,11 +219,10 @@ func (s *Subscription) fail(err error) {
 
 // countDeliveryLocked adds a delivery to the hub's statistics.
 func (s *Subscription) countDeliveryLocked(d *Delivery) {
-	members := uint64(1 + s.extraMembers)
 	if d.Notice == nil {
-		s.hub.counters.delivered.Add(members * uint64(len(d.Frames)))
+		s.hub.counters.delivered.Add(uint64(len(d.Frames)))
 	} else if gap, ok := d.Notice.(Gap); ok {
-		s.hub.counters.gaps[gap.Reason].Add(members)
+		s.hub.counters.gaps[gap.Reason].Add(1)
 	}
 }
 
@@ -661,101 +653,4 @@ func (c *frameCollector) collected() [][]byte {
 		return c.first.frame[:]
 	}
 	return c.frames
-}
-
-// Join merges other into s if both would receive identical deliveries from now on, and
-// reports whether it did. This lets a client session serve many subscribers with one
-// cursor. The merged subscriptions are called members, and each still counts as a
-// subscriber of the stream.
-//
-// On success other is closed without a call to its wake hook. Before calling Join, the
-// caller must have sent all earlier deliveries of s to its existing members.
-func (s *Subscription) Join(other *Subscription) bool {
-	if s == other || s.stream != other.stream {
-		return false
-	}
-	s.stream.mu.Lock()
-	defer s.stream.mu.Unlock()
-	if !s.canJoinLocked(other) {
-		return false
-	}
-	s.extraMembers += other.closeLocked()
-	return true
-}
-
-// canJoinLocked reports whether s and other will receive identical deliveries.
-func (s *Subscription) canJoinLocked(other *Subscription) bool {
-	t := s.tail
-	switch {
-	case s.err != nil || other.err != nil || t == nil:
-		return false
-	case s.subscribed != nil || other.subscribed != nil || s.pendingGap != nil || other.pendingGap != nil || s.repositioning || other.repositioning:
-		return false // s or other has its own notice pending
-	case t != other.tail || s.cursor != other.cursor || s.ephemeralID != other.ephemeralID || s.statusVersion != other.statusVersion:
-		return false
-	case s.caughtUp != other.caughtUp || !s.caughtUp && s.replayEnd != other.replayEnd:
-		return false
-	case s.startSequence == other.startSequence || s.hub.cfg.PollOnly:
-		return true
-	default:
-		// The subscriptions started at different sequences. An ephemeral frame committed
-		// between the two starts must reach only the earlier subscription, so they can merge
-		// only if no such frame is queued or still on its way to the hub.
-		//
-		// Announcements arrive in commit order. Once the later start sequence has been
-		// announced, all such frames have therefore arrived. Checking t.head would not prove
-		// this, because reads from the store also advance t.head.
-		return s.ephemeralID == t.ephemerals.lastID && t.announcedSequence >= max(s.startSequence, other.startSequence)
-	}
-}
-
-// Leave removes one member from a joined subscription. At least one member must remain.
-// To remove the last member, call Close.
-func (s *Subscription) Leave() {
-	s.stream.mu.Lock()
-	s.extraMembers--
-	s.stream.mu.Unlock()
-	s.hub.release(s.stream, 1)
-}
-
-// Split moves n members of a joined subscription to a new subscription at the same
-// position, which the caller must close. At least one member must remain in s. The new
-// subscription has no wake hook and is not woken before its first read.
-func (s *Subscription) Split(n int) *Subscription {
-	s.stream.mu.Lock()
-	defer s.stream.mu.Unlock()
-	s.extraMembers -= n
-	other := &Subscription{
-		hub:           s.hub,
-		stream:        s.stream,
-		tail:          s.tail,
-		subscribed:    s.subscribed,
-		cursor:        s.cursor,
-		ephemeralID:   s.ephemeralID,
-		replayEnd:     s.replayEnd,
-		caughtUp:      s.caughtUp,
-		closed:        s.closed,
-		statusVersion: s.statusVersion,
-		page:          s.page,
-		err:           s.err,
-		startSequence: s.startSequence,
-		extraMembers:  n - 1,
-	}
-	if s.subscriberIndex > 0 {
-		s.stream.subscribers.add(other)
-	}
-	if s.pendingGap != nil {
-		gap := *s.pendingGap
-		other.pendingGap = &gap
-	}
-	if other.tail != nil {
-		other.tail.readers++
-	}
-	if other.page != nil {
-		other.page.readers++
-	}
-	if s.repositioning {
-		other.repositionLocked()
-	}
-	return other
 }

@@ -79,10 +79,6 @@ type tail struct {
 	// closeReadAt is when a read first found the stream closed while frames were still
 	// being withheld.
 	closeReadAt time.Time
-	// announcedSequence is the highest sequence announced on the current LISTEN connection.
-	// Reads from the store do not advance it. Announcements arrive in commit order, so no
-	// ephemeral frame committed before that sequence is still in transit.
-	announcedSequence uint64
 	// closePosition is the position at which the stream was closed, if known. The close
 	// takes effect only once head reaches this position.
 	closePosition backlog.Position

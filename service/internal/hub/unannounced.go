@@ -69,15 +69,6 @@ func (t *tail) maxAnnouncedSequence() uint64 {
 	return max(t.head.Sequence, t.maxHeldSequence, t.ephemerals.maxPredecessorSeq)
 }
 
-// recordAnnouncement advances announcedSequence, the highest sequence announced on the
-// current LISTEN connection. Ephemeral frames are ignored, because they have no sequence of
-// their own and carry that of the preceding durable frame.
-func (t *tail) recordAnnouncement(a *backlog.Announcement) {
-	if t.streamEpoch != 0 && t.streamEpoch == a.StreamEpoch && a.Kind != backlog.AnnounceEphemeral {
-		t.announcedSequence = max(t.announcedSequence, a.Frame.Position.Sequence)
-	}
-}
-
 // maxAnnouncedSequence returns the highest sequence among the queued announcements of a
 // stream epoch that has no tail yet.
 func (h *heldQueue) maxAnnouncedSequence(streamEpoch uint64) (upTo uint64) {

@@ -126,7 +126,7 @@ type FanfareServiceClient interface {
 	Subscribe(ctx context.Context, in *SubscribeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SubscribeResponse], error)
 	// Session multiplexes many subscriptions over one call, for clients such as edge
 	// servers. Each subscription has a client-chosen ID and the same guarantees as
-	// Subscribe. A frame for several subscriptions is sent once, with all their IDs. A
+	// Subscribe. Each response lists the IDs of the subscriptions that it applies to. A
 	// failed subscription receives Ended and does not affect the others.
 	//
 	// The server processes requests in order. It gives notices priority over frames, but
@@ -441,7 +441,7 @@ type FanfareServiceServer interface {
 	Subscribe(*SubscribeRequest, grpc.ServerStreamingServer[SubscribeResponse]) error
 	// Session multiplexes many subscriptions over one call, for clients such as edge
 	// servers. Each subscription has a client-chosen ID and the same guarantees as
-	// Subscribe. A frame for several subscriptions is sent once, with all their IDs. A
+	// Subscribe. Each response lists the IDs of the subscriptions that it applies to. A
 	// failed subscription receives Ended and does not affect the others.
 	//
 	// The server processes requests in order. It gives notices priority over frames, but

@@ -1,0 +1,129 @@
+package service
+
+import (
+	"sync"
+	"sync/atomic"
+
+	"google.golang.org/protobuf/proto"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
+	"github.com/fanfare-io/fanfare/service/internal/hub"
+	"github.com/fanfare-io/fanfare/service/internal/limits"
+)
+
+// member is one subscription in a session. The session's mutex guards all fields except
+// queued.
+type member struct {
+	session *session
+	sub     *hub.Subscription
+	id      uint32
+	// encodedID is appended to each of the member's responses; see encodeSubscriptionID.
+	encodedID []byte
+	// account is the quota that the member counts against, even if the session later
+	// switches to another token.
+	account *limits.Account
+	// If flowControlled is true, credit is the number of bytes that the client has agreed to
+	// receive, and frames are sent only while credit is positive. A message larger than the
+	// remaining credit is still sent, so credit can become negative.
+	credit         int64
+	flowControlled bool
+	// removed is true once the subscription has ended. The member may still be in
+	// session.ready.
+	removed bool
+	// statusVersion tracks whether the member may need its own Status notice, because it
+	// subscribed after the session last broadcast a Status. In that case, statusVersion equals
+	// session.statusVersion. Once the member has been sent a Status, the values differ.
+	statusVersion uint32
+	// queued is true while the member is in session.ready.
+	queued atomic.Bool
+}
+
+// encodeSubscriptionID returns id as an encoded SessionResponse.subscription_ids field.
+func encodeSubscriptionID(id uint32) []byte {
+	b, _ := proto.Marshal(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{id}}) // integers always encode
+	return b
+}
+
+// wake schedules the member to be polled. The hub calls it when there is something to
+// deliver.
+func (m *member) wake() {
+	m.session.ready.push(m)
+	m.session.wake()
+}
+
+func (m *member) nextDelivery() (hub.Delivery, bool, error) {
+	if m.flowControlled && m.credit <= 0 {
+		return m.sub.TryNotice()
+	}
+	return m.sub.TryNext(grpcsend.MaxMessageBytes)
+}
+
+// removeMemberLocked ends m's subscription without notifying the client.
+func (s *session) removeMemberLocked(m *member) {
+	m.removed = true
+	m.sub.Close()
+	s.members.remove(m.id)
+	s.server.usedSlots.Add(-1)
+	m.account.Release(limits.QuotaSubscriptions)
+	// Discard m's unsent delivery, unless it is a broadcast that the other members must still
+	// receive.
+	if s.current.member == m && !s.current.broadcast {
+		s.current = memberDelivery{}
+	}
+}
+
+// failMemberLocked ends m's subscription and queues an Ended notice for it.
+func (s *session) failMemberLocked(m *member, err error) {
+	rpcErr := subscriptionError(m.sub, err)
+	s.removeMemberLocked(m)
+	s.queueEndedLocked(rpcErr, m.id)
+}
+
+// memberQueue is a round-robin queue of the members that may have a delivery.
+type memberQueue struct {
+	mu    sync.Mutex // guards woken
+	woken []*member
+	// round[next:] holds the members still to be polled in the current round.
+	// callWriter.mu guards both fields.
+	round []*member
+	next  int
+}
+
+// push adds m to the next round, unless it is already queued. It is safe for concurrent
+// use.
+func (q *memberQueue) push(m *member) {
+	if m.queued.Swap(true) {
+		return
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.woken = append(q.woken, m)
+}
+
+// pop returns the next member, or nil if the queue is empty.
+func (q *memberQueue) pop() *member {
+	if q.next == len(q.round) && !q.startRound() {
+		return nil
+	}
+	m := q.round[q.next]
+	q.round[q.next] = nil
+	q.next++
+	m.queued.Store(false)
+	return m
+}
+
+// startRound starts the next round and reports whether it has any members.
+func (q *memberQueue) startRound() bool {
+	const shrinkThreshold = 64
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.round, q.woken, q.next = q.woken, q.round[:0], 0
+	if len(q.round) > 0 {
+		return true
+	}
+	if cap(q.round) > shrinkThreshold || cap(q.woken) > shrinkThreshold {
+		q.round, q.woken = nil, nil
+	}
+	return false
+}
