@@ -22,7 +22,7 @@ func openWithSmallWAL(t *testing.T, log *testenv.Logs) *runningStore {
 	t.Helper()
 	s, err := open(t.Context(), Config{
 		Path: tempPath(t), Logger: log.Logger(), JanitorInterval: time.Hour,
-	}, &clock{})
+	}, time.Now)
 	require.NoError(t, err)
 	s.checkpoints.threshold = testCheckpointPages
 	return &runningStore{Store: s, stop: runStore(t, s)}

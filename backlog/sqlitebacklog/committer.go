@@ -24,10 +24,9 @@ type committer struct {
 	// claimUpdates holds workers' updates to the tasks that they have claimed, and queue holds
 	// all other items. Workers can therefore finish tasks even when queue is full.
 	queue, claimUpdates *commitqueue.Queue[*item]
-	// Only the goroutine that holds the store's single write connection may use statements
-	// and tx. Every transaction reuses tx to avoid allocations.
-	statements statements
-	tx         transaction
+	// Only the goroutine that holds the store's single write connection may use tx. Every
+	// transaction reuses tx to avoid allocations.
+	tx transaction
 	// failing is true from a failed transaction until the next successful write, so that
 	// an outage is logged once.
 	failing atomic.Bool
@@ -123,25 +122,10 @@ func (c *committer) fail(q *commitqueue.Queue[*item], items []*item, err error) 
 // write runs one transaction and, on success, leaves each item's result in the item.
 func (c *committer) write(ctx context.Context, conn *sql.Conn, items []*item) error {
 	return c.store.transact(ctx, conn, func() error {
-		err := conn.Raw(func(driverConn any) error {
-			if err := c.statements.prepare(ctx, driverConn); err != nil {
-				return err
-			}
-			c.tx.begin(c.store, &c.statements)
-			return c.tx.run(ctx, items)
-		})
-		if err != nil {
+		c.tx.begin(c.store, conn)
+		if err := c.tx.run(ctx, items); err != nil {
 			return err
 		}
-		return c.tx.trim(ctx, conn)
-	})
-}
-
-// closeStatements must be called before the write connection is closed.
-func (c *committer) closeStatements(conn *sql.Conn) {
-	// Raw fails only if the connection is already closed.
-	_ = conn.Raw(func(driverConn any) error {
-		c.statements.close(driverConn)
-		return nil
+		return c.tx.trim(ctx)
 	})
 }

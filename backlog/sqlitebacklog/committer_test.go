@@ -285,7 +285,6 @@ func TestCommitter_PreparesStatementsAfterReconnect(t *testing.T) {
 		require.Equal(t, uint64(i+1), publish(t, s, "a", "x").Sequence)
 		conn, err := s.writer.Conn(t.Context())
 		require.NoError(t, err)
-		s.committer.closeStatements(conn)
 		// ErrBadConn makes database/sql discard the connection, so the next publish
 		// reconnects.
 		require.ErrorIs(t, conn.Raw(func(any) error { return driver.ErrBadConn }), driver.ErrBadConn)

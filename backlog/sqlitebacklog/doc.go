@@ -27,8 +27,9 @@
 //
 // # Failures
 //
-// The database needs no repair after a crash, and a jump of the system clock never
-// expires data early. Other failures are logged once and handled as follows:
+// The database needs no repair after a crash. Retention uses the system clock, so setting
+// the clock forward expires data early, and setting it back keeps data longer. Other
+// failures are logged once and handled as follows:
 //
 //   - Disk full: publishes fail with [backlog.ErrDiskFull] until space is freed. Reads
 //     continue.

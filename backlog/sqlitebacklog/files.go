@@ -132,8 +132,7 @@ func (s *Store) lockDatabaseFile() error {
 	}
 	openDatabases.files[s] = info
 	s.files.add(s.path, info, missingDatabaseRemedy)
-	s.header, err = readHeader(s.path, file)
-	return err
+	return checkMagic(s.path, file)
 }
 
 // unlockDatabaseFile undoes lockDatabaseFile. Call it only after SQLite has closed the database,
@@ -205,7 +204,7 @@ func (g guardedConnector) Connect(ctx context.Context) (driver.Conn, error) {
 		_ = conn.Close()
 		return nil, err
 	}
-	return conn, nil
+	return &cachingConn{sqliteConn: conn.(sqliteConn), statements: map[string]driver.Stmt{}}, nil
 }
 
 // keepWAL stops the connection from deleting the WAL on close, because the WAL's path may

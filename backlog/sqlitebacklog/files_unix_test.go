@@ -66,13 +66,13 @@ func openWithFault(t *testing.T, inject func(path string) error, log *testenv.Lo
 	require.NoError(t, os.Mkdir(dir, 0o700))
 	path := filepath.Join(dir, "fanfare.db")
 	armed := false
-	clock := &clock{read: func() (time.Time, time.Duration) {
+	clock := func() time.Time {
 		if armed {
 			armed = false
 			assert.NoError(t, inject(path))
 		}
-		return time.Now(), time.Since(processStart)
-	}}
+		return time.Now()
+	}
 	s = openRunningWithClock(t, Config{Path: path, Logger: log.Logger()}, clock)
 	for _, payload := range []string{"1", "2", "3"} {
 		publish(t, s, "a", payload)

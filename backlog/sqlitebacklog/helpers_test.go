@@ -75,11 +75,11 @@ type runningStore struct {
 // openRunning opens a store and runs it until the test ends.
 func openRunning(t *testing.T, cfg Config) *runningStore {
 	t.Helper()
-	return openRunningWithClock(t, cfg, &clock{})
+	return openRunningWithClock(t, cfg, time.Now)
 }
 
 // openRunningWithClock is openRunning with a custom clock.
-func openRunningWithClock(t *testing.T, cfg Config, clock *clock) *runningStore {
+func openRunningWithClock(t *testing.T, cfg Config, clock clock) *runningStore {
 	t.Helper()
 	if cfg.JanitorInterval == 0 {
 		cfg.JanitorInterval = time.Hour
@@ -87,6 +87,25 @@ func openRunningWithClock(t *testing.T, cfg Config, clock *clock) *runningStore 
 	s, err := open(t.Context(), cfg, clock)
 	require.NoError(t, err)
 	return &runningStore{Store: s, stop: runStore(t, s)}
+}
+
+// fakeClock is a manually controlled clock.
+type fakeClock struct {
+	mu      sync.Mutex
+	elapsed time.Duration
+}
+
+func (c *fakeClock) now() time.Time {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return time.Date(2030, 5, 6, 7, 8, 9, 0, time.UTC).Add(c.elapsed)
+}
+
+// advance moves the clock by d, which may be negative.
+func (c *fakeClock) advance(d time.Duration) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.elapsed += d
 }
 
 // reopen restarts the store on the same data. An in-memory database is copied to the new
@@ -122,7 +141,7 @@ func (s *runningStore) withDriverConn(t *testing.T, fn func(conn any) error) {
 	conn, err := s.writer.Conn(t.Context())
 	require.NoError(t, err)
 	defer conn.Close()
-	require.NoError(t, conn.Raw(fn))
+	require.NoError(t, conn.Raw(func(c any) error { return fn(c.(*cachingConn).sqliteConn) }))
 }
 
 // execute runs statements in one write transaction.

@@ -211,14 +211,11 @@ func (j *janitor) sweepRetired(ctx context.Context) error {
 			return false, err
 		}
 		budget := sweepBudget
-		err = j.store.withStatements(ctx, conn, func(prepared *statements) (err error) {
-			for i := 0; i < len(retired) && !budget.exhausted() && err == nil; i++ {
-				t := &retired[i]
-				t.statements, t.budget = prepared, &budget
-				err = t.deleteRetired(ctx)
-			}
-			return err
-		})
+		for i := 0; i < len(retired) && !budget.exhausted() && err == nil; i++ {
+			t := &retired[i]
+			t.conn, t.budget = conn, &budget
+			err = t.deleteRetired(ctx)
+		}
 		return len(retired) > 0, err
 	})
 }
@@ -394,11 +391,9 @@ func (j *janitor) remove(ctx context.Context, names []backlog.StreamName) error 
 func (j *janitor) removeStream(ctx context.Context, conn *sql.Conn, name backlog.StreamName) error {
 	cutoff := j.store.clock.cutoff(j.store.bounds(name.Channel).StreamRetention)
 	lag := backlog.LastUsedUpdateInterval.Microseconds()
-	return j.store.withStatements(ctx, conn, func(prepared *statements) error {
-		_, err := prepared.execSQL(ctx, retireStreamSQL, name.Channel, name.Scope, cutoff, lag, j.store.clock.now().UnixMicro())
-		if err == nil {
-			_, err = prepared.execSQL(ctx, removeStreamSQL, name.Channel, name.Scope, cutoff, lag)
-		}
-		return err
-	})
+	_, err := conn.ExecContext(ctx, retireStreamSQL, name.Channel, name.Scope, cutoff, lag, j.store.clock.now().UnixMicro())
+	if err == nil {
+		_, err = conn.ExecContext(ctx, removeStreamSQL, name.Channel, name.Scope, cutoff, lag)
+	}
+	return err
 }

@@ -15,7 +15,7 @@ import (
 )
 
 // model is a naive reference implementation of the store. Times are the fake clock's
-// monotonic time.
+// elapsed time.
 type model struct {
 	streams       map[backlog.StreamName]*modelStream
 	retiredEpochs []*modelEpoch // epochs that were replaced when their stream reopened
@@ -128,11 +128,11 @@ func TestStore_MatchesModel(t *testing.T) {
 	} {
 		for _, seed := range tt.seeds {
 			t.Run(fmt.Sprintf("seed %d", seed), func(t *testing.T) {
-				fake := newFakeClock()
+				fake := &fakeClock{}
 				r := &modelRun{
 					T:     t,
 					model: model{streams: map[backlog.StreamName]*modelStream{}, keys: map[string]*modelIdempotencyKey{}, policies: map[string]backlog.Policy{}},
-					store: openRunningWithClock(t, tt.cfg, &fake.clock), clock: fake, random: rand.New(rand.NewPCG(seed, seed)),
+					store: openRunningWithClock(t, tt.cfg, fake.now), clock: fake, random: rand.New(rand.NewPCG(seed, seed)),
 				}
 				for range tt.steps {
 					r.step()
@@ -164,9 +164,6 @@ func (r *modelRun) step() {
 		r.sweep()
 	case n < 88:
 		r.store = r.store.reopen(r.T)
-	case n < 90:
-		r.clock.jumpWallClock(time.Duration(r.random.IntN(10)) * time.Hour)
-		r.clock.now() // makes the store's clock observe the jump
 	case n < 98:
 		r.clock.advance(time.Duration(r.random.IntN(40)) * time.Second)
 	default:

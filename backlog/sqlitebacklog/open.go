@@ -1,11 +1,9 @@
 package sqlitebacklog
 
 import (
-	"bytes"
 	"context"
 	"database/sql"
 	"embed"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"hash/crc32"
@@ -15,7 +13,6 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"time"
 
@@ -45,10 +42,10 @@ const epochBit = 1 << 62
 // Only databases up to 64 MiB get an integrity check, which reads the whole file. In
 // larger ones, corruption is detected when the affected page is used.
 func Open(ctx context.Context, cfg Config) (*Store, error) {
-	return open(ctx, cfg, &clock{})
+	return open(ctx, cfg, time.Now)
 }
 
-func open(ctx context.Context, cfg Config, clock *clock) (_ *Store, err error) {
+func open(ctx context.Context, cfg Config, clock clock) (_ *Store, err error) {
 	cfg = cfg.withDefaults()
 	if err := cfg.validate(); err != nil {
 		return nil, err
@@ -74,7 +71,6 @@ func open(ctx context.Context, cfg Config, clock *clock) (_ *Store, err error) {
 	if err := s.initReads(ctx); err != nil {
 		return nil, s.wrapOpenError(ctx, err)
 	}
-	s.clock.cutoff(0) // take a first reading, so that later jumps of the wall clock can be detected
 	return s, nil
 }
 
@@ -270,27 +266,20 @@ const magic = "SQLite format 3\x00"
 
 // applicationID ("Fnfr") marks a database as Fanfare's. The first transaction writes it
 // to the file header.
-const (
-	applicationID       = 0x466e6672
-	applicationIDOffset = 68
-	headerBytes         = 100
-)
+const applicationID = 0x466e6672
 
-// defaultPageBytes is the page size of databases that this package creates.
-const defaultPageBytes = 4096
-
-// readHeader returns the database header, which is empty for a new file. It rejects
-// files that are not SQLite databases.
-func readHeader(path string, file io.ReaderAt) ([]byte, error) {
-	header := make([]byte, headerBytes)
-	n, err := file.ReadAt(header, 0)
+// checkMagic rejects a file that is neither empty nor an SQLite database. SQLite itself
+// would take a one-byte file for an empty one and overwrite it.
+func checkMagic(path string, file io.ReaderAt) error {
+	prefix := make([]byte, len(magic))
+	n, err := file.ReadAt(prefix, 0)
 	switch {
 	case err != nil && !errors.Is(err, io.EOF):
-		return nil, fmt.Errorf("%q cannot be read: %w", path, err)
-	case n > 0 && !bytes.HasPrefix(header[:n], []byte(magic)):
-		return nil, notDatabaseError(path)
+		return fmt.Errorf("%q cannot be read: %w", path, err)
+	case n > 0 && string(prefix[:n]) != magic:
+		return notDatabaseError(path)
 	}
-	return header[:n], nil
+	return nil
 }
 
 func notDatabaseError(path string) error {
@@ -307,21 +296,25 @@ func (s *Store) inspect(ctx context.Context) error {
 	if err != nil || info.Size() == 0 {
 		return err
 	}
-	if fileSize(s.path+"-journal") > 0 {
-		return s.inspectHotJournal(info.Size())
-	}
 	db, err := sql.Open("sqlite", s.inspectDSN())
 	if err != nil {
 		return err
 	}
 	defer db.Close()
 	db.SetMaxOpenConns(1)
-	return s.checkDatabase(ctx, db)
+	if _, err := s.checkApplicationID(ctx, db); err != nil {
+		return err
+	}
+	if err := s.checkIntegrity(ctx, db); err != nil {
+		return err
+	}
+	return s.checkVersion(ctx, db)
 }
 
 // inspectDSN returns a read-only DSN. If there is no WAL to recover, the DSN selects
-// immutable mode, in which SQLite creates no files. If there is a WAL, SQLite may create a
-// -shm file next to the database.
+// immutable mode, in which SQLite creates no files and ignores any rollback journal.
+// Fanfare uses a rollback journal only while its database is one empty page. If there is a
+// WAL, SQLite may create a -shm file next to the database.
 func (s *Store) inspectDSN() string {
 	values := map[string]string{"mode": "ro"}
 	if fileSize(s.path+walSuffix) == 0 {
@@ -339,30 +332,6 @@ func fileSize(path string) int64 {
 	return info.Size()
 }
 
-// inspectHotJournal checks a database that has a hot journal, which is a rollback journal
-// left by an interrupted transaction. A read-only connection cannot recover such a
-// database, so only its size and header are checked. Fanfare uses a rollback journal only
-// while creating a database. A file that is larger than one page and lacks Fanfare's
-// application ID therefore belongs to another application.
-func (s *Store) inspectHotJournal(size int64) error {
-	if size <= defaultPageBytes || len(s.header) < headerBytes || binary.BigEndian.Uint32(s.header[applicationIDOffset:]) == applicationID {
-		return nil
-	}
-	return s.otherApplicationError()
-}
-
-// checkDatabase rejects a database that belongs to another application, is corrupt or
-// has an incompatible schema.
-func (s *Store) checkDatabase(ctx context.Context, db *sql.DB) error {
-	if _, err := s.checkApplicationID(ctx, db); err != nil {
-		return err
-	}
-	if err := s.checkIntegrity(ctx, db); err != nil {
-		return err
-	}
-	return s.checkTables(ctx, db)
-}
-
 // checkApplicationID rejects another application's database. isNew means the application ID is not
 // set yet.
 func (s *Store) checkApplicationID(ctx context.Context, db *sql.DB) (isNew bool, err error) {
@@ -374,13 +343,9 @@ func (s *Store) checkApplicationID(ctx context.Context, db *sql.DB) (isNew bool,
 		return false, err
 	}
 	if id != applicationID && (id != 0 || tables > 0) {
-		return false, s.otherApplicationError()
+		return false, fmt.Errorf("%q belongs to another application; use another path", s.path)
 	}
 	return id == 0, nil
-}
-
-func (s *Store) otherApplicationError() error {
-	return fmt.Errorf("%q belongs to another application; use another path", s.path)
 }
 
 // maxIntegrityCheckBytes is the size of the largest database that gets an integrity check
@@ -408,43 +373,10 @@ func (s *Store) checkIntegrity(ctx context.Context, db *sql.DB) error {
 	return nil
 }
 
-// requiredTables lists the tables present in every schema version.
-var requiredTables = []string{"channel_frames", "idempotency_keys", "policies", "retired_streams", "settings", "streams"}
-
-// checkTables rejects an incompatible or incomplete schema. Migrations are atomic, so a
-// valid database has either all tables or none.
-func (s *Store) checkTables(ctx context.Context, db *sql.DB) error {
-	var found int
-	var missing []string
-	for _, table := range requiredTables {
-		var exists bool
-		err := db.QueryRowContext(ctx, "select exists (select 1 from sqlite_schema where type = 'table' and name = ?)", table).Scan(&exists)
-		switch {
-		case err != nil:
-			return err
-		case exists:
-			found++
-		default:
-			missing = append(missing, table)
-		}
-	}
-	if found == 0 {
-		return nil
-	}
-	if !slices.Contains(missing, "settings") {
-		if err := s.checkVersion(ctx, db); err != nil {
-			return err
-		}
-	}
-	if len(missing) > 0 {
-		return s.corruptError(fmt.Errorf("the table %s is missing", missing[0]))
-	}
-	return nil
-}
-
+// checkVersion rejects an incompatible schema.
 func (s *Store) checkVersion(ctx context.Context, db *sql.DB) error {
 	version, minBinaryVersion, err := readVersion(ctx, db)
-	if err != nil {
+	if err != nil || version == 0 {
 		return err
 	}
 	if version > schemaVersion && minBinaryVersion > schemaVersion {
@@ -486,11 +418,6 @@ func readMigrations() (scripts []string, checksum int32) {
 
 // migrate creates or upgrades the schema. A compatible newer schema is left unchanged.
 func (s *Store) migrate(ctx context.Context) error {
-	// inspect does not check the tables if a transaction was interrupted. SQLite has rolled
-	// back any such transaction by now, so check the tables here too.
-	if err := s.checkTables(ctx, s.writer); err != nil {
-		return err
-	}
 	version, _, err := readVersion(ctx, s.writer)
 	if err != nil {
 		return err

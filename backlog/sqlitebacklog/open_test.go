@@ -194,6 +194,33 @@ func TestOpen_RejectsFilesOfOtherApplications(t *testing.T) {
 	require.Len(t, after, len(before))
 }
 
+// A crash during a transaction leaves a rollback journal. Open must complete Fanfare's own
+// database, but must not roll back another application's.
+func TestOpen_RollbackJournal(t *testing.T) {
+	t.Parallel()
+	// crashDuring returns a copy of a database and its journal, taken during a transaction.
+	crashDuring := func(statements string) (path string) {
+		source, path := tempPath(t), tempPath(t)
+		db, err := sql.Open("sqlite", source)
+		require.NoError(t, err)
+		defer db.Close()
+		_, err = db.Exec("pragma synchronous = off; " + statements) // the journal is then valid before COMMIT
+		require.NoError(t, err)
+		for _, suffix := range []string{"", "-journal"} {
+			content, err := os.ReadFile(source + suffix)
+			require.NoError(t, err)
+			require.NoError(t, os.WriteFile(path+suffix, content, 0o600))
+		}
+		return path
+	}
+	own := crashDuring(fmt.Sprintf("pragma application_id = %d; begin; pragma user_version = 0", applicationID))
+	publish(t, openRunning(t, Config{Path: own}), "a", "x")
+
+	other := crashDuring("create table t (x); begin; insert into t values (1)")
+	requireContains(t, requireOpenError(t, other), "another application")
+	require.FileExists(t, other+"-journal")
+}
+
 // Open completes a database whose creation was interrupted at any stage.
 func TestOpen_PartiallyCreated(t *testing.T) {
 	t.Parallel()

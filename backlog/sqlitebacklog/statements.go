@@ -2,10 +2,11 @@ package sqlitebacklog
 
 import (
 	"context"
+	"database/sql"
 	"database/sql/driver"
 	"errors"
-	"fmt"
-	"io"
+
+	"modernc.org/sqlite"
 )
 
 const (
@@ -31,130 +32,69 @@ const (
 		values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)`
 )
 
-// statements holds the write connection's prepared statements. They bypass database/sql
-// to avoid its per-call argument conversion and locking.
-type statements struct {
-	conn any // driver connection; nil until prepared
-
-	selectStream, insertStream, updateStream, advanceStream driver.Stmt
-	insertFrame, selectKey, insertKey, insertRetired        driver.Stmt
-	// cache holds statements prepared on demand, keyed by SQL text.
-	cache map[string]driver.Stmt
-
-	// args and row are buffers that every call reuses. They are large enough for the
-	// parameters and result columns of any statement.
-	args [17]driver.NamedValue
-	row  [16]driver.Value
+// sqliteConn lists the methods of the driver's connection that database/sql and the store
+// use.
+type sqliteConn interface {
+	driver.Conn
+	driver.ConnBeginTx
+	driver.ConnPrepareContext
+	driver.SessionResetter
+	driver.Validator
+	sqlite.FileControl
 }
 
-type statementDef struct {
-	statement *driver.Stmt
-	sql       string
+// cachingConn is a connection that prepares each SQL text only once. Write transactions
+// run on an sql.Conn, which cannot use the statements prepared on its sql.DB.
+//
+// Statements are never evicted, so variable values must be passed as parameters. A query's
+// rows must be closed before the same query runs again on the connection.
+type cachingConn struct {
+	sqliteConn
+	statements map[string]driver.Stmt
 }
 
-func (s *statements) definitions() []statementDef {
-	return []statementDef{
-		{&s.selectStream, selectStreamSQL}, {&s.insertStream, insertStreamSQL}, {&s.updateStream, updateStreamSQL},
-		{&s.advanceStream, advanceStreamSQL}, {&s.insertFrame, insertFrameSQL}, {&s.selectKey, selectKeySQL}, {&s.insertKey, insertKeySQL},
-		{&s.insertRetired, insertRetiredSQL},
-	}
-}
-
-// prepare prepares the statements, unless they are already prepared on conn.
-func (s *statements) prepare(ctx context.Context, conn any) error {
-	if s.conn == conn {
-		return nil
-	}
-	preparer, ok := conn.(driver.ConnPrepareContext)
-	if !ok {
-		return fmt.Errorf("driver connection %T does not support prepared statements", conn)
-	}
-	*s = statements{conn: conn, cache: map[string]driver.Stmt{}}
-	for _, p := range s.definitions() {
-		// Store the statement only on success. On error, the driver returns a nil pointer in a
-		// non-nil interface, which s.close would try to close.
-		statement, err := preparer.PrepareContext(ctx, p.sql)
-		if err != nil {
-			s.close(conn)
-			return err
-		}
-		*p.statement = statement
-	}
-	return nil
-}
-
-// close closes the statements if they were prepared on conn.
-func (s *statements) close(conn any) {
-	if s.conn != conn {
-		return
-	}
-	for _, p := range s.definitions() {
-		if *p.statement != nil {
-			_ = (*p.statement).Close() // an error here only repeats the error of the last execution
-		}
-	}
-	for _, statement := range s.cache {
-		_ = statement.Close()
-	}
-	*s = statements{}
-}
-
-// prepareCached returns the statement for sql, preparing it on first use.
-func (s *statements) prepareCached(ctx context.Context, sql string) (driver.Stmt, error) {
-	if statement := s.cache[sql]; statement != nil {
+func (c *cachingConn) statement(ctx context.Context, query string) (driver.Stmt, error) {
+	if statement := c.statements[query]; statement != nil {
 		return statement, nil
 	}
-	statement, err := s.conn.(driver.ConnPrepareContext).PrepareContext(ctx, sql)
+	statement, err := c.PrepareContext(ctx, query)
 	if err == nil {
-		s.cache[sql] = statement
+		c.statements[query] = statement
 	}
 	return statement, err
 }
 
-// execSQL runs a cached statement.
-func (s *statements) execSQL(ctx context.Context, sql string, values ...driver.Value) (driver.Result, error) {
-	statement, err := s.prepareCached(ctx, sql)
+// ExecContext implements driver.ExecerContext.
+func (c *cachingConn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
+	statement, err := c.statement(ctx, query)
 	if err != nil {
 		return nil, err
 	}
-	return statement.(driver.StmtExecContext).ExecContext(ctx, s.bind(values))
+	return statement.(driver.StmtExecContext).ExecContext(ctx, args)
 }
 
-// queryRowSQL is like queryRow, but takes SQL text and caches the prepared statement.
-func (s *statements) queryRowSQL(ctx context.Context, sql string, columns int, values ...driver.Value) ([]driver.Value, error) {
-	statement, err := s.prepareCached(ctx, sql)
+// QueryContext implements driver.QueryerContext.
+func (c *cachingConn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
+	statement, err := c.statement(ctx, query)
 	if err != nil {
 		return nil, err
 	}
-	return s.queryRow(ctx, statement, columns, values...)
+	return statement.(driver.StmtQueryContext).QueryContext(ctx, args)
 }
 
-// bind converts values to driver arguments. The result is valid until the next call.
-func (s *statements) bind(values []driver.Value) []driver.NamedValue {
-	for i, v := range values {
-		s.args[i] = driver.NamedValue{Ordinal: i + 1, Value: v}
+// Close implements driver.Conn. SQLite keeps the database open until all statements are
+// closed.
+func (c *cachingConn) Close() error {
+	for _, statement := range c.statements {
+		_ = statement.Close() // an error here only repeats the error of the last execution
 	}
-	return s.args[:len(values)]
+	return c.sqliteConn.Close()
 }
 
-func (s *statements) exec(ctx context.Context, statement driver.Stmt, values ...driver.Value) error {
-	_, err := statement.(driver.StmtExecContext).ExecContext(ctx, s.bind(values))
-	return err
-}
-
-// queryRow returns the first row, or nil if there is none. The row is valid until the next
-// query.
-func (s *statements) queryRow(ctx context.Context, statement driver.Stmt, columns int, values ...driver.Value) ([]driver.Value, error) {
-	rows, err := statement.(driver.StmtQueryContext).QueryContext(ctx, s.bind(values))
-	if err != nil {
-		return nil, err
+// scanOptional scans the result of a query that may return no row.
+func scanOptional(row *sql.Row, dest ...any) (found bool, err error) {
+	if err = row.Scan(dest...); errors.Is(err, sql.ErrNoRows) {
+		return false, nil
 	}
-	defer rows.Close()
-	row := s.row[:columns]
-	if err := rows.Next(row); errors.Is(err, io.EOF) {
-		return nil, nil
-	} else if err != nil {
-		return nil, err
-	}
-	return row, nil
+	return err == nil, err
 }

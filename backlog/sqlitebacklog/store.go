@@ -26,9 +26,7 @@ type Store struct {
 	lock *flock.Flock // nil for an in-memory database
 	// lockedFile is the descriptor locked by flockDatabase, or nil.
 	lockedFile *os.File
-	// header is the file header at Open, or empty for a new file.
-	header []byte
-	files  files
+	files      files
 	// writer has a single connection, so writes are serialized by waiting for that
 	// connection. For an in-memory database, reader is the same pool, because a second
 	// connection would see a separate database.
@@ -41,7 +39,7 @@ type Store struct {
 	// of a frame's position), so that new frames can be told from frames written before a
 	// restart or restore.
 	origin        uint64
-	clock         *clock
+	clock         clock
 	maxFrameBytes int
 
 	committer   *committer
@@ -96,14 +94,13 @@ func (s *Store) Close() {
 		_ = s.reader.Close()
 	}
 	if s.writer != nil {
-		// Conn can fail if it must open a new connection while one of the store's files is
-		// missing. In that case there is no connection to clean up.
-		if conn, err := s.writer.Conn(context.Background()); err == nil {
-			s.committer.closeStatements(conn)
-			if fileReplaced {
+		if fileReplaced {
+			// Conn can fail if it must open a new connection. In that case there is no
+			// connection that could delete the WAL.
+			if conn, err := s.writer.Conn(context.Background()); err == nil {
 				_ = conn.Raw(keepWAL)
+				_ = conn.Close()
 			}
-			_ = conn.Close()
 		}
 		_ = s.writer.Close()
 	}

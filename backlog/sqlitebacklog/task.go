@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"database/sql"
-	"database/sql/driver"
 	"errors"
 	"time"
 
@@ -68,11 +67,9 @@ func (s *Store) withTaskTx(ctx context.Context, fn taskFunc) error {
 	}
 	defer s.taskTxSlot.release()
 	var rejection error
-	err := s.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) error {
-		return s.withStatements(ctx, conn, func(prepared *statements) (err error) {
-			rejection, err = fn(ctx, taskTx{prepared, s.clock.now()})
-			return err
-		})
+	err := s.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) (err error) {
+		rejection, err = fn(ctx, taskTx{conn, s.clock.now()})
+		return err
 	})
 	return cmp.Or(err, rejection)
 }
@@ -190,18 +187,14 @@ func (s *Store) ListTasks(ctx context.Context, filter backlog.TaskFilter) (tasks
 	if filter.Channel != "" && filter.Group != "" && filter.State != "" {
 		statement = s.reads.statements.listGroupTasks
 	}
-	values, dest := make([]driver.Value, taskColumnCount), make([]any, taskColumnCount)
-	for i := range values {
-		dest[i] = (*any)(&values[i])
-	}
+	var scanned scannedTask
 	bytes := 0
 	err = s.read(ctx, s.reads.limits.bulkReads, "list tasks", func(snap *snapshot) error {
-		return snap.forEachRow(ctx, statement, []any{filter.Channel, filter.Group, filter.State, filter.AfterID}, dest, func() error {
+		return snap.forEachRow(ctx, statement, []any{filter.Channel, filter.Group, filter.State, filter.AfterID}, scanned.columns(), func() error {
 			if more = len(tasks) == filter.Limit || bytes >= backlog.MaxClaimBytes; more {
 				return errPageFull
 			}
-			var row taskRow
-			err := row.decode(values)
+			row, err := scanned.decode()
 			tasks, bytes = append(tasks, row.Task), bytes+row.size()
 			return err
 		})

@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"context"
 	cryptorand "crypto/rand"
-	"database/sql/driver"
+	"database/sql"
 	"encoding/json"
 	"fmt"
 	"math/rand/v2"
@@ -14,14 +14,12 @@ import (
 )
 
 const (
-	// taskRow.decode expects taskColumns followed by content_type, headers and payload,
-	// for a total of taskColumnCount columns.
-	taskColumns     = `tasks.id, channel, group_name, unique_key, state, attempt, max_attempts, created, due, finished, lease_token, last_error`
-	taskColumnCount = 15
-	selectTasksSQL  = `select ` + taskColumns + `, content_type, headers, payload from tasks cross join task_contents using (id) `
+	// scannedTask expects taskColumns followed by content_type, headers and payload.
+	taskColumns    = `tasks.id, channel, group_name, unique_key, state, attempt, max_attempts, created, due, finished, lease_token, last_error`
+	selectTasksSQL = `select ` + taskColumns + `, content_type, headers, payload from tasks cross join task_contents using (id) `
 
 	taskSQL               = selectTasksSQL + `where tasks.id = ?`
-	taskWithoutContentSQL = `select ` + taskColumns + `, null, null, null from tasks where id = ?`
+	taskWithoutContentSQL = `select ` + taskColumns + `, '', '', null from tasks where id = ?`
 	// nextDueTaskSQL reads one entry of the tasks_due index.
 	nextDueTaskSQL = selectTasksSQL + `where channel = ? and group_name = ? and finished is null and due <= ? order by due, tasks.id limit 1`
 	taskByKeySQL   = `select id from tasks where channel = ? and group_name = ? and unique_key = ? and finished is null and unique_key <> ''`
@@ -35,23 +33,32 @@ const (
 // taskRow is a stored task. Its lease token is empty unless the task is running.
 type taskRow backlog.Claim
 
-func (r *taskRow) decode(values []driver.Value) error {
-	text := func(i int) string { s, _ := values[i].(string); return s }
-	number := func(i int) int64 { return toNullInt64(values[i]).Int64 }
-	r.Task = backlog.Task{
-		ID: number(0), Group: backlog.GroupName{Channel: text(1), Group: text(2)}, UniqueKey: text(3),
-		State: backlog.TaskState(text(4)), Attempt: int(number(5)), MaxAttempts: int(number(6)),
-		Created: timeFromMicros(number(7)), Due: timeFromMicros(number(8)),
+// scannedTask holds the columns of a task, some of which need conversion.
+type scannedTask struct {
+	row          taskRow
+	created, due int64
+	finished     sql.NullInt64
+	headers      string
+}
+
+func (s *scannedTask) columns() []any {
+	r := &s.row
+	return []any{
+		&r.ID, &r.Group.Channel, &r.Group.Group, &r.UniqueKey, &r.State, &r.Attempt, &r.MaxAttempts,
+		&s.created, &s.due, &s.finished, &r.LeaseToken, &r.LastError, &r.ContentType, &s.headers, &r.Payload,
 	}
-	if values[9] != nil {
-		r.Finished = timeFromMicros(number(9))
+}
+
+func (s *scannedTask) decode() (row taskRow, err error) {
+	row = s.row
+	row.Created, row.Due = timeFromMicros(s.created), timeFromMicros(s.due)
+	if s.finished.Valid {
+		row.Finished = timeFromMicros(s.finished.Int64)
 	}
-	r.LeaseToken, r.LastError, r.ContentType = text(10), text(11), text(12)
-	r.Payload, _ = values[14].([]byte)
-	if headers := text(13); headers != "" {
-		return json.Unmarshal([]byte(headers), &r.Headers)
+	if s.headers != "" {
+		err = json.Unmarshal([]byte(s.headers), &row.Headers)
 	}
-	return nil
+	return row, err
 }
 
 // size returns the size of the task in bytes, as counted against backlog.MaxClaimBytes.
@@ -78,8 +85,8 @@ func (r *taskRow) finish(state backlog.TaskState, now time.Time) {
 // taskTx changes tasks inside a write transaction. There is only one writer, so a row
 // cannot change between load and save.
 type taskTx struct {
-	statements *statements
-	now        time.Time
+	conn *sql.Conn
+	now  time.Time
 }
 
 // taskFunc applies one request, and runs again if the transaction is retried. A non-nil
@@ -90,14 +97,14 @@ func (tx taskTx) enqueue(ctx context.Context, task *backlog.NewTask, headers str
 	if id, err := tx.findByKey(ctx, task.Group, task.UniqueKey); err != nil || id != 0 {
 		return backlog.Enqueued{ID: id, Duplicate: true}, err
 	}
-	result, err := tx.statements.execSQL(ctx, insertTaskSQL, task.Group.Channel, task.Group.Group, task.UniqueKey, task.ReleaseKeyOnClaim,
+	result, err := tx.conn.ExecContext(ctx, insertTaskSQL, task.Group.Channel, task.Group.Group, task.UniqueKey, task.ReleaseKeyOnClaim,
 		int64(cmp.Or(task.MaxAttempts, backlog.DefaultMaxAttempts)), tx.now.UnixMicro(), tx.now.Add(task.Delay).UnixMicro())
 	if err != nil {
 		return backlog.Enqueued{}, err
 	}
 	id, err := result.LastInsertId()
 	if err == nil {
-		_, err = tx.statements.execSQL(ctx, insertContentSQL, id, task.ContentType, headers, task.Payload)
+		_, err = tx.conn.ExecContext(ctx, insertContentSQL, id, task.ContentType, headers, task.Payload)
 	}
 	return backlog.Enqueued{ID: id}, err
 }
@@ -108,11 +115,9 @@ func (tx taskTx) findByKey(ctx context.Context, group backlog.GroupName, key str
 	if key == "" {
 		return 0, nil
 	}
-	values, err := tx.statements.queryRowSQL(ctx, taskByKeySQL, 1, group.Channel, group.Group, key)
-	if values == nil {
-		return 0, err
-	}
-	return toNullInt64(values[0]).Int64, nil
+	var id int64
+	_, err := scanOptional(tx.conn.QueryRowContext(ctx, taskByKeySQL, group.Channel, group.Group, key), &id)
+	return id, err
 }
 
 // claimDue leases up to limit tasks that are due. To keep the transaction short, it
@@ -148,7 +153,7 @@ func (tx taskTx) claim(ctx context.Context, row *taskRow, lease time.Duration) (
 		return row.notOpenError(), nil
 	}
 	if row.UniqueKey != "" {
-		result, err := tx.statements.execSQL(ctx, releaseKeySQL, row.ID)
+		result, err := tx.conn.ExecContext(ctx, releaseKeySQL, row.ID)
 		if err != nil {
 			return nil, err
 		}
@@ -229,21 +234,22 @@ func (tx taskTx) cancel(ctx context.Context, row *taskRow) (rejection, err error
 	return nil, tx.save(ctx, row)
 }
 
-func (tx taskTx) load(ctx context.Context, row *taskRow, query string, args ...driver.Value) (found bool, err error) {
-	values, err := tx.statements.queryRowSQL(ctx, query, taskColumnCount, args...)
-	if values == nil {
+func (tx taskTx) load(ctx context.Context, row *taskRow, query string, args ...any) (found bool, err error) {
+	var scanned scannedTask
+	if found, err := scanOptional(tx.conn.QueryRowContext(ctx, query, args...), scanned.columns()...); !found {
 		return false, err
 	}
-	return true, row.decode(values)
+	*row, err = scanned.decode()
+	return true, err
 }
 
 func (tx taskTx) save(ctx context.Context, row *taskRow) error {
 	// The table stores microseconds. Truncate Due so that callers see the stored value.
 	row.Due = row.Due.Truncate(time.Microsecond)
-	var finished driver.Value
+	var finished any
 	if !row.Finished.IsZero() {
 		finished = row.Finished.UnixMicro()
 	}
-	_, err := tx.statements.execSQL(ctx, updateTaskSQL, string(row.State), int64(row.Attempt), row.Due.UnixMicro(), finished, row.LeaseToken, row.LastError, row.ID)
+	_, err := tx.conn.ExecContext(ctx, updateTaskSQL, string(row.State), int64(row.Attempt), row.Due.UnixMicro(), finished, row.LeaseToken, row.LastError, row.ID)
 	return err
 }

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"database/sql"
-	"database/sql/driver"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -18,9 +17,9 @@ import (
 //
 // The rules mirror pgbacklog's SQL functions _publish, _close and _seal.
 type transaction struct {
-	store      *Store
-	statements *statements
-	now        int64 // microseconds
+	store *Store
+	conn  *sql.Conn
+	now   int64 // microseconds
 
 	rows map[backlog.StreamName]*streamRow
 	// orderedRows holds the values of the rows map in order of first use.
@@ -62,8 +61,8 @@ type keyRow struct {
 const trimEvery = 64
 
 // begin resets t for reuse.
-func (t *transaction) begin(s *Store, statements *statements) {
-	t.store, t.statements, t.now = s, statements, s.clock.now().UnixMicro()
+func (t *transaction) begin(s *Store, conn *sql.Conn) {
+	t.store, t.conn, t.now = s, conn, s.clock.now().UnixMicro()
 	if t.rows == nil {
 		t.rows, t.keys = map[backlog.StreamName]*streamRow{}, map[keyName]keyRow{}
 	}
@@ -90,7 +89,7 @@ func (t *transaction) run(ctx context.Context, items []*item) error {
 func (t *transaction) apply(ctx context.Context, it *item) (err error) {
 	switch {
 	case it.task != nil:
-		it.Err, err = it.task(ctx, taskTx{t.statements, timeFromMicros(t.now)})
+		it.Err, err = it.task(ctx, taskTx{t.conn, timeFromMicros(t.now)})
 		t.changedTasks = t.changedTasks || it.Err == nil
 	case it.close != nil:
 		it.Err, err = t.applyClose(ctx, it.close)
@@ -321,7 +320,7 @@ func (t *transaction) loadRow(ctx context.Context, name backlog.StreamName) (*st
 	if row := t.rows[name]; row != nil {
 		return row, nil
 	}
-	row, err := readRow(ctx, t.statements, name)
+	row, err := readRow(ctx, t.conn, name)
 	if err != nil {
 		return nil, err
 	}
@@ -335,18 +334,11 @@ func (t *transaction) lookupKey(ctx context.Context, name keyName) (keyRow, erro
 	if keyRecord, ok := t.keys[name]; ok {
 		return keyRecord, nil
 	}
-	s := t.statements
-	values, err := s.queryRow(ctx, s.selectKey, 3, name.Channel, name.Scope, name.key)
-	if err != nil || values == nil {
+	var keyRecord keyRow
+	row := t.conn.QueryRowContext(ctx, selectKeySQL, name.Channel, name.Scope, name.key)
+	if found, err := scanOptional(row, &keyRecord.digest, &keyRecord.position.Epoch, &keyRecord.position.Sequence); !found {
 		return keyRow{}, err
 	}
-	digest, digestOK := values[0].([]byte)
-	epoch, epochOK := values[1].(int64)
-	sequence, sequenceOK := values[2].(int64)
-	if !digestOK || !epochOK || !sequenceOK {
-		return keyRow{}, fmt.Errorf("idempotency_keys row has unexpected types %T, %T and %T", values[0], values[1], values[2])
-	}
-	keyRecord := keyRow{digest: digest, position: backlog.Position{Epoch: uint64(epoch), Sequence: uint64(sequence)}}
 	t.keys[name] = keyRecord
 	return keyRecord, nil
 }
@@ -358,14 +350,13 @@ func (t *transaction) hasWrites() bool {
 
 // write executes the pending changes.
 func (t *transaction) write(ctx context.Context) error {
-	s := t.statements
 	for i := range t.frames {
 		f := &t.frames[i]
-		var headers driver.Value
+		var headers any
 		if f.headersJSON != "" {
 			headers = f.headersJSON
 		}
-		if err := s.exec(ctx, s.insertFrame, f.streamID, f.sequence, int64(len(f.Payload)), int64(t.store.origin), f.created,
+		if _, err := t.conn.ExecContext(ctx, insertFrameSQL, f.streamID, f.sequence, int64(len(f.Payload)), int64(t.store.origin), f.created,
 			f.ContentType, f.EventType, headers, f.Payload); err != nil {
 			return err
 		}
@@ -373,25 +364,25 @@ func (t *transaction) write(ctx context.Context) error {
 	t.store.keysAdded.Add(int64(len(t.newKeys)))
 	for _, k := range t.newKeys {
 		keyRecord := t.keys[k]
-		var lifetime driver.Value
+		var lifetime any
 		if keyRecord.generated {
 			lifetime = backlog.GeneratedKeyWindow.Microseconds()
 		}
-		if err := s.exec(ctx, s.insertKey, k.Channel, k.Scope, k.key, keyRecord.digest,
+		if _, err := t.conn.ExecContext(ctx, insertKeySQL, k.Channel, k.Scope, k.key, keyRecord.digest,
 			int64(keyRecord.position.Epoch), int64(keyRecord.position.Sequence), t.now, lifetime); err != nil {
 			return err
 		}
 	}
 	for i := range t.retired {
 		r := &t.retired[i]
-		if err := s.exec(ctx, s.insertRetired, r.streamID, r.name.Channel, r.name.Scope, r.epoch, r.head, r.headOrigin, r.floor, r.floorOrigin,
+		if _, err := t.conn.ExecContext(ctx, insertRetiredSQL, r.streamID, r.name.Channel, r.name.Scope, r.epoch, r.head, r.headOrigin, r.floor, r.floorOrigin,
 			r.created, t.now); err != nil {
 			return err
 		}
 	}
 	for _, row := range t.orderedRows {
 		if row.changed {
-			if err := row.write(ctx, s); err != nil {
+			if err := row.write(ctx, t.conn); err != nil {
 				return err
 			}
 		}
@@ -400,7 +391,7 @@ func (t *transaction) write(ctx context.Context) error {
 }
 
 // trim trims each stream whose head crossed a multiple of trimEvery.
-func (t *transaction) trim(ctx context.Context, conn *sql.Conn) error {
+func (t *transaction) trim(ctx context.Context) error {
 	for _, row := range t.orderedRows {
 		if !row.changed || row.initialHead/trimEvery == row.head/trimEvery {
 			continue
@@ -408,7 +399,7 @@ func (t *transaction) trim(ctx context.Context, conn *sql.Conn) error {
 		if uint64(row.head-row.floor) <= t.store.bounds(row.name.Channel).Backlog {
 			continue
 		}
-		if _, err := t.store.trim(ctx, conn, row.name.Channel, row.name.Scope); err != nil {
+		if _, err := t.store.trim(ctx, t.conn, row.name.Channel, row.name.Scope); err != nil {
 			return fmt.Errorf("trim: %w", err)
 		}
 	}
@@ -436,48 +427,37 @@ type streamRow struct {
 	initialHead int64
 }
 
-// selectStreamColumns is how many columns selectStreamSQL has.
-const selectStreamColumns = 15
-
 // readRow reads a stream's row. If there is none, the result's "exists" field is false.
-func readRow(ctx context.Context, s *statements, name backlog.StreamName) (*streamRow, error) {
+func readRow(ctx context.Context, conn *sql.Conn, name backlog.StreamName) (*streamRow, error) {
 	r := &streamRow{name: name}
-	values, err := s.queryRow(ctx, s.selectStream, selectStreamColumns, name.Channel, name.Scope)
-	if err != nil || values == nil {
-		return r, err
-	}
-	var n [selectStreamColumns]int64
-	for i, v := range values {
-		var ok bool
-		if n[i], ok = v.(int64); !ok && v != nil {
-			return nil, fmt.Errorf("column %d of streams has unexpected type %T", i, v)
-		}
-	}
-	r.exists, r.stored = true, true
-	r.streamID, r.epoch, r.previousEpoch, r.hasPreviousEpoch = n[0], n[1], n[2], values[2] != nil
-	r.head, r.headOrigin, r.floor, r.floorOrigin, r.initialHead = n[3], n[4], n[5], n[6], n[3]
-	r.closed, r.everClosed, r.ephemeral, r.sealed = n[7] != 0, n[8] != 0, n[9] != 0, n[14] != 0
-	r.storedBytes, r.created, r.updated, r.closedAt = n[10], n[11], n[12], n[13]
-	return r, nil
+	var previousEpoch, closedAt sql.NullInt64
+	found, err := scanOptional(conn.QueryRowContext(ctx, selectStreamSQL, name.Channel, name.Scope),
+		&r.streamID, &r.epoch, &previousEpoch, &r.head, &r.headOrigin, &r.floor, &r.floorOrigin,
+		&r.closed, &r.everClosed, &r.ephemeral, &r.storedBytes, &r.created, &r.updated, &closedAt, &r.sealed)
+	r.exists, r.stored, r.initialHead = found, found, r.head
+	r.previousEpoch, r.hasPreviousEpoch, r.closedAt = previousEpoch.Int64, previousEpoch.Valid, closedAt.Int64
+	return r, err
 }
 
-func (r *streamRow) write(ctx context.Context, s *statements) error {
+func (r *streamRow) write(ctx context.Context, conn *sql.Conn) error {
 	if r.stored && !r.fullUpdate {
-		return s.exec(ctx, s.advanceStream, r.head, r.headOrigin, r.storedBytes, r.updated, r.name.Channel, r.name.Scope)
+		_, err := conn.ExecContext(ctx, advanceStreamSQL, r.head, r.headOrigin, r.storedBytes, r.updated, r.name.Channel, r.name.Scope)
+		return err
 	}
-	statement := s.updateStream
+	statement := updateStreamSQL
 	if !r.stored {
-		statement = s.insertStream
+		statement = insertStreamSQL
 	}
-	var previous, closedAt driver.Value
+	var previous, closedAt any
 	if r.hasPreviousEpoch {
 		previous = r.previousEpoch
 	}
 	if r.closed {
 		closedAt = r.closedAt
 	}
-	return s.exec(ctx, statement, r.streamID, r.epoch, previous, r.head, r.headOrigin, r.floor, r.floorOrigin,
+	_, err := conn.ExecContext(ctx, statement, r.streamID, r.epoch, previous, r.head, r.headOrigin, r.floor, r.floorOrigin,
 		r.closed, r.everClosed, r.ephemeral, r.storedBytes, r.created, r.updated, closedAt, r.sealed, r.name.Channel, r.name.Scope)
+	return err
 }
 
 // position returns the head's position.

@@ -387,16 +387,16 @@ func TestEphemeral_Content(t *testing.T) {
 
 func TestEphemeral_TimestampsAfterClockStep(t *testing.T) {
 	t.Parallel()
-	testClock := newFakeClock()
-	s := openRunningWithClock(t, fileConfig(t), &testClock.clock)
+	testClock := &fakeClock{}
+	s := openRunningWithClock(t, fileConfig(t), testClock.now)
 	drain := collectAnnouncements(t, s.Store)
 	publishEphemeral(t, s, "a", "x")
 	testClock.advance(time.Minute)
 	publish(t, s, "a", "1")
 	durableCreated := s.loadOne(t, allFrames(backlog.StreamName{Channel: "a"})).Frames[0].Created
-	testClock.jumpWallClock(-time.Hour)
+	testClock.advance(-time.Hour)
 	publishEphemeral(t, s, "a", "x")
-	testClock.jumpWallClock(2 * time.Hour)
+	testClock.advance(2 * time.Hour)
 	publishEphemeral(t, s, "a", "x")
 	var got []time.Duration
 	for _, a := range drain() {

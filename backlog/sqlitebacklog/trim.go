@@ -3,7 +3,6 @@ package sqlitebacklog
 import (
 	"context"
 	"database/sql"
-	"database/sql/driver"
 )
 
 // trimBudget is the number of frames and bytes that a transaction may still delete.
@@ -48,7 +47,7 @@ const (
 // stream's newest sequence number, and floor is its highest deleted sequence number.
 type trimmer struct {
 	store                        *Store
-	statements                   *statements
+	conn                         *sql.Conn
 	budget                       *trimBudget
 	id, head, floor, storedBytes int64
 	closedAt                     sql.NullInt64
@@ -70,24 +69,8 @@ func (s *Store) trim(ctx context.Context, conn *sql.Conn, channel, scope string)
 // the "grace" setting, so that slow subscribers can still read them. The grace_rows and
 // grace_bytes settings limit the number and total size of these frames.
 func (s *Store) trimWithBudget(ctx context.Context, conn *sql.Conn, channel, scope string, budget *trimBudget) (deleted int64, err error) {
-	err = s.withStatements(ctx, conn, func(prepared *statements) error {
-		t := trimmer{store: s, statements: prepared, budget: budget}
-		deleted, err = t.trim(ctx, channel, scope)
-		return err
-	})
-	return deleted, err
-}
-
-// withStatements calls fn with the write connection's prepared statements. Trims reuse
-// these statements because preparing them for every trim would be too slow.
-func (s *Store) withStatements(ctx context.Context, conn *sql.Conn, fn func(*statements) error) error {
-	return conn.Raw(func(driverConn any) error {
-		prepared := &s.committer.statements
-		if err := prepared.prepare(ctx, driverConn); err != nil {
-			return err
-		}
-		return fn(prepared)
-	})
+	t := trimmer{store: s, conn: conn, budget: budget}
+	return t.trim(ctx, channel, scope)
 }
 
 func (t *trimmer) trim(ctx context.Context, channel, scope string) (deleted int64, err error) {
@@ -108,18 +91,8 @@ func (t *trimmer) trim(ctx context.Context, channel, scope string) (deleted int6
 
 // read loads the stream's row and the grace settings.
 func (t *trimmer) read(ctx context.Context, channel, scope string) (found bool, err error) {
-	const columns = 8
-	row, err := t.statements.queryRowSQL(ctx, selectTrimStateSQL, columns, channel, scope)
-	if err != nil || row == nil {
-		return false, err
-	}
-	t.closedAt = toNullInt64(row[3])
-	for i, v := range []*int64{0: &t.id, 1: &t.head, 2: &t.floor, 4: &t.storedBytes, 5: &t.grace, 6: &t.graceRows, 7: &t.graceBytes} {
-		if v != nil {
-			*v = toNullInt64(row[i]).Int64
-		}
-	}
-	return true, nil
+	return scanOptional(t.conn.QueryRowContext(ctx, selectTrimStateSQL, channel, scope),
+		&t.id, &t.head, &t.floor, &t.closedAt, &t.storedBytes, &t.grace, &t.graceRows, &t.graceBytes)
 }
 
 // lastUnreplayable returns the highest sequence that new subscriptions cannot replay.
@@ -181,11 +154,8 @@ func (t *trimmer) lastExpired(ctx context.Context, afterSeq, lastSeq, cutoff int
 
 // querySequence runs a query that selects one sequence in (afterSeq, lastSeq].
 func (t *trimmer) querySequence(ctx context.Context, query string, afterSeq, lastSeq, value int64) (found sql.NullInt64, err error) {
-	row, err := t.statements.queryRowSQL(ctx, query, 1, t.id, afterSeq, lastSeq, value)
-	if err != nil || row == nil {
-		return found, err
-	}
-	return toNullInt64(row[0]), nil
+	_, err = scanOptional(t.conn.QueryRowContext(ctx, query, t.id, afterSeq, lastSeq, value), &found)
+	return found, err
 }
 
 // delete removes the frames up to newFloor and advances the stream's floor.
@@ -202,23 +172,15 @@ func (t *trimmer) delete(ctx context.Context, channel, scope string, newFloor in
 
 // deductFromBudget deducts the frames up to newFloor from the budget and returns their size.
 func (t *trimmer) deductFromBudget(ctx context.Context, newFloor int64) (bytes int64, err error) {
-	row, err := t.statements.queryRowSQL(ctx, trimmedBytesSQL, 1, t.id, t.floor, newFloor)
-	if err != nil || row == nil {
+	if err := t.conn.QueryRowContext(ctx, trimmedBytesSQL, t.id, t.floor, newFloor).Scan(&bytes); err != nil {
 		return 0, err
 	}
-	bytes = toNullInt64(row[0]).Int64
 	t.budget.frames -= newFloor - t.floor
 	t.budget.bytes -= bytes
 	return bytes, nil
 }
 
-func (t *trimmer) exec(ctx context.Context, query string, values ...driver.Value) error {
-	_, err := t.statements.execSQL(ctx, query, values...)
+func (t *trimmer) exec(ctx context.Context, query string, args ...any) error {
+	_, err := t.conn.ExecContext(ctx, query, args...)
 	return err
-}
-
-// toNullInt64 converts a column that, in a STRICT table, is either an integer or NULL.
-func toNullInt64(v driver.Value) sql.NullInt64 {
-	n, ok := v.(int64)
-	return sql.NullInt64{Int64: n, Valid: ok}
 }

@@ -109,7 +109,6 @@ func (s *Store) rollback(ctx context.Context, conn *sql.Conn) bool {
 		return true
 	}
 	// Discard the connection, or its open transaction would make every later BEGIN fail.
-	s.committer.closeStatements(conn)
 	_ = conn.Raw(func(any) error { return driver.ErrBadConn })
 	return false
 }

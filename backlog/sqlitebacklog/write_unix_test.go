@@ -177,15 +177,15 @@ func childRetriesCommits(path string) error {
 	var limitErr error
 	setSizeLimit := func(bytes int64) { limitErr = errors.Join(limitErr, limitFileSize(bytes)) }
 	const faultStart = -1000 // negative, so that counting up from 0 never triggers the fault
-	clock := &clock{read: func() (time.Time, time.Duration) {
+	clock := func() time.Time {
 		switch clockReads++; clockReads {
 		case faultStart + 1:
 			setSizeLimit(largestFileSize(path))
 		case faultStart + 2:
 			setSizeLimit(unlimitedSpace)
 		}
-		return time.Now(), time.Since(processStart)
-	}}
+		return time.Now()
+	}
 	s, err := open(context.Background(), Config{Path: path, Logger: log.Logger()}, clock)
 	if err != nil {
 		return err
