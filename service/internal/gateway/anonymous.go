@@ -3,6 +3,7 @@ package gateway
 import (
 	"bytes"
 	"context"
+	"crypto/tls"
 	"io"
 	"net"
 	"net/http"
@@ -200,10 +201,11 @@ type meteredConn struct {
 
 // asMeteredConn returns the meteredConn that conn wraps, or nil if authentication is
 // disabled.
-func asMeteredConn(conn net.Conn) (c *meteredConn) {
-	if outer := asHeaderTimeoutConn(conn); outer != nil {
-		c, _ = outer.Conn.(*meteredConn)
+func asMeteredConn(conn net.Conn) *meteredConn {
+	if tlsConn, ok := conn.(*tls.Conn); ok {
+		conn = tlsConn.NetConn()
 	}
+	c, _ := conn.(*meteredConn)
 	return c
 }
 

@@ -157,13 +157,10 @@ func New(lis net.Listener, config Config) *Gateway {
 		}),
 		config: config,
 	}
-	config.Rejections.Declare(limitConns, limitIdentityConns, limitStreamingCalls, limitUpstreamSubscriptions, limitHeaderTimeout)
+	config.Rejections.Declare(limitConns, limitIdentityConns, limitStreamingCalls, limitUpstreamSubscriptions)
 	if config.Verifier != nil || config.Signer != nil {
 		g.lis = newAnonymousListener(g.lis, config.TLS != nil, config.Rejections)
 	}
-	g.lis = headerTimeoutListener{g.lis, func(conn net.Conn) {
-		recordEviction(config.Rejections, limitHeaderTimeout, timeouts.header, conn.RemoteAddr())
-	}}
 	if config.TLS != nil {
 		g.lis = tls.NewListener(g.lis, config.TLS)
 	}
@@ -244,7 +241,6 @@ func (g *Gateway) onConnState(conn net.Conn, state http.ConnState) {
 		g.identityConns.add(conn)
 	case http.StateActive, http.StateIdle:
 		g.limiter.Touch(conn)
-		asHeaderTimeoutConn(conn).setActive(state == http.StateActive)
 		if c := asMeteredConn(conn); c != nil && !c.authenticated.Load() && state == http.StateIdle {
 			c.onIdle()
 		}

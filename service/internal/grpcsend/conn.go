@@ -3,10 +3,8 @@ package grpcsend
 import (
 	"bufio"
 	"context"
-	"errors"
 	"io"
 	"net"
-	"os"
 	"runtime"
 	"sync"
 	"sync/atomic"
@@ -158,9 +156,6 @@ func (c trackingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credential
 	handshakeConn := &readerConn{raw, io.LimitReader(raw, maxHandshakeBytes)}
 	transport, info, err := creds.ServerHandshake(handshakeConn)
 	if err != nil {
-		if errors.Is(err, os.ErrDeadlineExceeded) {
-			c.limiter.record(limitHandshakeTimeout, raw, "TLS handshake timed out")
-		}
 		c.limiter.anonymousConns.Remove(raw)
 		return nil, nil, err
 	}

@@ -17,15 +17,14 @@ import (
 
 // Names of the limits in logs and metrics.
 const (
-	limitConns            limits.Limit = "grpc_connections"
-	limitIdentityConns    limits.Limit = "grpc_identity_connections"
-	limitAnonymousConns   limits.Limit = "grpc_anonymous_connections"
-	limitAnonymousMemory  limits.Limit = "grpc_anonymous_memory"
-	limitHandshakeRate    limits.Limit = "grpc_anonymous_handshakes"
-	limitHandshakeTimeout limits.Limit = "grpc_handshake_timeout"
-	limitRequestMemory    limits.Limit = "grpc_request_memory"
-	limitResponseMemory   limits.Limit = "grpc_response_memory"
-	limitRequestTimeout   limits.Limit = "grpc_request_timeout"
+	limitConns           limits.Limit = "grpc_connections"
+	limitIdentityConns   limits.Limit = "grpc_identity_connections"
+	limitAnonymousConns  limits.Limit = "grpc_anonymous_connections"
+	limitAnonymousMemory limits.Limit = "grpc_anonymous_memory"
+	limitHandshakeRate   limits.Limit = "grpc_anonymous_handshakes"
+	limitRequestMemory   limits.Limit = "grpc_request_memory"
+	limitResponseMemory  limits.Limit = "grpc_response_memory"
+	limitRequestTimeout  limits.Limit = "grpc_request_timeout"
 )
 
 const (
@@ -109,7 +108,7 @@ type Limiter struct {
 func NewLimiter(config LimiterConfig) *Limiter {
 	config.MaxConns = max(config.MaxConns, 8)
 	config.Rejections.Declare(limitConns, limitIdentityConns, limitAnonymousConns, limitAnonymousMemory,
-		limitHandshakeRate, limitHandshakeTimeout, limitRequestMemory, limitResponseMemory, limitRequestTimeout)
+		limitHandshakeRate, limitRequestMemory, limitResponseMemory, limitRequestTimeout)
 	budgetBytes := max(minBudgetBytes, 8*int64(config.MaxRequestBytes))
 	l := &Limiter{
 		config:                  config,

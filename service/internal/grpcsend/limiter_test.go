@@ -23,7 +23,6 @@ import (
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/health"
 	healthgrpc "google.golang.org/grpc/health/grpc_health_v1"
@@ -476,23 +475,4 @@ func TestRequestQueue_FindsMessagesAtAnyFrameSize(t *testing.T) {
 		}
 		require.Zero(t, q.bytes)
 	}
-}
-
-func TestLimiter_RecordsOnlyHandshakesThatTimeOut(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		limiter := newTestLimiter(8)
-		creds := trackingCredentials{credentials.NewTLS(nil), limiter}
-		failHandshake := func(clientClosesAfter time.Duration) {
-			client, server := net.Pipe()
-			defer time.AfterFunc(clientClosesAfter, func() { _ = client.Close() }).Stop()
-			// grpc-go applies its ConnectionTimeout option as a deadline on the connection.
-			require.NoError(t, server.SetDeadline(time.Now().Add(time.Minute)))
-			_, _, err := creds.ServerHandshake(fakeTCPConn{server})
-			require.Error(t, err)
-		}
-		failHandshake(time.Second)
-		require.Zero(t, limiter.config.Rejections.Counts()[limitHandshakeTimeout])
-		failHandshake(time.Hour)
-		require.EqualValues(t, 1, limiter.config.Rejections.Counts()[limitHandshakeTimeout])
-	})
 }

@@ -151,8 +151,6 @@ var (
 	errCallLimit   = &LimitError{"http_calls", fmt.Sprintf("concurrent HTTP call limit reached (%d in total; one identity may use half); retry later or use the gRPC port", maxUnaryCalls)}
 )
 
-const limitBodyTimeout limits.Limit = "http_body_timeout"
-
 // RecordLimit records that r failed with err, which must be a [*LimitError] or a
 // [*limits.Error]. It returns the name of the limit.
 func RecordLimit(rejections *limits.Recorder, r *http.Request, caller limits.Caller, err error) (limit limits.Limit) {

@@ -156,7 +156,7 @@ func New(config Config) (*Handler, error) {
 	}
 	config.UnaryTimeout = orDefault(config.UnaryTimeout, defaultUnaryTimeout)
 	config.WriteTimeout = orDefault(config.WriteTimeout, defaultWriteTimeout)
-	config.Rejections.Declare(errMemoryLimit.Limit, errCallLimit.Limit, limitBodyTimeout)
+	config.Rejections.Declare(errMemoryLimit.Limit, errCallLimit.Limit)
 	h := &Handler{
 		config:             config,
 		rpcErrors:          connect.NewErrorWriter(),
@@ -492,7 +492,6 @@ func (h *Handler) rejectBody(w http.ResponseWriter, r *http.Request, err error) 
 	case r.Context().Err() == nil && errors.Is(err, errMemoryLimit):
 		h.rejectLimit(w, r, err)
 	case errors.Is(err, os.ErrDeadlineExceeded):
-		h.config.Rejections.Record(r.Context(), limitBodyTimeout, "value", h.config.UnaryTimeout, "identity", callerFrom(r).ID, "peer.address", r.RemoteAddr)
 		Reject(w, http.StatusRequestTimeout, "timed out reading the request body; the request was not processed")
 	case errors.Is(err, errNotGzip):
 		RejectField(w, "", err.Error())
