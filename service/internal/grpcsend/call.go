@@ -6,7 +6,6 @@ import (
 	"encoding/binary"
 	"fmt"
 	"math"
-	"time"
 
 	"golang.org/x/net/http2"
 	"google.golang.org/grpc"
@@ -29,10 +28,6 @@ const (
 	// maxPublicRequestBytes limits the size of requests to methods that need no token. It
 	// applies both before and after decompression.
 	maxPublicRequestBytes = 512
-	// requestTimeout limits how long the server waits for the rest of a request, or for its
-	// next streamWindow bytes. Time during which the server itself delays reading does not
-	// count.
-	requestTimeout = time.Minute
 
 	// streamOverheadBytes estimates the memory of grpc-go's state for a call.
 	// runningCallOverheadBytes also includes the call's goroutines.
@@ -79,10 +74,9 @@ type call struct {
 	requests requestQueue
 	// dataArrived is closed when data arrives. It is nil unless the handler is waiting.
 	dataArrived     chan struct{}
-	uploadTimer     *time.Timer // not nil while a large request arrives
-	admitted        bool        // the call has passed authentication and the connection limits
-	requestReceived bool        // the handler has received a request
-	finished        bool        // the handler has returned or the call was aborted
+	admitted        bool // the call has passed authentication and the connection limits
+	requestReceived bool // the handler has received a request
+	finished        bool // the handler has returned or the call was aborted
 	handlerReturned bool
 	removed         bool // grpc-go has dropped the stream
 	abortErr        error
@@ -127,6 +121,8 @@ func (m *meteredConn) newCall(info *tap.Info) *call {
 func (c *call) chargeLocked() {
 	m, l := c.conn, c.conn.limiter
 	bytes := c.requests.bytes - unchargedCallBytes
+	// A call does not count toward the subscription limit until its request has arrived.
+	awaitsRequest := c.dataArrived != nil || c.requests.size > maxSmallRequestBytes
 	switch {
 	case c.removed:
 		c.charge.clear()
@@ -146,7 +142,7 @@ func (c *call) chargeLocked() {
 		c.charge.set(&l.responseBudget, bytes+c.headerBytes+c.responseBytes, c)
 	case c.stream == nil: // the call has not reached its handler
 		c.charge.set(&l.requestBudget, bytes+c.headerBytes, c)
-	case !c.requestReceived && (c.kind == unaryCall || c.kind == serverStreamingCall && c.dataArrived != nil):
+	case !c.requestReceived && (c.kind == unaryCall || c.kind == serverStreamingCall && awaitsRequest):
 		c.charge.set(&l.requestBudget, bytes+c.headerBytes+runningCallOverheadBytes, c)
 	default:
 		c.charge.set(&l.requestBudget, bytes, c)
@@ -154,12 +150,7 @@ func (c *call) chargeLocked() {
 }
 
 func (c *call) addDataLocked(header *frameHeader, payload []byte) {
-	// Restart the upload timer each time another streamWindow bytes have arrived.
-	missingWindows := c.requests.missingBytes / streamWindow
 	c.requests.add(header, payload)
-	if c.uploadTimer != nil && c.requests.missingBytes/streamWindow < missingWindows {
-		c.uploadTimer.Reset(requestTimeout)
-	}
 	if c.dataArrived != nil {
 		close(c.dataArrived)
 		c.dataArrived = nil
@@ -305,13 +296,7 @@ func (c *call) abortAndUnlock(limit limits.Limit, message string) {
 	}
 }
 
-func (c *call) startRequestTimer() *time.Timer {
-	return time.AfterFunc(requestTimeout, func() {
-		_ = c.abort(limitRequestTimeout, fmt.Sprintf("request stalled: less than %d KiB received in %s; retry with fewer or smaller requests", streamWindow>>10, requestTimeout))
-	})
-}
-
-// receive calls recv, which is grpc-go's RecvMsg, subject to size, time and concurrency limits.
+// receive calls recv, which is grpc-go's RecvMsg, subject to size and concurrency limits.
 // It calls wait just before recv; see [ReadRequest].
 func (c *call) receive(ctx context.Context, request any, wait func() error, recv func(any) error) error {
 	large, err := c.awaitRequest(ctx)
@@ -331,7 +316,14 @@ func (c *call) receive(ctx context.Context, request any, wait func() error, recv
 	if err := wait(); err != nil {
 		return err
 	}
-	if err := c.read(ctx, large, func() error { return recv(request) }); err != nil {
+	if c.public && c.stream.RecvCompress() == gzip.Name {
+		lock := c.conn.limiter.publicDecompressionLock
+		if err := lock.Acquire(ctx, 1); err != nil {
+			return status.FromContextError(err).Err()
+		}
+		defer lock.Release(1)
+	}
+	if err := recv(request); err != nil {
 		return err
 	}
 	if c.public && proto.Size(request.(proto.Message)) > maxPublicRequestBytes {
@@ -353,42 +345,14 @@ func (c *call) abortOversizedPublicRequest() error {
 	return c.abort(limitAnonymousMemory, fmt.Sprintf("request exceeds the limit of %d bytes for methods that need no token", maxPublicRequestBytes))
 }
 
-// read calls recv, and aborts the call if a large request stalls for requestTimeout.
-func (c *call) read(ctx context.Context, large bool, recv func() error) error {
-	switch {
-	case large:
-		c.conn.mu.Lock()
-		c.uploadTimer = c.startRequestTimer()
-		c.conn.mu.Unlock()
-		defer func() {
-			c.conn.mu.Lock()
-			defer c.conn.mu.Unlock()
-			c.uploadTimer.Stop()
-			c.uploadTimer = nil
-		}()
-	case c.public && c.stream.RecvCompress() == gzip.Name:
-		lock := c.conn.limiter.publicDecompressionLock
-		if err := lock.Acquire(ctx, 1); err != nil {
-			return status.FromContextError(err).Err()
-		}
-		defer lock.Release(1)
-	}
-	return recv()
-}
-
 // awaitRequest waits until RecvMsg would not block, or until the next request turns out to
 // be large. It cannot wait for all of a large request, because the client may be unable to
 // send the rest until RecvMsg extends the flow-control window.
 func (c *call) awaitRequest(ctx context.Context) (large bool, err error) {
-	var timeout *time.Timer
 	for {
-		large, partial, dataArrived := c.pollRequest()
+		large, dataArrived := c.pollRequest()
 		if dataArrived == nil {
 			return large, nil
-		}
-		if partial && timeout == nil {
-			timeout = c.startRequestTimer()
-			defer timeout.Stop()
 		}
 		select {
 		case <-dataArrived:
@@ -399,24 +363,22 @@ func (c *call) awaitRequest(ctx context.Context) (large bool, err error) {
 }
 
 // pollRequest checks the state of the next request. If awaitRequest must wait, dataArrived
-// is a channel that is closed when more data arrives. partial reports that a request is
-// incomplete, so that requestTimeout applies; it is false between the requests of a client
-// stream.
-func (c *call) pollRequest() (large, partial bool, dataArrived <-chan struct{}) {
+// is a channel that is closed when more data arrives.
+func (c *call) pollRequest() (large bool, dataArrived <-chan struct{}) {
 	c.conn.mu.Lock()
 	defer c.conn.mu.Unlock()
 	q, streaming := &c.requests, c.kind == clientStreamingCall
 	switch {
 	case c.public && (q.size > maxPublicRequestBytes || q.hasSecondMessage()):
-		return true, false, nil
+		return true, nil
 	case q.ended || streaming && len(q.completeMessageBytes) > 0:
-		return false, false, nil
+		return false, nil
 	case q.size > maxSmallRequestBytes:
-		return true, false, nil
+		return true, nil
 	}
 	c.dataArrived = make(chan struct{})
 	c.chargeLocked()
-	return false, !streaming || q.prefixBytesRead > 0, c.dataArrived
+	return false, c.dataArrived
 }
 
 // requestQueue tracks the messages that have arrived for a call and are not yet decoded.

@@ -24,7 +24,6 @@ const (
 	limitHandshakeRate   limits.Limit = "grpc_anonymous_handshakes"
 	limitRequestMemory   limits.Limit = "grpc_request_memory"
 	limitResponseMemory  limits.Limit = "grpc_response_memory"
-	limitRequestTimeout  limits.Limit = "grpc_request_timeout"
 )
 
 const (
@@ -108,7 +107,7 @@ type Limiter struct {
 func NewLimiter(config LimiterConfig) *Limiter {
 	config.MaxConns = max(config.MaxConns, 8)
 	config.Rejections.Declare(limitConns, limitIdentityConns, limitAnonymousConns, limitAnonymousMemory,
-		limitHandshakeRate, limitRequestMemory, limitResponseMemory, limitRequestTimeout)
+		limitHandshakeRate, limitRequestMemory, limitResponseMemory)
 	budgetBytes := max(minBudgetBytes, 8*int64(config.MaxRequestBytes))
 	l := &Limiter{
 		config:                  config,

@@ -38,10 +38,11 @@ import (
 const (
 	checkMethod = healthgrpc.Health_Check_FullMethodName
 	watchMethod = healthgrpc.Health_Watch_FullMethodName
-	// In these tests, unaryMethod and streamMethod need a token. A token is simply the name
+	// In these tests, the following methods need a token. A token is simply the name
 	// of the caller's identity.
-	unaryMethod  = healthgrpc.Health_List_FullMethodName
-	streamMethod = "/test.Service/Method"
+	unaryMethod        = healthgrpc.Health_List_FullMethodName
+	streamMethod       = "/test.Service/Method"
+	serverStreamMethod = "/test.Service/ServerStream"
 	// stillOpen is a placeholder code for a call that has not received a status yet.
 	stillOpen codes.Code = 99
 )
@@ -91,6 +92,13 @@ func authenticate(ctx context.Context) error {
 	return ctx.Err()
 }
 
+func readRequests(_ any, stream grpc.ServerStream) (err error) {
+	for err = authenticate(stream.Context()); err == nil; {
+		err = stream.RecvMsg(&wrapperspb.StringValue{})
+	}
+	return err
+}
+
 // withLimitedServer runs test against a server that allows 2 anonymous and 6 authenticated
 // connections.
 func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
@@ -108,12 +116,10 @@ func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
 				return nil
 			})),
 			grpc.StreamInterceptor(LimitStream),
-			grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) (err error) {
-				for err = authenticate(stream.Context()); err == nil; {
-					err = stream.RecvMsg(&wrapperspb.StringValue{})
-				}
-				return err
-			}))...)
+			grpc.UnknownServiceHandler(readRequests))...)
+		server.RegisterService(&grpc.ServiceDesc{
+			ServiceName: "test.Service", Streams: []grpc.StreamDesc{{StreamName: "ServerStream", Handler: readRequests, ServerStreams: true}},
+		}, nil)
 		healthgrpc.RegisterHealthServer(DeferReads(server), health.NewServer())
 		go func() { _ = server.Serve(s.Listener(fakeTCPListener{s.listener})) }()
 		defer server.Stop()
@@ -263,39 +269,20 @@ func TestLimiter_EvictsOldestUnfinishedRequest(t *testing.T) {
 	}
 }
 
-func TestLimiter_RequestTimeout(t *testing.T) {
-	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
-		c, largeRequest := s.dial("a"), request(200<<10)
-		stalledCalls := []uint32{
-			c.open(unaryMethod), c.open(watchMethod),
-			c.send(c.open(unaryMethod), request(1), false),
-			c.send(c.open(streamMethod), append(request(1), 0), false),
-			c.send(c.open(streamMethod), largeRequest[:100], false),
+// No timeout ends a call whose request never arrives, so a budget must count the call itself.
+func TestLimiter_EvictsCallsThatAwaitRequest(t *testing.T) {
+	for _, method := range []string{unaryMethod, serverStreamMethod} {
+		for _, data := range [][]byte{nil, request(1), request(200 << 10)[:100]} {
+			withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+				c := s.dial("a")
+				first := c.send(c.open(method), data, false)
+				for range 2 * s.requestBudget.size / runningCallOverheadBytes {
+					c.send(c.open(method), data, false)
+				}
+				require.Equal(t, codes.ResourceExhausted, c.result(first), "%s after %d bytes", method, len(data))
+			})
 		}
-		healthyCalls := []uint32{c.open(streamMethod), c.send(c.open(streamMethod), largeRequest, false), c.send(c.open(watchMethod), request(0), true)}
-		c.token = "throttled"
-		healthyCalls = append(healthyCalls, c.send(c.open(unaryMethod), largeRequest[:100], false))
-		time.Sleep(requestTimeout)
-		for _, id := range stalledCalls {
-			require.Equal(t, codes.ResourceExhausted, c.result(id), "stream %d", id)
-		}
-		for _, id := range healthyCalls {
-			require.Equal(t, stillOpen, c.result(id), "stream %d", id)
-		}
-		require.Equal(t, len(stalledCalls), s.rejections(limitRequestTimeout))
-	})
-}
-
-func TestLimiter_SlowUploadSucceeds(t *testing.T) {
-	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
-		c, data := s.dial("a"), request(3*streamWindow)
-		id := c.open(unaryMethod)
-		for ; len(data) > streamWindow; data = data[streamWindow:] {
-			c.send(id, data[:streamWindow], false)
-			time.Sleep(requestTimeout - time.Second)
-		}
-		require.Equal(t, codes.OK, c.result(c.send(id, data, true)))
-	})
+	}
 }
 
 func TestLimiter_LargeRequestsWait(t *testing.T) {
