@@ -15,12 +15,6 @@ const (
 	evictionPollInterval = 2 * time.Millisecond
 	// maxEvictionCandidates limits how many connections are examined per eviction.
 	maxEvictionCandidates = 256
-	// protectedDivisor sets the fraction of connections (at most 1/8) that are marked as
-	// protected. A protected connection is not evicted until it has been idle for
-	// ConnConfig.LongGrace, even during a connection flood. Without this protection, slow
-	// clients that retry could evict each other forever, and none of them would finish
-	// connecting.
-	protectedDivisor = 8
 	// waitRefillDivisor sets how fast the wait budget (see ConnConfig.LongGrace) refills: by
 	// 1/60 of the elapsed time, or one second per minute. With a faster refill, repeated
 	// floods could block Add so often that several health probes in a row would fail.
@@ -90,9 +84,8 @@ type ConnLimiter struct {
 	conns   map[net.Conn]*trackedConn
 	sources map[netip.Prefix]*source
 	// evictable lists the unpinned connections, least recently active first.
-	evictable      list.List
-	pins           int
-	protectedCount int
+	evictable list.List
+	pins      int
 	// waitBudgetUsed is the budget spent as of lastRefill; see ConnConfig.LongGrace.
 	waitBudgetUsed time.Duration
 	lastRefill     time.Time
@@ -114,7 +107,6 @@ type trackedConn struct {
 	tookHandshakeToken bool
 	lastActive         time.Time
 	pins               int
-	protected          bool // see protectedDivisor
 	// element is the entry in ConnLimiter.evictable. It is valid only while pins is 0.
 	element *list.Element
 }
@@ -177,10 +169,6 @@ func (l *ConnLimiter) tryAdd(c *trackedConn) (evictedConn net.Conn, added bool) 
 		evictedConn = victim.conn
 		l.removeLocked(evictedConn)
 	}
-	if l.config.LongGrace > 0 && l.protectedCount < min(l.config.MaxConns-l.config.MaxPins, maxEvictionCandidates)/protectedDivisor {
-		c.protected = true
-		l.protectedCount++
-	}
 	prefix := sourceOf(c.conn)
 	if l.sources[prefix] == nil {
 		l.sources[prefix] = &source{prefix: prefix, handshakeLock: make(chan struct{}, 1)}
@@ -206,23 +194,13 @@ func (l *ConnLimiter) refillWaitBudgetLocked(d time.Duration) {
 	l.waitBudgetUsed = max(l.waitBudgetUsed-d, 0)
 }
 
-func (l *ConnLimiter) unprotectLocked(c *trackedConn) {
-	if c.protected {
-		c.protected = false
-		l.protectedCount--
-	}
-}
-
 // chooseVictimLocked returns the next connection to evict. At the cap, at least one connection is
 // unpinned, because MaxPins < MaxConns.
 func (l *ConnLimiter) chooseVictimLocked() (victim *trackedConn) {
 	maxCount := 0
 	for i, e := 0, l.evictable.Front(); i < maxEvictionCandidates && e != nil; i, e = i+1, e.Next() {
 		c := e.Value.(*trackedConn)
-		if c.protected && time.Since(c.lastActive) >= l.config.LongGrace {
-			l.unprotectLocked(c)
-		}
-		if n := c.source.evictableConns; n > maxCount && !c.protected {
+		if n := c.source.evictableConns; n > maxCount {
 			victim, maxCount = c, n
 		}
 	}
@@ -235,7 +213,6 @@ func (l *ConnLimiter) addEvictableLocked(c *trackedConn) {
 }
 
 func (l *ConnLimiter) removeEvictableLocked(c *trackedConn) {
-	l.unprotectLocked(c)
 	l.evictable.Remove(c.element)
 	c.source.evictableConns--
 }

@@ -165,21 +165,3 @@ func TestConnLimiter_OnlyFirstFloodCausesLongWait(t *testing.T) {
 		require.Greater(t, flood(limiter), anonymousConfig.LongGrace, "LongGrace must apply again after a quiet period")
 	})
 }
-
-func TestConnLimiter_SomeSlowClientsSurviveFlood(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		limiter := NewConnLimiter(anonymousConfig)
-		// Simulate an ongoing flood, in which Add has used up the time that it may spend
-		// waiting. The limiter then gives the long grace period to only a few "protected"
-		// connections. slowConn is protected because it is added first.
-		limiter.waitBudgetUsed, limiter.lastRefill = anonymousConfig.LongGrace, time.Now()
-		slowConn := &fakeConn{}
-		limiter.Add(slowConn)
-		flood(limiter)
-		require.False(t, slowConn.closed, "some slow clients must survive a flood")
-		time.Sleep(anonymousConfig.LongGrace)
-		limiter.Add(&fakeConn{})
-		require.True(t, slowConn.closed)
-		require.Equal(t, 1, limiter.protectedCount)
-	})
-}
