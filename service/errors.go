@@ -44,11 +44,10 @@ var quotaRetryDelays = map[limits.Limit]time.Duration{
 
 // Names of the server-wide limits in logs and metrics.
 const (
-	limitSubscriptions        limits.Limit = "subscriptions"
-	limitSessionSubscriptions limits.Limit = "session_subscriptions"
-	limitPublishQueue         limits.Limit = "publish_queue"
-	limitPolicies             limits.Limit = "policies"
-	limitListScan             limits.Limit = "list_scan"
+	limitSubscriptions limits.Limit = "subscriptions"
+	limitPublishQueue  limits.Limit = "publish_queue"
+	limitPolicies      limits.Limit = "policies"
+	limitListScan      limits.Limit = "list_scan"
 )
 
 var errEphemeralUnavailable = errors.New("ephemeral frames are unavailable because this server polls its database; publish a durable frame")
@@ -434,15 +433,6 @@ func sessionWriteTimeoutError(timeout time.Duration) *rpcError {
 		reason:  fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER,
 		message: fmt.Sprintf("write timeout: client has not read for %s; resume each subscription from its last position", timeout),
 		retryIn: slowSubscriberRetryDelay,
-	}
-}
-
-func sessionLimitError(limit int) *rpcError {
-	return &rpcError{
-		code:    codes.ResourceExhausted,
-		reason:  fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED,
-		message: fmt.Sprintf("session limit of %d subscriptions reached (--max-session-subscriptions); unsubscribe or open another session", limit),
-		limit:   limitSessionSubscriptions,
 	}
 }
 

@@ -62,9 +62,6 @@ type Config struct {
 	// Requests over the limit fail with LIMIT_REACHED. Health checks do not count. Default:
 	// 100,000.
 	MaxSubscriptions int
-	// MaxSessionSubscriptions limits the subscriptions per session. Additional ones fail
-	// with LIMIT_REACHED, and the session continues. Default: 100,000.
-	MaxSessionSubscriptions int
 	// MaxCallAge limits the duration of a streaming call. Each call ends with
 	// MAX_CALL_AGE at a random 90-100% of this value, so that clients do not all reconnect
 	// together. A call can outlive the limit in two cases. If its client has stopped
@@ -140,7 +137,6 @@ func (c Config) withDefaults() Config {
 	c.KeepaliveTimeout = cmp.Or(c.KeepaliveTimeout, 10*time.Second)
 	c.MaxSubscriptions = cmp.Or(c.MaxSubscriptions, 100_000)
 	c.MaxConnections = cmp.Or(c.MaxConnections, c.MaxSubscriptions+SpareConnections)
-	c.MaxSessionSubscriptions = cmp.Or(c.MaxSessionSubscriptions, 100_000)
 	c.DrainDelay = max(0, cmp.Or(c.DrainDelay, 5*time.Second))
 	c.DrainGrace = cmp.Or(c.DrainGrace, 15*time.Second)
 	c.BusKind = cmp.Or(c.BusKind, BusPostgreSQL)

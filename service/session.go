@@ -382,9 +382,6 @@ func (s *session) addMemberLocked(r *fanfarev1.SessionSubscribe) error {
 			return err
 		}
 	}
-	if limit := s.server.cfg.MaxSessionSubscriptions; len(s.members.entries) >= limit {
-		return sessionLimitError(limit)
-	}
 	account, err := s.server.cfg.Quotas.Acquire(s.caller.QuotaOwner(), limits.QuotaSubscriptions)
 	if err != nil {
 		return err

@@ -130,14 +130,12 @@ func TestSession_ReusesIDs(t *testing.T) {
 func TestSession_SubscriptionLimits(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
-		serverLimit, sessionLimit, quota int
-		exceededLimit                    limits.Limit
-		message                          string
-		retry                            bool
+		serverLimit, quota int
+		exceededLimit      limits.Limit
+		message            string
 	}{
-		{10, 100, 10, limitSubscriptions, "server limit of 10 ", true},
-		{100, 9, 100, limitSessionSubscriptions, "session limit of 9 ", false},
-		{100, 100, 9, limits.QuotaSubscriptions, "quota of 9 ", true},
+		{10, 10, limitSubscriptions, "server limit of 10 "},
+		{100, 9, limits.QuotaSubscriptions, "quota of 9 "},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			// Every case allows 9 subscriptions. The server limit must be 10 for that,
@@ -145,7 +143,7 @@ func TestSession_SubscriptionLimits(t *testing.T) {
 			const limit = 9
 			fx := newTokenFixture(t, "c")
 			c := &fx.server.cfg
-			c.MaxSubscriptions, c.MaxSessionSubscriptions, c.Quotas = tt.serverLimit, tt.sessionLimit, limits.NewQuotas(limits.Quota{Subscriptions: tt.quota})
+			c.MaxSubscriptions, c.Quotas = tt.serverLimit, limits.NewQuotas(limits.Quota{Subscriptions: tt.quota})
 			name := backlog.StreamName{Channel: "c"}
 			s := fx.startSession(newConn())
 			for id := range uint32(limit) {
@@ -158,7 +156,7 @@ func TestSession_SubscriptionLimits(t *testing.T) {
 				require.EqualValues(t, codes.ResourceExhausted, e.GetCode())
 				require.Equal(t, "LIMIT_REACHED", reasonName(e.GetReason()))
 				require.Contains(t, e.GetMessage(), tt.message)
-				require.Equal(t, tt.retry, e.GetRetryIn() != nil)
+				require.NotNil(t, e.GetRetryIn())
 				s.unsubscribe(1)
 				s.readAll()
 				s.subscribe(1, name)

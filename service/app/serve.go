@@ -52,8 +52,8 @@ type ServeConfig struct {
 	// It overrides Service.DrainDelay.
 	DrainDelay time.Duration
 
-	// Service.MaxSubscriptions and Service.MaxSessionSubscriptions are required. They also
-	// determine how many subscriptions the HTTP gateway may open.
+	// Service.MaxSubscriptions is required. It also determines how many subscriptions the HTTP
+	// gateway may open.
 	Service    service.Config
 	Work       work.Config
 	Gateway    gateway.Config
@@ -191,7 +191,7 @@ func (s *server) start(ctx context.Context) error {
 			Serve:         s.replica.Serve,
 			MaxFrameBytes: store.MaxFrameBytes(),
 			// Leave half of the subscriptions to gRPC clients.
-			MaxRelays: max(1, min(s.cfg.Service.MaxSubscriptions, s.cfg.Service.MaxSessionSubscriptions)/2),
+			MaxRelays: max(1, s.cfg.Service.MaxSubscriptions/2),
 		})
 		if err != nil {
 			return err

@@ -27,28 +27,26 @@ import (
 type serveOptions struct {
 	storeOptions
 	serverOptions
-	replicas                int
-	listenURL               string
-	migrate                 string
-	grpc                    string
-	instance                string
-	pollInterval            time.Duration
-	maxCallAge              time.Duration
-	maxSubscriptions        int
-	maxSessionSubscriptions int
-	maxFrameBytes           int
-	backlog                 int64
-	backlogSet              bool // only an explicit --backlog changes the stored default
-	taskPollInterval        time.Duration
-	taskNotify              bool
-	taskRetention           time.Duration
-	deadTaskRetention       time.Duration
+	replicas          int
+	listenURL         string
+	migrate           string
+	grpc              string
+	instance          string
+	pollInterval      time.Duration
+	maxCallAge        time.Duration
+	maxSubscriptions  int
+	maxFrameBytes     int
+	backlog           int64
+	backlogSet        bool // only an explicit --backlog changes the stored default
+	taskPollInterval  time.Duration
+	taskNotify        bool
+	taskRetention     time.Duration
+	deadTaskRetention time.Duration
 }
 
 const (
-	defaultMaxSubscriptions        = 100_000
-	defaultMaxSessionSubscriptions = 100_000
-	// maxSubscriptionLimit is the largest value that the subscription limit flags accept.
+	defaultMaxSubscriptions = 100_000
+	// maxSubscriptionLimit is the largest value that --max-subscriptions accepts.
 	// It is well above the capacity of one machine.
 	maxSubscriptionLimit = 10_000_000
 	// minCallAge is the smallest nonzero --max-call-age. With a shorter limit, clients
@@ -130,7 +128,6 @@ func (o *serveOptions) addFlags(cmd *cobra.Command) {
 	f.DurationVar(&o.pollInterval, "poll-interval", 0, "poll for new frames at this interval instead of using LISTEN (PostgreSQL only)")
 	f.DurationVar(&o.maxCallAge, "max-call-age", 0, "maximum lifetime of a streaming RPC (unrelated to frame retention); each RPC ends after 90-100% of this time, and its client can reconnect and resume (default: no limit)")
 	f.IntVar(&o.maxSubscriptions, "max-subscriptions", defaultMaxSubscriptions, "maximum open streaming RPCs on this server; each subscription in a Session RPC also counts toward the limit")
-	f.IntVar(&o.maxSessionSubscriptions, "max-session-subscriptions", defaultMaxSessionSubscriptions, "maximum subscriptions in one Session RPC, the gRPC call that carries many subscriptions at once")
 	f.IntVar(&o.quota.Calls, "quota-calls", app.DefaultQuotaCalls, "maximum concurrent calls, other than subscriptions, per user (JWT subject), unless the user's token allows more")
 	f.IntVar(&o.quota.PublishRate, "quota-publish-rate", app.DefaultQuotaPublishRate, "`BYTES` per second that each user (JWT subject) may publish and enqueue, unless the user's token allows more")
 	f.DurationVar(&o.taskPollInterval, "task-poll-interval", app.DefaultTaskPollInterval, "how often to poll the store for due tasks, unless the worker sets its own interval")
@@ -171,8 +168,6 @@ func (o *serveOptions) check(ctx context.Context, env map[string]string, flags *
 		return usagef("--max-call-age must be at least %s, or 0 for no limit", minCallAge)
 	case o.maxSubscriptions < 1 || o.maxSubscriptions > maxSubscriptionLimit:
 		return usagef("--max-subscriptions must be between 1 and %d", maxSubscriptionLimit)
-	case o.maxSessionSubscriptions < 1 || o.maxSessionSubscriptions > maxSubscriptionLimit:
-		return usagef("--max-session-subscriptions must be between 1 and %d", maxSubscriptionLimit)
 	}
 	checkStore := o.checkPostgreSQL
 	if o.isSQLite() {
@@ -281,11 +276,10 @@ func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.
 		Monitoring:   o.monitoring,
 		Quota:        o.quota,
 		Service: service.Config{
-			Verifier:                verifier,
-			MaxCallAge:              o.maxCallAge,
-			MaxSubscriptions:        o.maxSubscriptions,
-			MaxSessionSubscriptions: o.maxSessionSubscriptions,
-			Instance:                o.instance,
+			Verifier:         verifier,
+			MaxCallAge:       o.maxCallAge,
+			MaxSubscriptions: o.maxSubscriptions,
+			Instance:         o.instance,
 		},
 		Work:    app.WorkConfig{PollInterval: o.taskPollInterval},
 		Gateway: o.gatewayConfig(verifier),
