@@ -71,8 +71,7 @@ func (s *Server) authenticate(ctx context.Context, method string) (context.Conte
 	if !methodInfo.anyToken && !caller.AllowsAny(methodInfo.action) {
 		return ctx, permissionDeniedError(methodInfo.action, "for "+method)
 	}
-	quotaOwner := caller.QuotaOwner()
-	if err := grpcsend.Admit(ctx, quotaOwner.ID, s.cfg.Quotas.MaxConns(quotaOwner, s.cfg.MaxConnections)); err != nil {
+	if err := grpcsend.Admit(ctx, caller.QuotaOwner()); err != nil {
 		return ctx, err
 	}
 	return s.acquireQuota(auth.NewContext(ctx, caller), method)

@@ -14,6 +14,7 @@ import (
 	"net"
 	"net/http"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -127,7 +128,8 @@ type Gateway struct {
 	limiter *limits.ConnLimiter
 	handler atomic.Pointer[http.Handler]
 
-	identityConns identityConns
+	// connQuotas maps each open net.Conn to its *connQuota.
+	connQuotas sync.Map
 
 	// Set by AttachServer and AttachEdge.
 	health http.Handler
@@ -157,7 +159,7 @@ func New(lis net.Listener, config Config) *Gateway {
 		}),
 		config: config,
 	}
-	config.Rejections.Declare(limitConns, limitIdentityConns, limitStreamingCalls, limitUpstreamSubscriptions)
+	config.Rejections.Declare(limitConns, limitStreamingCalls, limitUpstreamSubscriptions)
 	if config.Verifier != nil || config.Signer != nil {
 		g.lis = newAnonymousListener(g.lis, config.TLS != nil, config.Rejections)
 	}
@@ -238,7 +240,7 @@ func (g *Gateway) onConnState(conn net.Conn, state http.ConnState) {
 	switch state {
 	case http.StateNew:
 		g.limiter.Add(conn)
-		g.identityConns.add(conn)
+		g.connQuotas.Store(conn, new(connQuota))
 	case http.StateActive, http.StateIdle:
 		g.limiter.Touch(conn)
 		if c := asMeteredConn(conn); c != nil && !c.authenticated.Load() && state == http.StateIdle {
@@ -246,7 +248,9 @@ func (g *Gateway) onConnState(conn net.Conn, state http.ConnState) {
 		}
 	case http.StateClosed, http.StateHijacked:
 		g.limiter.Remove(conn)
-		g.identityConns.remove(conn)
+		if quota, open := g.connQuotas.LoadAndDelete(conn); open {
+			quota.(*connQuota).close()
+		}
 	}
 }
 

@@ -2,59 +2,35 @@ package gateway
 
 import (
 	"context"
-	"net"
 	"net/http"
 	"sync"
 
+	"github.com/fanfare-io/fanfare/service/internal/gateway/transcode"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
-const limitIdentityConns limits.Limit = "http_identity_connections"
-
-// identityConns counts the open HTTP connections of each authenticated identity. If several
-// identities share a connection, the connection counts only toward the first identity that
-// used it. The zero value is ready to use.
-type identityConns struct {
-	mu sync.Mutex
-	// owners maps each open connection to its identity, or to "" before assign is called.
-	owners map[net.Conn]string
-	counts map[string]int
+// connQuota counts one connection toward the quota of the first identity that uses it.
+type connQuota struct {
+	mu      sync.Mutex
+	account *limits.Account
+	closed  bool
 }
 
-func (c *identityConns) add(conn net.Conn) {
+// assign counts the connection toward caller, unless it already has an owner.
+func (c *connQuota) assign(quotas *limits.Quotas, caller limits.Caller, total int) (err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.owners == nil {
-		c.owners, c.counts = make(map[net.Conn]string), make(map[string]int)
+	if c.account == nil && !c.closed {
+		c.account, err = quotas.AcquireConn(transcode.QuotaCaller(caller), total)
 	}
-	c.owners[conn] = ""
+	return err
 }
 
-// assign counts conn toward identity, unless conn already has an owner. It returns false if
-// identity would exceed maxConns connections.
-func (c *identityConns) assign(conn net.Conn, identity string, maxConns int) bool {
+func (c *connQuota) close() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if owner, open := c.owners[conn]; !open || owner != "" || identity == "" {
-		return true
-	}
-	if c.counts[identity] >= maxConns {
-		return false
-	}
-	c.owners[conn] = identity
-	c.counts[identity]++
-	return true
-}
-
-func (c *identityConns) remove(conn net.Conn) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if owner := c.owners[conn]; owner != "" {
-		if c.counts[owner]--; c.counts[owner] == 0 {
-			delete(c.counts, owner)
-		}
-	}
-	delete(c.owners, conn)
+	c.closed = true
+	c.account.Release(limits.QuotaConnections)
 }
 
 // connLimitFuncKey is the context key for a function that applies the per-identity
@@ -68,10 +44,13 @@ type connLimitFuncKey struct{}
 // On HTTP/2, net/http sends GOAWAY and lets the connection's other requests finish.
 func (g *Gateway) withIdentityConnLimit(w http.ResponseWriter, r *http.Request) *http.Request {
 	return r.WithContext(context.WithValue(r.Context(), connLimitFuncKey{}, func(caller limits.Caller) {
-		maxConns := g.config.Quotas.MaxConns(caller, g.config.MaxConnections)
-		if !g.identityConns.assign(requestConn(r), caller.ID, maxConns) {
+		quota, open := g.connQuotas.Load(requestConn(r))
+		if !open {
+			return
+		}
+		if err := quota.(*connQuota).assign(g.config.Quotas, caller, g.config.MaxConnections); err != nil {
 			w.Header().Set("Connection", "close")
-			g.config.Rejections.Record(r.Context(), limitIdentityConns, "value", maxConns, "identity", caller.ID)
+			transcode.RecordLimit(g.config.Rejections, r, caller, err)
 		}
 	}))
 }

@@ -33,7 +33,7 @@ func TestKeepAlive_LimitsConnectionsPerIdentity(t *testing.T) {
 			require.True(t, publishKeepsConnOpen(lastClient))
 		}
 		require.False(t, publishKeepsConnOpen(newClient()))
-		f.awaitLog(t, "limit=http_identity_connections")
+		f.awaitLog(t, "limit=quota_connections")
 		require.True(t, publishKeepsConnOpen(lastClient))
 
 		lastClient.CloseIdleConnections()

@@ -201,17 +201,17 @@ func (c *call) begin(ctx context.Context, kind callKind) error {
 	case c.public || m.limiter.config.Authenticates:
 		return nil
 	default:
-		return c.admit("", 0)
+		return c.admit(limits.Caller{})
 	}
 }
 
 // admit applies the connection limits to an authenticated call, and aborts the call if a
 // limit is reached.
-func (c *call) admit(identity string, maxConns int) error {
+func (c *call) admit(caller limits.Caller) error {
 	m := c.conn
-	c.identity = identity
-	if !m.admit(identity, maxConns) {
-		return c.abort(limitIdentityConns, fmt.Sprintf("limit of %d connections for identity %q reached; reuse connections, or raise quota.calls in the token", maxConns, identity))
+	c.identity = caller.ID
+	if err := m.admit(caller); err != nil {
+		return c.abort(limits.QuotaConnections, fmt.Sprintf("identity %q: %v", caller.ID, err))
 	}
 	if !c.pinConn() {
 		return c.abort(limitConns, m.limiter.connLimitMessage())

@@ -18,7 +18,6 @@ import (
 // Names of the limits in logs and metrics.
 const (
 	limitConns           limits.Limit = "grpc_connections"
-	limitIdentityConns   limits.Limit = "grpc_identity_connections"
 	limitAnonymousConns  limits.Limit = "grpc_anonymous_connections"
 	limitAnonymousMemory limits.Limit = "grpc_anonymous_memory"
 	limitHandshakeRate   limits.Limit = "grpc_anonymous_handshakes"
@@ -69,6 +68,7 @@ type LimiterConfig struct {
 	// NewError returns the status for a call that is aborted because of a limit.
 	// requestReceived is true if the handler has already received a request.
 	NewError   func(method, message string, requestReceived bool) error
+	Quotas     *limits.Quotas
 	Rejections *limits.Recorder
 }
 
@@ -98,15 +98,12 @@ type Limiter struct {
 
 	// metered maps each accepted net.Conn to its *meteredConn.
 	metered sync.Map
-
-	mu            sync.Mutex
-	identityConns map[string]int
 }
 
 // NewLimiter returns a Limiter.
 func NewLimiter(config LimiterConfig) *Limiter {
 	config.MaxConns = max(config.MaxConns, 8)
-	config.Rejections.Declare(limitConns, limitIdentityConns, limitAnonymousConns, limitAnonymousMemory,
+	config.Rejections.Declare(limitConns, limitAnonymousConns, limitAnonymousMemory,
 		limitHandshakeRate, limitRequestMemory, limitResponseMemory)
 	budgetBytes := max(minBudgetBytes, 8*int64(config.MaxRequestBytes))
 	l := &Limiter{
@@ -118,7 +115,6 @@ func NewLimiter(config LimiterConfig) *Limiter {
 		publicDecompressionLock: semaphore.NewWeighted(1),
 		anonymousRateLock:       semaphore.NewWeighted(1),
 		anonymousRate:           rate.NewLimiter(anonymousReadRate, anonymousReadRate/8),
-		identityConns:           make(map[string]int),
 	}
 	anonymousCap := min(maxAnonymousConns, config.MaxConns/4)
 	anonymousConfig := limits.AnonymousConnConfig(anonymousCap, config.TLS, func(conn net.Conn) {
@@ -176,26 +172,6 @@ func (l *Limiter) enforce() {
 	l.responseBudget.enforce()
 }
 
-// acquireIdentityConn counts a new connection for identity, or returns false if identity
-// already has maxConns connections. The empty identity has no limit.
-func (l *Limiter) acquireIdentityConn(identity string, maxConns int) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if identity != "" && l.identityConns[identity] >= maxConns {
-		return false
-	}
-	l.identityConns[identity]++
-	return true
-}
-
-func (l *Limiter) releaseIdentityConn(identity string) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.identityConns[identity]--; l.identityConns[identity] == 0 {
-		delete(l.identityConns, identity)
-	}
-}
-
 // Listener returns a listener that applies the limit on anonymous connections.
 func (l *Limiter) Listener(lis net.Listener) net.Listener { return limitedListener{lis, l} }
 
@@ -216,15 +192,14 @@ func (l limitedListener) Accept() (net.Conn, error) {
 
 func isInProcess(conn net.Conn) bool { return conn.LocalAddr().Network() == "bufconn" }
 
-// Admit records that the call has a valid token. The first such call assigns the connection
-// to identity, which is limited to maxConns connections ("" is unlimited). If a limit is
-// reached, Admit ends the call and returns an error.
+// Admit records that the call has a valid token. The first such call counts the connection
+// toward caller's quota. If a limit is reached, Admit ends the call and returns an error.
 //
 // The server stops reading from an anonymous connection until its latest call is admitted or
 // has ended. A call must therefore not block before Admit, except to verify the token.
-func Admit(ctx context.Context, identity string, maxConns int) error {
+func Admit(ctx context.Context, caller limits.Caller) error {
 	if c := callFromContext(ctx); c != nil {
-		return c.admit(identity, maxConns)
+		return c.admit(caller)
 	}
 	return nil
 }

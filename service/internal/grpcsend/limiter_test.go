@@ -50,8 +50,10 @@ const (
 func newTestLimiter(maxConns int) *Limiter {
 	return NewLimiter(LimiterConfig{
 		MaxConns: maxConns, MaxRequestBytes: 4 << 20, Authenticates: true,
-		Public:     func(method string) bool { return method == checkMethod || method == watchMethod },
-		NewError:   func(_, message string, _ bool) error { return status.Error(codes.ResourceExhausted, message) },
+		Public:   func(method string) bool { return method == checkMethod || method == watchMethod },
+		NewError: func(_, message string, _ bool) error { return status.Error(codes.ResourceExhausted, message) },
+		// Each identity may have two connections.
+		Quotas:     limits.NewQuotas(limits.Quota{Subscriptions: 1, Calls: 1}),
 		Rejections: limits.NewRecorder(slog.New(slog.DiscardHandler)),
 	})
 }
@@ -83,8 +85,7 @@ func authenticate(ctx context.Context) error {
 		return nil
 	}
 	if token != "unverified" {
-		// Each identity may have two connections.
-		if err := Admit(ctx, token, 2); err != nil || token != "throttled" {
+		if err := Admit(ctx, limits.Caller{ID: token}); err != nil || token != "throttled" {
 			return err
 		}
 	}
@@ -127,7 +128,10 @@ func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
 		server.Stop()
 		synctest.Wait()
 		require.Zero(t, s.chargedBytes())
-		require.Empty(t, s.identityConns)
+		for range 2 {
+			_, err := s.config.Quotas.AcquireConn(limits.Caller{ID: "a"}, 8)
+			require.NoError(t, err, "closed connections must not count toward the quota")
+		}
 	})
 }
 
@@ -429,7 +433,7 @@ func TestLimiter_AdmittedConnections(t *testing.T) {
 		require.Equal(t, codes.OK, idle.call(unaryMethod))
 		third := s.dial("a")
 		require.Equal(t, codes.ResourceExhausted, third.call(unaryMethod))
-		require.Equal(t, 1, s.rejections(limitIdentityConns))
+		require.Equal(t, 1, s.rejections(limits.QuotaConnections))
 
 		for i := range 4 {
 			c := s.dial(strconv.Itoa(i))

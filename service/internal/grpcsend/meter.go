@@ -10,6 +10,8 @@ import (
 	"sync"
 
 	"golang.org/x/net/http2"
+
+	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
 const (
@@ -77,7 +79,7 @@ type meteredConn struct {
 	// budget, so that a flood of anonymous requests cannot evict a health probe.
 	exemptCall       *call
 	admitted, closed bool
-	identity         string
+	account          *limits.Account // holds one unit of QuotaConnections
 	admittedCalls    int
 	// unpin ends the connection's protection from eviction. It is called when the last
 	// admitted call ends.
@@ -127,7 +129,7 @@ func (m *meteredConn) nextFrame() error {
 	}
 	if m.trusted {
 		m.trusted = false
-		m.admit("", 0)
+		_ = m.admit(limits.Caller{}) // exempt from quotas, so it cannot fail
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -222,16 +224,20 @@ func (m *meteredConn) observeWrite(p []byte) {
 	m.unwrittenBytes -= len(p)
 }
 
-// admit ends the connection's anonymous phase, unless identity has too many connections. It
+// admit ends the connection's anonymous phase, unless caller has too many connections. It
 // can safely release mu between checking and setting m.admitted: reading is paused while a
 // token is verified, so no other call can try to admit the connection.
-func (m *meteredConn) admit(identity string, maxConns int) bool {
+func (m *meteredConn) admit(caller limits.Caller) error {
 	l := m.limiter
 	m.mu.Lock()
 	done := m.admitted || m.closed
 	m.mu.Unlock()
-	if done || !l.acquireIdentityConn(identity, maxConns) {
-		return done
+	if done {
+		return nil
+	}
+	account, err := l.config.Quotas.AcquireConn(caller, l.config.MaxConns)
+	if err != nil {
+		return err
 	}
 	l.admittedConns.Add(m.raw)
 	l.anonymousConns.RemoveAuthenticated(m.raw)
@@ -239,10 +245,10 @@ func (m *meteredConn) admit(identity string, maxConns int) bool {
 	defer m.mu.Unlock()
 	if m.closed {
 		l.admittedConns.Remove(m.raw)
-		l.releaseIdentityConn(identity)
+		account.Release(limits.QuotaConnections)
 	}
-	m.admitted, m.identity = true, identity
-	return true
+	m.admitted, m.account = true, account
+	return nil
 }
 
 // evict closes the connection, which is the only way to discard unwritten responses.
@@ -281,9 +287,7 @@ func (m *meteredConn) release() bool {
 		c.removeLocked()
 	}
 	m.resumeReadsLocked(m.unverifiedCall)
-	if m.admitted {
-		m.limiter.releaseIdentityConn(m.identity)
-	}
+	m.account.Release(limits.QuotaConnections)
 	return true
 }
 

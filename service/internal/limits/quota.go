@@ -59,6 +59,10 @@ func (q Quota) maxQueuedWrites() int {
 	return min(q.Calls, math.MaxInt/queuedWritesPerCall) * queuedWritesPerCall
 }
 
+func (q Quota) maxConns() int {
+	return min(q.Subscriptions, math.MaxInt/2) + min(q.Calls, math.MaxInt/2)
+}
+
 // Max returns the larger value of each field.
 func (q Quota) Max(other Quota) Quota {
 	return Quota{max(q.Subscriptions, other.Subscriptions), max(q.Calls, other.Calls), max(q.PublishRate, other.PublishRate)}
@@ -86,6 +90,9 @@ type Error struct {
 var quotaUnits = map[Limit]string{QuotaSubscriptions: "subscriptions", QuotaCalls: "concurrent calls", QuotaPublishRate: "published bytes per second"}
 
 func (e *Error) Error() string {
+	if e.Limit == QuotaConnections {
+		return fmt.Sprintf("quota of %d connections per identity reached; reuse connections, or raise quota.calls in the token", e.Value)
+	}
 	name := string(e.Limit)
 	return fmt.Sprintf("quota of %d %s per identity reached; retry later, or raise %s in the token or --%s on the server",
 		e.Value, quotaUnits[e.Limit], strings.Replace(name, "_", ".", 1), strings.ReplaceAll(name, "_", "-"))
@@ -116,6 +123,21 @@ func NewQuotas(defaults Quota) *Quotas {
 // returns the caller's account, which is nil for an exempt caller, or an [*Error]. The
 // account is valid until the matching [Account.Release].
 func (q *Quotas) Acquire(caller Caller, limit Limit) (*Account, error) {
+	return q.acquire(caller, limit, math.MaxInt)
+}
+
+// AcquireConn is like Acquire, for QuotaConnections. A caller may hold one connection for each
+// subscription and call in its quota. Unless that quota was raised, the caller gets at most half
+// of the port's total connections.
+func (q *Quotas) AcquireConn(caller Caller, total int) (*Account, error) {
+	if q != nil && caller.Quota.Max(q.defaults).maxConns() == q.defaults.maxConns() {
+		total /= 2
+	}
+	return q.acquire(caller, QuotaConnections, total)
+}
+
+// acquire implements Acquire. ceiling caps the size of the quota.
+func (q *Quotas) acquire(caller Caller, limit Limit, ceiling int) (*Account, error) {
 	if q == nil || caller.ID == "" {
 		return nil, nil
 	}
@@ -129,7 +151,7 @@ func (q *Quotas) Acquire(caller Caller, limit Limit) (*Account, error) {
 		q.accounts[caller] = a
 	}
 	used, size := a.usage(limit)
-	if used.Load() >= int64(size) {
+	if size = min(size, ceiling); used.Load() >= int64(size) {
 		return nil, &Error{Limit: limit, Value: size, Identity: caller.ID}
 	}
 	used.Add(1)
@@ -144,20 +166,6 @@ func (q *Quotas) Throttled() uint64 {
 	return q.throttledCount.Load()
 }
 
-// MaxConns returns how many of a server's total connections the caller may hold: one for
-// each subscription and call in its quota. A caller with the default quota gets at most half
-// of total.
-func (q *Quotas) MaxConns(caller Caller, total int) int {
-	if q == nil {
-		return total
-	}
-	connLimit := func(quota Quota) int { return min(quota.Subscriptions, total) + min(quota.Calls, total) }
-	if effectiveQuota := caller.Quota.Max(q.defaults); connLimit(effectiveQuota) > connLimit(q.defaults) {
-		return connLimit(effectiveQuota)
-	}
-	return min(connLimit(q.defaults), total/2)
-}
-
 // sweepLocked removes idle accounts if the map has doubled in size since the last
 // sweep. An account is kept until its token bucket has refilled, so that a client
 // cannot reset its rate limit by reconnecting.
@@ -166,7 +174,7 @@ func (q *Quotas) sweepLocked() {
 		return
 	}
 	maps.DeleteFunc(q.accounts, func(_ Caller, a *Account) bool {
-		return a.subscriptions.Load() == 0 && a.calls.Load() == 0 && a.rate.Tokens() >= float64(a.rate.Burst())
+		return a.subscriptions.Load() == 0 && a.calls.Load() == 0 && a.conns.Load() == 0 && a.rate.Tokens() >= float64(a.rate.Burst())
 	})
 	q.sweepThreshold = max(minSweepThreshold, 2*len(q.accounts))
 }
@@ -177,11 +185,11 @@ func (q *Quotas) sweepLocked() {
 // Methods that wait return ctx's error if ctx ends first. If a Begin method succeeds, the
 // caller must call the returned done function exactly once.
 type Account struct {
-	caller                             Caller
-	subscriptions, calls, waitingBytes atomic.Int64
-	reads, updates, uncommittedBytes   *semaphore.Weighted
-	rate                               *rate.Limiter
-	throttledCount                     *atomic.Uint64 // shared by all accounts
+	caller                                    Caller
+	subscriptions, calls, conns, waitingBytes atomic.Int64
+	reads, updates, uncommittedBytes          *semaphore.Weighted
+	rate                                      *rate.Limiter
+	throttledCount                            *atomic.Uint64 // shared by all accounts
 }
 
 func (q *Quotas) newAccount(caller Caller) *Account {
@@ -197,10 +205,14 @@ func (q *Quotas) newAccount(caller Caller) *Account {
 }
 
 func (a *Account) usage(limit Limit) (used *atomic.Int64, size int) {
-	if limit == QuotaSubscriptions {
+	switch limit {
+	case QuotaSubscriptions:
 		return &a.subscriptions, a.caller.Quota.Subscriptions
+	case QuotaConnections:
+		return &a.conns, a.caller.Quota.maxConns()
+	default:
+		return &a.calls, a.caller.Quota.Calls
 	}
-	return &a.calls, a.caller.Quota.Calls
 }
 
 // Retain reserves one more unit of limit, even if that exceeds the quota. Use it to
@@ -213,7 +225,7 @@ func (a *Account) Retain(limit Limit) {
 	}
 }
 
-// Release returns one unit reserved by [Quotas.Acquire].
+// Release returns one unit reserved by [Quotas.Acquire] or [Quotas.AcquireConn].
 func (a *Account) Release(limit Limit) {
 	if a != nil {
 		used, _ := a.usage(limit)

@@ -102,3 +102,15 @@ func TestAccount_Publish(t *testing.T) {
 		require.Equal(t, 5*time.Second, time.Since(start), "a canceled request must still count against the rate limit")
 	})
 }
+
+func TestQuotas_AcquireConn(t *testing.T) {
+	for _, tt := range []struct{ raisedCalls, total, want int }{{0, 100, 5}, {0, 8, 4}, {4, 8, 7}} {
+		quotas, caller := NewQuotas(Quota{Subscriptions: 3, Calls: 2}), Caller{ID: "ann", Quota: Quota{Calls: tt.raisedCalls}}
+		for range tt.want {
+			_, err := quotas.AcquireConn(caller, tt.total)
+			require.NoError(t, err)
+		}
+		_, err := quotas.AcquireConn(caller, tt.total)
+		require.Equal(t, &Error{Limit: QuotaConnections, Value: tt.want, Identity: "ann"}, err)
+	}
+}

@@ -23,6 +23,7 @@ const (
 	QuotaSubscriptions Limit = "quota_subscriptions"
 	QuotaCalls         Limit = "quota_calls"
 	QuotaPublishRate   Limit = "quota_publish_rate"
+	QuotaConnections   Limit = "quota_connections"
 )
 
 // Recorder counts and logs rejections. It is safe for concurrent use. A nil Recorder
@@ -41,7 +42,7 @@ type Recorder struct {
 // NewRecorder returns a Recorder. A nil logger means slog.Default().
 func NewRecorder(logger *slog.Logger) *Recorder {
 	r := &Recorder{logger: cmp.Or(logger, slog.Default()), counts: make(map[Limit]uint64)}
-	r.Declare(QuotaSubscriptions, QuotaCalls, QuotaPublishRate)
+	r.Declare(QuotaSubscriptions, QuotaCalls, QuotaPublishRate, QuotaConnections)
 	return r
 }
 

@@ -282,24 +282,28 @@ func callerFrom(r *http.Request) limits.Caller {
 	return caller
 }
 
+// QuotaCaller returns the caller under which the HTTP port counts RPCs and connections. The gRPC
+// server counts a call only once the whole request has arrived, so the gateway must count slow
+// uploads and downloads itself. It uses a separate account, so that no call is counted twice.
+func QuotaCaller(caller limits.Caller) limits.Caller {
+	if caller.ID != "" {
+		caller.ID = "http:" + caller.ID
+	}
+	return caller
+}
+
 // serveCall authorizes a request, applies the caller's quota and serves the call.
 func (h *Handler) serveCall(w http.ResponseWriter, r *http.Request, method Method, next http.Handler) {
 	caller, ok := h.authorize(w, r, method)
 	if !ok {
 		return
 	}
-	if caller.ID != "" {
-		r = r.WithContext(context.WithValue(r.Context(), callerKey{}, caller))
-		// The gRPC server counts a call against the caller's quota only once the whole request has
-		// arrived, so the gateway must count slow uploads and downloads itself. The "http:" prefix
-		// selects a separate quota account, so that no call is counted twice in the same account.
-		caller.ID = "http:" + caller.ID
-	}
+	r = r.WithContext(context.WithValue(r.Context(), callerKey{}, caller))
 	limit := limits.QuotaCalls
 	if method.Streaming {
 		limit = limits.QuotaSubscriptions
 	}
-	account, err := h.config.Quotas.Acquire(caller, limit)
+	account, err := h.config.Quotas.Acquire(QuotaCaller(caller), limit)
 	if err != nil {
 		h.rejectLimit(w, r, err)
 		return
