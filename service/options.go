@@ -65,6 +65,7 @@ func (s *Server) newLimiter() *grpcsend.Limiter {
 		TLS:             s.cfg.Credentials.Info().SecurityProtocol != "insecure",
 		Public:          func(method string) bool { return methods[method].Public },
 		Quotas:          s.cfg.Quotas,
+		Budgets:         s.cfg.Budgets,
 		Rejections:      s.cfg.Rejections,
 		NewError: func(method, message string, requestReceived bool) error {
 			err := &rpcError{code: codes.ResourceExhausted, reason: fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED, message: message, retryIn: limitRetryDelay}

@@ -97,6 +97,8 @@ type Config struct {
 	// Quotas limits the usage of each identity that Verifier authenticates. Default: the
 	// defaults of package limits.
 	Quotas *limits.Quotas
+	// Budgets limits the memory held for clients. Default: budgets for this server alone.
+	Budgets *limits.Budgets
 	// Rejections records the requests that exceed a limit. Default: a Recorder that writes to
 	// Logger.
 	Rejections *limits.Recorder
@@ -128,6 +130,7 @@ func (c Config) withDefaults() Config {
 	c.Logger = cmp.Or(c.Logger, slog.Default())
 	c.Quotas = cmp.Or(c.Quotas, limits.NewQuotas(limits.Quota{}))
 	c.Rejections = cmp.Or(c.Rejections, limits.NewRecorder(c.Logger))
+	c.Budgets = cmp.Or(c.Budgets, limits.NewBudgets(c.Rejections))
 	c.MaxFrameBytes = cmp.Or(c.MaxFrameBytes, backlog.DefaultMaxFrameBytes)
 	c.Heartbeat = cmp.Or(c.Heartbeat, 15*time.Second)
 	c.WriteTimeout = cmp.Or(c.WriteTimeout, 30*time.Second)

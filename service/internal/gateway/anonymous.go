@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
-	"io"
 	"net"
 	"net/http"
 	"sync"
@@ -17,12 +16,10 @@ import (
 )
 
 const (
-	limitAnonymousConns  limits.Limit = "http_anonymous_connections"
-	limitAnonymousMemory limits.Limit = "http_anonymous_memory"
-	limitHandshakeRate   limits.Limit = "http_anonymous_handshakes"
+	limitAnonymousConns limits.Limit = "http_anonymous_connections"
+	limitHandshakeRate  limits.Limit = "http_anonymous_handshakes"
 
-	maxAnonymousConns  = 512
-	maxAnonymousMemory = 16 << 20
+	maxAnonymousConns = 512
 	// anonymousInputRate limits the combined input of all unauthenticated connections, in bytes
 	// per second. The first unthrottledBytes of each connection are exempt, which is enough for
 	// a TLS handshake and a typical header.
@@ -44,7 +41,7 @@ const (
 	// memoryPerRequest is the memory for one request. It includes the request's goroutines,
 	// its decompressed HTTP/2 header and a response that the client does not read.
 	memoryPerRequest = 128 << 10
-	// A connection's input counts toward maxAnonymousMemory only if it exceeds
+	// A connection's input counts toward the budget only if it exceeds
 	// maxUncountedInputBytes, which is enough for a TLS handshake or a health probe. The
 	// uncounted memory is still bounded, because there are at most maxAnonymousConns
 	// connections.
@@ -64,25 +61,12 @@ type anonymousListener struct {
 	rejections *limits.Recorder
 	inputRate  *rate.Limiter
 	usesTLS    bool
-
-	mu          sync.Mutex // guards the fields below
-	usage       map[memoryHolder]*anonymousUsage
-	totalMemory int
+	budget     *limits.Budget
 }
 
-// memoryHolder is an anonymous *meteredConn or an unauthenticated *meteredRequest. Closing
-// a holder frees its memory.
-type memoryHolder interface {
-	io.Closer
-	RemoteAddr() net.Addr
-}
-
-// anonymousUsage counts the requests and input that a memoryHolder has received since it was
-// last idle. The holder's memory use is estimated from these counts.
-type anonymousUsage struct {
-	heldSince                           time.Time
-	requests, inputBytes, lastReadBytes int
-}
+// anonymousUsage counts the requests and input that a connection has received since it was
+// last idle. The connection's memory use is estimated from these counts.
+type anonymousUsage struct{ requests, inputBytes, lastReadBytes int }
 
 func (u *anonymousUsage) estimatedMemory() int {
 	memory := u.requests * memoryPerRequest
@@ -92,10 +76,10 @@ func (u *anonymousUsage) estimatedMemory() int {
 	return memory
 }
 
-func newAnonymousListener(lis net.Listener, usesTLS bool, rejections *limits.Recorder) *anonymousListener {
-	rejections.Declare(limitAnonymousConns, limitAnonymousMemory, limitHandshakeRate)
+func newAnonymousListener(lis net.Listener, usesTLS bool, budget *limits.Budget, rejections *limits.Recorder) *anonymousListener {
+	rejections.Declare(limitAnonymousConns, limitHandshakeRate)
 	return &anonymousListener{
-		Listener: lis, rejections: rejections, usesTLS: usesTLS, usage: make(map[memoryHolder]*anonymousUsage),
+		Listener: lis, rejections: rejections, usesTLS: usesTLS, budget: budget,
 		inputRate: rate.NewLimiter(anonymousInputRate, anonymousInputRate),
 		limiter: limits.NewConnLimiter(limits.AnonymousConnConfig(maxAnonymousConns, usesTLS, func(conn net.Conn) {
 			recordEviction(rejections, limitAnonymousConns, maxAnonymousConns, conn.RemoteAddr())
@@ -114,74 +98,9 @@ func (l *anonymousListener) Accept() (net.Conn, error) {
 	}
 	c := &meteredConn{Conn: conn, listener: l, done: make(chan struct{})}
 	c.handshakePending.Store(l.usesTLS)
+	c.memory = l.budget.NewHolder(conn.RemoteAddr().String(), func() { _ = c.abort() })
 	l.limiter.Add(c)
-	l.add(c)
 	return c, nil
-}
-
-func (l *anonymousListener) add(holder memoryHolder) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.usage[holder] = new(anonymousUsage)
-}
-
-// updateUsage changes holder's usage, and then closes holders until the memory limit is met. It
-// does nothing if holder has been removed.
-func (l *anonymousListener) updateUsage(holder memoryHolder, change func(*anonymousUsage)) {
-	l.mu.Lock()
-	evicted := l.updateUsageLocked(holder, change)
-	l.mu.Unlock()
-	for _, victim := range evicted {
-		_ = victim.Close()
-		recordEviction(l.rejections, limitAnonymousMemory, maxAnonymousMemory, victim.RemoteAddr())
-	}
-}
-
-func (l *anonymousListener) updateUsageLocked(holder memoryHolder, change func(*anonymousUsage)) (evicted []memoryHolder) {
-	usage := l.usage[holder]
-	if usage == nil {
-		return nil
-	}
-	before := usage.estimatedMemory()
-	if before == 0 {
-		usage.heldSince = time.Now()
-	}
-	change(usage)
-	l.totalMemory += usage.estimatedMemory() - before
-	for l.totalMemory > maxAnonymousMemory {
-		victim := l.costliestLocked()
-		l.removeLocked(victim)
-		evicted = append(evicted, victim)
-	}
-	return evicted
-}
-
-// costliestLocked returns the holder with the highest cost, which is its memory use
-// multiplied by the age of that memory. To exhaust the memory limit, an attacker's
-// connections must either use a lot of memory or hold it for a long time, so they tend to
-// cost more than legitimate connections. The age is padded by 0.1 s so that a new connection
-// has a nonzero cost.
-func (l *anonymousListener) costliestLocked() (costliest memoryHolder) {
-	now, highest := time.Now(), 0.0
-	for holder, usage := range l.usage {
-		if cost := float64(usage.estimatedMemory()) * (now.Sub(usage.heldSince).Seconds() + 0.1); cost > highest {
-			costliest, highest = holder, cost
-		}
-	}
-	return costliest
-}
-
-func (l *anonymousListener) remove(holder memoryHolder) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.removeLocked(holder)
-}
-
-func (l *anonymousListener) removeLocked(holder memoryHolder) {
-	if usage := l.usage[holder]; usage != nil {
-		l.totalMemory -= usage.estimatedMemory()
-		delete(l.usage, holder)
-	}
 }
 
 // meteredConn is a connection accepted by an anonymousListener. With TLS, the tls.Conn wraps
@@ -197,6 +116,21 @@ type meteredConn struct {
 	// these requests. When the connection authenticates, markAuthenticated uses this set to
 	// start tracking each request separately.
 	unauthenticatedRequests sync.Map
+	// memory is closed when the connection authenticates.
+	memory *limits.Holder
+
+	mu    sync.Mutex // guards usage
+	usage anonymousUsage
+}
+
+// updateUsage changes c's usage and enforces the memory budget, which may close c.
+func (c *meteredConn) updateUsage(change func(*anonymousUsage)) {
+	c.mu.Lock()
+	before := c.usage.estimatedMemory()
+	change(&c.usage)
+	delta := c.usage.estimatedMemory() - before
+	c.mu.Unlock()
+	c.memory.Add(delta)
 }
 
 // asMeteredConn returns the meteredConn that conn wraps, or nil if authentication is
@@ -240,7 +174,7 @@ func (c *meteredConn) Read(p []byte) (int, error) {
 		return n, err
 	}
 	var throttled bool
-	c.listener.updateUsage(c, func(u *anonymousUsage) {
+	c.updateUsage(func(u *anonymousUsage) {
 		u.inputBytes, u.lastReadBytes = u.inputBytes+n, n
 		throttled = u.inputBytes > unthrottledBytes
 	})
@@ -268,11 +202,15 @@ func (c *meteredConn) throttle(n int) {
 }
 
 func (c *meteredConn) Close() error {
+	c.memory.Close()
+	return c.abort()
+}
+
+func (c *meteredConn) abort() error {
 	if !c.closed.Swap(true) {
 		close(c.done)
 	}
 	c.listener.limiter.Remove(c)
-	c.listener.remove(c)
 	return c.Conn.Close()
 }
 
@@ -281,7 +219,7 @@ func (c *meteredConn) Close() error {
 // has returned.
 func (c *meteredConn) onRequest() {
 	var throttled bool
-	c.listener.updateUsage(c, func(u *anonymousUsage) {
+	c.updateUsage(func(u *anonymousUsage) {
 		u.requests++
 		throttled = u.requests > maxUnthrottledRequests
 	})
@@ -298,7 +236,7 @@ func (c *meteredConn) onRequest() {
 // onIdle resets c's memory estimate. The bytes of the last read still count, because they
 // may contain the next request.
 func (c *meteredConn) onIdle() {
-	c.listener.updateUsage(c, func(u *anonymousUsage) { u.requests, u.inputBytes, u.heldSince = 0, u.lastReadBytes, time.Now() })
+	c.updateUsage(func(u *anonymousUsage) { u.requests, u.inputBytes = 0, u.lastReadBytes })
 }
 
 // markAuthenticated exempts r and its connection from the anonymous limits. The connection's
@@ -317,9 +255,9 @@ func markAuthenticated(r *http.Request, caller limits.Caller) {
 	}
 	if c := asMeteredConn(requestConn(r)); c != nil && !c.authenticated.Swap(true) {
 		c.listener.limiter.RemoveAuthenticated(c)
-		c.listener.remove(c)
+		c.memory.Close()
 		for request := range c.unauthenticatedRequests.Range {
-			request.(*meteredRequest).charge()
+			request.(*meteredRequest).chargeSeparately()
 		}
 	}
 }

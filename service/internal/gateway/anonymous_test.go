@@ -9,7 +9,11 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
+
+var maxAnonymousMemory = int(limits.NewBudgets(nil).Anonymous.Size)
 
 // A connection is anonymous until it presents a valid token. Each attack opens enough
 // anonymous connections to exceed the limit on their number or on their memory.
@@ -36,7 +40,7 @@ func TestAnonymousListener_EvictsOnlyAnonymousConnections(t *testing.T) {
 				// attacker's connections age first, so that the gateway evicts them and not the
 				// new connections.
 				time.Sleep(100 * time.Millisecond)
-				f.awaitLog(t, "limit=http_anonymous_"+attack.wantLimit)
+				f.awaitLog(t, "anonymous_"+attack.wantLimit)
 				require.NoError(t, oldestConn.SetDeadline(time.Now().Add(time.Millisecond)))
 				require.True(t, closedByServer(oldestConn))
 				require.Equal(t, 200, get(t, f.url+"/livez").status)

@@ -3,15 +3,15 @@ package gateway
 import (
 	"context"
 	"io"
-	"net"
 	"net/http"
-	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
-// meteredRequest counts one request toward the memory limit for unauthenticated clients
-// (maxAnonymousMemory). That limit normally applies to whole connections, but a connection
+// meteredRequest counts one request toward the memory budget for unauthenticated
+// clients. That budget normally applies to whole connections, but a connection
 // becomes exempt once any of its requests has a valid credential. A proxy may still send
 // other users' unauthenticated requests on the same connection. These requests are counted
 // individually, and can be aborted without affecting other requests.
@@ -21,24 +21,24 @@ import (
 // Handlers verify credentials first, so authenticated requests never count.
 type meteredRequest struct {
 	http.ResponseWriter
-	conn                     *meteredConn
-	http2                    bool
-	authenticated, wroteBody atomic.Bool
-
-	mu                sync.Mutex // guards the fields below
-	charged, finished bool
+	conn                              *meteredConn
+	http2                             bool
+	memory                            *limits.Holder
+	authenticated, wroteBody, charged atomic.Bool
 }
 
 // serve calls next. It wraps the request body and the response writer so that every read and
 // write calls m.charge.
 func (m *meteredRequest) serve(next http.Handler, r *http.Request) {
-	defer m.finish()
+	m.memory = m.conn.listener.budget.NewHolder(r.RemoteAddr, m.abort)
+	defer m.memory.Close() // a ResponseWriter must not be used after its handler has returned
+	defer m.conn.unauthenticatedRequests.Delete(m)
 	r = r.WithContext(context.WithValue(r.Context(), meteredRequestKey{}, m))
 	r.Body = meteredBody{r.Body, m}
 	next.ServeHTTP(m, r)
 	if m.http2 && m.wroteBody.Load() && !m.authenticated.Load() {
 		// Sending the buffered response blocks if the client is not reading. Flush now, while
-		// Close can still abort the request. Otherwise net/http would flush after the handler
+		// the budget can still abort the request. Otherwise net/http would flush after the handler
 		// has returned, when the request can no longer be aborted.
 		m.Flush()
 	}
@@ -50,51 +50,35 @@ type meteredRequestKey struct{}
 // charge counts the request toward the memory limit, unless the request is authenticated or
 // has already been counted. If the connection has not authenticated, the request is already
 // included in the connection's usage. In that case, charge only registers the request, and
-// markAuthenticated calls charge again when the connection authenticates.
+// markAuthenticated calls chargeSeparately when the connection authenticates.
 func (m *meteredRequest) charge() {
 	if m.authenticated.Load() {
 		return
 	}
-	m.mu.Lock()
-	if !m.charged && !m.finished {
-		// Store the request before checking the connection, so that a concurrent
-		// markAuthenticated cannot miss the request.
-		m.conn.unauthenticatedRequests.Store(m, nil)
-		if m.charged = m.conn.authenticated.Load(); m.charged {
-			m.conn.listener.add(m)
-		}
-	}
-	m.mu.Unlock()
-	m.conn.listener.updateUsage(m, func(u *anonymousUsage) { u.requests = 1 })
-}
-
-func (m *meteredRequest) finish() {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.finished = true
-	m.conn.unauthenticatedRequests.Delete(m)
-	if m.charged {
-		m.conn.listener.remove(m)
+	// Store the request before checking the connection, so that a concurrent markAuthenticated
+	// cannot miss the request.
+	m.conn.unauthenticatedRequests.Store(m, nil)
+	if m.conn.authenticated.Load() {
+		m.chargeSeparately()
 	}
 }
 
-// Close aborts the request. On HTTP/2, it sets a write deadline in the past, which makes
+func (m *meteredRequest) chargeSeparately() {
+	if !m.authenticated.Load() && !m.charged.Swap(true) {
+		m.memory.Add(memoryPerRequest)
+	}
+}
+
+// abort ends the request. On HTTP/2, it sets a write deadline in the past, which makes
 // net/http reset the request's stream and keep the connection open. On HTTP/1.1, it closes
 // the connection.
-func (m *meteredRequest) Close() error {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	switch {
-	case m.finished: // a ResponseWriter must not be used after its handler has returned
-		return nil
-	case m.http2:
-		return http.NewResponseController(m.ResponseWriter).SetWriteDeadline(time.Unix(1, 0))
-	default:
-		return m.conn.Close()
+func (m *meteredRequest) abort() {
+	if m.http2 {
+		_ = http.NewResponseController(m.ResponseWriter).SetWriteDeadline(time.Unix(1, 0))
+	} else {
+		_ = m.conn.Close()
 	}
 }
-
-func (m *meteredRequest) RemoteAddr() net.Addr { return m.conn.RemoteAddr() }
 
 func (m *meteredRequest) Write(p []byte) (int, error) {
 	m.charge()

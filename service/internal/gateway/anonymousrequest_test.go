@@ -32,7 +32,7 @@ func TestMeteredRequest_EvictionKeepsConnectionOpen(t *testing.T) {
 				useHalfOfMemoryLimit()
 				events := openEventStream(t, client, f.url+"/v1/events/c/room-1", withToken(f.readerToken))
 				useHalfOfMemoryLimit()
-				f.awaitLog(t, "limit=http_anonymous_memory")
+				f.awaitLog(t, "limit=anonymous_memory")
 				useHalfOfMemoryLimit() // evicts the remaining requests that started before the event stream
 				synctest.Wait()
 

@@ -90,6 +90,9 @@ type Config struct {
 	// Quotas limits the usage of each identity. Pass the same value to the gRPC service, so
 	// that HTTP and gRPC calls count against the same quotas. Nil disables quotas.
 	Quotas *limits.Quotas
+	// Budgets limits the memory held for clients. Pass the same value to the gRPC service. Nil
+	// means budgets for this gateway alone.
+	Budgets *limits.Budgets
 	// Rejections, if not nil, records the requests that exceed a limit.
 	Rejections *limits.Recorder
 	// Cookie names a cookie that may carry the token for event streams.
@@ -145,6 +148,7 @@ type Gateway struct {
 func New(lis net.Listener, config Config) *Gateway {
 	config.MaxConnections = cmp.Or(config.MaxConnections, DefaultMaxConnections)
 	config.Logger = cmp.Or(config.Logger, slog.Default())
+	config.Budgets = cmp.Or(config.Budgets, limits.NewBudgets(config.Rejections))
 	config.timeouts = cmp.Or(config.timeouts, defaultTimeouts)
 	maxStreams, timeouts, logger := config.MaxConnections, config.timeouts, config.Logger
 	g := &Gateway{
@@ -161,7 +165,7 @@ func New(lis net.Listener, config Config) *Gateway {
 	}
 	config.Rejections.Declare(limitConns, limitStreamingCalls, limitUpstreamSubscriptions)
 	if config.Verifier != nil || config.Signer != nil {
-		g.lis = newAnonymousListener(g.lis, config.TLS != nil, config.Rejections)
+		g.lis = newAnonymousListener(g.lis, config.TLS != nil, &config.Budgets.Anonymous, config.Rejections)
 	}
 	if config.TLS != nil {
 		g.lis = tls.NewListener(g.lis, config.TLS)

@@ -287,7 +287,7 @@ func TestGRPC_Status(t *testing.T) {
 // queued responses.
 func TestGRPC_Flushing(t *testing.T) {
 	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
-		s.responseBudget.size = minBudgetBytes
+		s.responseBudget.Size = 256 << 20
 		c := s.dialWithoutReading("a")
 		c.call(unaryMethod)
 		for range 20 { // each error response is large, because it quotes the invalid header

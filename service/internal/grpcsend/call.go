@@ -57,20 +57,20 @@ type transportStream interface {
 }
 
 // call tracks the memory of one HTTP/2 stream, which can outlive its handler. The memory is
-// charged to one of the Limiter's budgets, which evicts its oldest calls when it is full.
+// charged to one of the Limiter's budgets, which evicts calls when it is full.
 type call struct {
 	conn        *meteredConn
 	method      string
 	id          uint32
 	public      bool // the method needs no token
 	headerBytes int
-	identity    string // set by admit, before any request is received
 
 	// conn.mu guards the fields below. kind and stream do not change after the begin method
 	// has set them.
 
 	kind     callKind
 	stream   transportStream
+	identity string // set by admit, before any request is received
 	requests requestQueue
 	// dataArrived is closed when data arrives. It is nil unless the handler is waiting.
 	dataArrived     chan struct{}
@@ -82,7 +82,7 @@ type call struct {
 	abortErr        error
 	// responseBytes is the size of a finished call's response.
 	responseBytes int
-	charge        charge
+	charge        limits.Charge
 }
 
 type callKey struct{}
@@ -119,33 +119,33 @@ func (m *meteredConn) newCall(info *tap.Info) *call {
 // chargeLocked estimates the call's memory and charges it to the budget for the call's
 // current state.
 func (c *call) chargeLocked() {
-	m, l := c.conn, c.conn.limiter
+	m, l, client := c.conn, c.conn.limiter, cmp.Or(c.identity, c.conn.client)
 	bytes := c.requests.bytes - unchargedCallBytes
 	// A call does not count toward the subscription limit until its request has arrived.
 	awaitsRequest := c.dataArrived != nil || c.requests.size > maxSmallRequestBytes
 	switch {
 	case c.removed:
-		c.charge.clear()
+		c.charge.Clear()
 	case !m.admitted || c.public && !c.finished:
 		// One call per connection is exempt from the fixed overhead, so that a flood of
 		// anonymous calls cannot evict a health probe.
 		if m.exemptCall = cmp.Or(m.exemptCall, c); m.exemptCall != c {
 			bytes += runningCallOverheadBytes + unchargedCallBytes
 		}
-		c.charge.set(&l.anonymousBudget, bytes+c.headerBytes, c)
+		c.charge.Set(l.anonymousBudget, client, bytes+c.headerBytes, c)
 	case c.finished:
 		if c.kind == unaryCall || c.public {
 			// Unary and public calls do not count toward the subscription limit, so their
 			// fixed overhead must count toward the budget.
 			bytes += unchargedCallBytes + streamOverheadBytes
 		}
-		c.charge.set(&l.responseBudget, bytes+c.headerBytes+c.responseBytes, c)
+		c.charge.Set(l.responseBudget, client, bytes+c.headerBytes+c.responseBytes, c)
 	case c.stream == nil: // the call has not reached its handler
-		c.charge.set(&l.requestBudget, bytes+c.headerBytes, c)
+		c.charge.Set(l.requestBudget, client, bytes+c.headerBytes, c)
 	case !c.requestReceived && (c.kind == unaryCall || c.kind == serverStreamingCall && awaitsRequest):
-		c.charge.set(&l.requestBudget, bytes+c.headerBytes+runningCallOverheadBytes, c)
+		c.charge.Set(l.requestBudget, client, bytes+c.headerBytes+runningCallOverheadBytes, c)
 	default:
-		c.charge.set(&l.requestBudget, bytes, c)
+		c.charge.Set(l.requestBudget, client, bytes, c)
 	}
 }
 
@@ -161,7 +161,7 @@ func (c *call) addDataLocked(header *frameHeader, payload []byte) {
 func (c *call) removeLocked() {
 	m := c.conn
 	c.removed = true
-	c.charge.clear()
+	c.charge.Clear()
 	delete(m.calls, c.id)
 	// Reads from an anonymous connection pause while a call's token is verified. Resume
 	// reading now, unless the handler is running and may still be verifying the token. In
@@ -209,7 +209,9 @@ func (c *call) begin(ctx context.Context, kind callKind) error {
 // limit is reached.
 func (c *call) admit(caller limits.Caller) error {
 	m := c.conn
+	m.mu.Lock()
 	c.identity = caller.ID
+	m.mu.Unlock()
 	if err := m.admit(caller); err != nil {
 		return c.abort(limits.QuotaConnections, fmt.Sprintf("identity %q: %v", caller.ID, err))
 	}
@@ -257,17 +259,18 @@ func (c *call) finish(responseBytes int, err error) error {
 	return cmp.Or(c.abortErr, err)
 }
 
-func (c *call) evict(b *budget) {
+// Evict implements [limits.Owner].
+func (c *call) Evict(b *limits.Budget) {
 	m := c.conn
 	m.mu.Lock()
 	switch {
-	case c.charge.budget != b: // the call left the budget after it was chosen for eviction
+	case !c.charge.In(b): // the call left the budget after it was chosen for eviction
 		m.mu.Unlock()
 	case c.finished || !m.admitted:
 		m.mu.Unlock()
-		m.evict(b)
+		m.Evict(b)
 	default:
-		c.abortAndUnlock(b.limit, fmt.Sprintf("server limit of %d MiB for unfinished requests reached; retry with fewer concurrent requests or on another replica", b.size>>20))
+		c.abortAndUnlock(b.Limit, fmt.Sprintf("server limit of %d MiB for unfinished requests reached; retry with fewer concurrent requests or on another replica", b.Size>>20))
 	}
 }
 
@@ -333,7 +336,7 @@ func (c *call) receive(ctx context.Context, request any, wait func() error, recv
 	defer c.conn.mu.Unlock()
 	c.requests.pop()
 	c.requestReceived = true
-	c.charge.clear() // moves the call to the end of the eviction order
+	c.charge.Clear() // moves the call to the end of the eviction order
 	c.chargeLocked()
 	if c.abortErr != nil {
 		return errAborted // the client was told that the request was not processed
@@ -342,7 +345,7 @@ func (c *call) receive(ctx context.Context, request any, wait func() error, recv
 }
 
 func (c *call) abortOversizedPublicRequest() error {
-	return c.abort(limitAnonymousMemory, fmt.Sprintf("request exceeds the limit of %d bytes for methods that need no token", maxPublicRequestBytes))
+	return c.abort(limits.AnonymousMemory, fmt.Sprintf("request exceeds the limit of %d bytes for methods that need no token", maxPublicRequestBytes))
 }
 
 // awaitRequest waits until RecvMsg would not block, or until the next request turns out to

@@ -17,12 +17,9 @@ import (
 
 // Names of the limits in logs and metrics.
 const (
-	limitConns           limits.Limit = "grpc_connections"
-	limitAnonymousConns  limits.Limit = "grpc_anonymous_connections"
-	limitAnonymousMemory limits.Limit = "grpc_anonymous_memory"
-	limitHandshakeRate   limits.Limit = "grpc_anonymous_handshakes"
-	limitRequestMemory   limits.Limit = "grpc_request_memory"
-	limitResponseMemory  limits.Limit = "grpc_response_memory"
+	limitConns          limits.Limit = "grpc_connections"
+	limitAnonymousConns limits.Limit = "grpc_anonymous_connections"
+	limitHandshakeRate  limits.Limit = "grpc_anonymous_handshakes"
 )
 
 const (
@@ -39,11 +36,6 @@ const (
 	anonymousReadRate = 8 << 20
 	unthrottledBytes  = 12 << 10
 
-	// anonymousBudgetBytes limits the memory held for all anonymous connections.
-	anonymousBudgetBytes = 8 << 20
-	// minBudgetBytes is the minimum size of the memory budgets for requests and
-	// responses.
-	minBudgetBytes = 256 << 20
 	// maxDecompressions limits how many requests are decompressed at a time, because a few
 	// kilobytes can expand to the maximum request size.
 	maxDecompressions = 8
@@ -69,6 +61,7 @@ type LimiterConfig struct {
 	// requestReceived is true if the handler has already received a request.
 	NewError   func(method, message string, requestReceived bool) error
 	Quotas     *limits.Quotas
+	Budgets    *limits.Budgets
 	Rejections *limits.Recorder
 }
 
@@ -84,7 +77,7 @@ type Limiter struct {
 	// from admittedConns while it has authenticated calls.
 	anonymousConns, admittedConns *limits.ConnLimiter
 
-	anonymousBudget, requestBudget, responseBudget budget
+	anonymousBudget, requestBudget, responseBudget *limits.Budget
 	decompressor                                   decompressor
 	// publicDecompressionLock admits one request to a public method at a time to the
 	// decompressor. A wait in the decompressor cannot be canceled, and no quota limits these
@@ -103,14 +96,12 @@ type Limiter struct {
 // NewLimiter returns a Limiter.
 func NewLimiter(config LimiterConfig) *Limiter {
 	config.MaxConns = max(config.MaxConns, 8)
-	config.Rejections.Declare(limitConns, limitAnonymousConns, limitAnonymousMemory,
-		limitHandshakeRate, limitRequestMemory, limitResponseMemory)
-	budgetBytes := max(minBudgetBytes, 8*int64(config.MaxRequestBytes))
+	config.Rejections.Declare(limitConns, limitAnonymousConns, limitHandshakeRate)
 	l := &Limiter{
 		config:                  config,
-		anonymousBudget:         budget{limit: limitAnonymousMemory, size: anonymousBudgetBytes},
-		requestBudget:           budget{limit: limitRequestMemory, size: budgetBytes},
-		responseBudget:          budget{limit: limitResponseMemory, size: budgetBytes},
+		anonymousBudget:         &config.Budgets.Anonymous,
+		requestBudget:           &config.Budgets.Requests,
+		responseBudget:          &config.Budgets.Responses,
 		decompressor:            decompressor{make(chan struct{}, maxDecompressions), config.MaxRequestBytes},
 		publicDecompressionLock: semaphore.NewWeighted(1),
 		anonymousRateLock:       semaphore.NewWeighted(1),
@@ -126,10 +117,9 @@ func NewLimiter(config LimiterConfig) *Limiter {
 		l.record(limitAnonymousConns, conn, fmt.Sprintf("limit of %d unauthenticated connections reached", anonymousCap))
 	})
 	if !config.Authenticates {
-		// Without authentication every client is trusted, so use the full-size budget. A
-		// proxy that keeps many gRPC health Watch calls open could exceed
-		// anonymousBudgetBytes.
-		l.anonymousBudget.size = budgetBytes
+		// Without authentication every client is trusted. A proxy that keeps many gRPC health
+		// Watch calls open could exceed the anonymous budget.
+		l.anonymousBudget = l.requestBudget
 	}
 	l.anonymousConns = limits.NewConnLimiter(anonymousConfig)
 	admittedCap := config.MaxConns - anonymousCap
@@ -167,9 +157,9 @@ func (l *Limiter) waitHandshake(conn net.Conn) error {
 // the response budget last, because evicting a call from another budget can move the memory
 // that the call still holds to the response budget.
 func (l *Limiter) enforce() {
-	l.anonymousBudget.enforce()
-	l.requestBudget.enforce()
-	l.responseBudget.enforce()
+	l.anonymousBudget.Enforce()
+	l.requestBudget.Enforce()
+	l.responseBudget.Enforce()
 }
 
 // Listener returns a listener that applies the limit on anonymous connections.

@@ -54,6 +54,7 @@ func newTestLimiter(maxConns int) *Limiter {
 		NewError: func(_, message string, _ bool) error { return status.Error(codes.ResourceExhausted, message) },
 		// Each identity may have two connections.
 		Quotas:     limits.NewQuotas(limits.Quota{Subscriptions: 1, Calls: 1}),
+		Budgets:    limits.NewBudgets(nil),
 		Rejections: limits.NewRecorder(slog.New(slog.DiscardHandler)),
 	})
 }
@@ -105,7 +106,7 @@ func readRequests(_ any, stream grpc.ServerStream) (err error) {
 func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &limitedServer{Limiter: newTestLimiter(8), t: t, listener: bufconn.Listen(4 << 10)}
-		s.anonymousBudget.size, s.requestBudget.size, s.responseBudget.size = 128<<10, 1<<20, 1<<20
+		s.anonymousBudget.Size, s.requestBudget.Size, s.responseBudget.Size = 128<<10, 1<<20, 1<<20
 		server := grpc.NewServer(append(ServerOptions(insecure.NewCredentials(), s.Limiter),
 			grpc.ChainUnaryInterceptor(LimitUnary, func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 				if err := authenticate(ctx); err != nil {
@@ -137,7 +138,7 @@ func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
 
 // chargedBytes returns the total usage of the server's memory budgets.
 func (s *limitedServer) chargedBytes() int64 {
-	return s.anonymousBudget.used.Load() + s.requestBudget.used.Load() + s.responseBudget.used.Load()
+	return s.anonymousBudget.Used() + s.requestBudget.Used() + s.responseBudget.Used()
 }
 
 func (s *limitedServer) rejections(limit limits.Limit) int {
@@ -260,14 +261,14 @@ func TestLimiter_EvictsOldestUnfinishedRequest(t *testing.T) {
 				for range 6 {
 					ids = append(ids, c.send(c.open(method), request(size)[:size], false))
 				}
-				require.LessOrEqual(t, s.chargedBytes(), s.requestBudget.size)
+				require.LessOrEqual(t, s.chargedBytes(), s.requestBudget.Size)
 				require.Equal(t, codes.ResourceExhausted, c.result(ids[0]))
 				require.Equal(t, stillOpen, c.result(ids[5]))
 				require.Equal(t, stillOpen, c.result(idle))
-				require.Positive(t, s.rejections(limitRequestMemory))
+				require.Positive(t, s.rejections(limits.RequestMemory))
 
 				other := s.dial("other")
-				require.Equal(t, codes.OK, other.result(other.send(other.open(unaryMethod), request(500<<10), true)))
+				require.Equal(t, codes.OK, other.result(other.send(other.open(unaryMethod), request(400<<10), true)))
 			})
 		}
 	}
@@ -280,7 +281,7 @@ func TestLimiter_EvictsCallsThatAwaitRequest(t *testing.T) {
 			withLimitedServer(t, func(t *testing.T, s *limitedServer) {
 				c := s.dial("a")
 				first := c.send(c.open(method), data, false)
-				for range 2 * s.requestBudget.size / runningCallOverheadBytes {
+				for range 2 * s.requestBudget.Size / runningCallOverheadBytes {
 					c.send(c.open(method), data, false)
 				}
 				require.Equal(t, codes.ResourceExhausted, c.result(first), "%s after %d bytes", method, len(data))
@@ -361,11 +362,11 @@ func TestLimiter_ClosesConnectionThatHoldsMemory(t *testing.T) {
 		"invalid headers":     func(c *rawClient) { c.open(checkMethod, "grpc-timeout", "x") },
 		"SETTINGS flood":      func(c *rawClient) { _ = c.framer.WriteSettings(make([]http2.Setting, 200)...) },
 	} {
-		for _, limit := range []limits.Limit{limitAnonymousMemory, limitResponseMemory} {
+		for _, limit := range []limits.Limit{limits.AnonymousMemory, limits.ResponseMemory} {
 			withLimitedServer(t, func(t *testing.T, s *limitedServer) {
 				healthClient, c := s.dial(""), s.dialWithoutReading("a", http2.Setting{ID: http2.SettingInitialWindowSize})
 				check := healthClient.open(checkMethod)
-				if limit == limitResponseMemory {
+				if limit == limits.ResponseMemory {
 					c.call(unaryMethod)
 				}
 				for i := 0; !c.closed(); i++ {
@@ -394,8 +395,8 @@ func TestLimiter_RecordsEvictionWhenWriterFailsFirst(t *testing.T) {
 	l, raw := newTestLimiter(8), &closeHookConn{Conn: conn}
 	m := newMeteredConn(l, raw, raw)
 	raw.onClose = func() { _, _ = m.Write([]byte{0}) }
-	m.evict(&l.responseBudget)
-	require.EqualValues(t, 1, l.config.Rejections.Counts()[limitResponseMemory])
+	m.Evict(l.responseBudget)
+	require.EqualValues(t, 1, l.config.Rejections.Counts()[limits.ResponseMemory])
 }
 
 func TestLimiter_AnonymousConnections(t *testing.T) {

@@ -2,6 +2,7 @@ package grpcsend
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"encoding/binary"
 	"fmt"
@@ -80,14 +81,16 @@ type meteredConn struct {
 	exemptCall       *call
 	admitted, closed bool
 	account          *limits.Account // holds one unit of QuotaConnections
-	admittedCalls    int
+	// client is the identity that the connection was admitted for, or else its remote address.
+	client        string
+	admittedCalls int
 	// unpin ends the connection's protection from eviction. It is called when the last
 	// admitted call ends.
 	unpin func()
 	// writeQueueBytes estimates the size of grpc-go's write queue. writeQueueCharge records
 	// that memory in a budget.
 	writeQueueBytes  int
-	writeQueueCharge charge
+	writeQueueCharge limits.Charge
 }
 
 func newMeteredConn(l *Limiter, raw, secured net.Conn) *meteredConn {
@@ -96,6 +99,7 @@ func newMeteredConn(l *Limiter, raw, secured net.Conn) *meteredConn {
 		reader:      bufio.NewReaderSize(secured, readBufferBytes),
 		unreadBytes: len(http2.ClientPreface),
 		trusted:     !l.config.Authenticates || raw.LocalAddr().Network() == "unix",
+		client:      fmt.Sprint(raw.RemoteAddr()),
 		calls:       make(map[uint32]*call),
 	}
 	m.ctx, m.cancel = context.WithCancel(context.Background())
@@ -184,12 +188,12 @@ func (m *meteredConn) chargeWriteQueueLocked(header *frameHeader) {
 	if header.kind() == http2.FrameSettings {
 		m.writeQueueBytes += 2 * header.length()
 	}
-	b := &m.limiter.responseBudget
+	b := m.limiter.responseBudget
 	if !m.admitted {
-		b = &m.limiter.anonymousBudget
+		b = m.limiter.anonymousBudget
 		m.writeQueueBytes += frameOverheadBytes
 	}
-	m.writeQueueCharge.set(b, m.writeQueueBytes-unchargedWriteQueueBytes, m)
+	m.writeQueueCharge.Set(b, m.client, m.writeQueueBytes-unchargedWriteQueueBytes, m)
 }
 
 func (m *meteredConn) Write(p []byte) (int, error) {
@@ -206,7 +210,7 @@ func (m *meteredConn) observeWrite(p []byte) {
 	defer m.mu.Unlock()
 	if len(p) < writeBufferBytes { // grpc-go flushes a partial buffer only when it has nothing more to write
 		m.writeQueueBytes = 0
-		m.writeQueueCharge.clear()
+		m.writeQueueCharge.Clear()
 	}
 	for len(p) > m.unwrittenBytes {
 		n := copy(m.outHeader[m.outHeaderLen:], p[m.unwrittenBytes:])
@@ -247,18 +251,18 @@ func (m *meteredConn) admit(caller limits.Caller) error {
 		l.admittedConns.Remove(m.raw)
 		account.Release(limits.QuotaConnections)
 	}
-	m.admitted, m.account = true, account
+	m.admitted, m.account, m.client = true, account, cmp.Or(caller.ID, m.client)
 	return nil
 }
 
-// evict closes the connection, which is the only way to discard unwritten responses.
-func (m *meteredConn) evict(b *budget) {
+// Evict closes the connection, which is the only way to discard unwritten responses.
+func (m *meteredConn) Evict(b *limits.Budget) {
 	// Call release before closing the socket. Otherwise grpc-go could notice the closed
 	// socket and trigger the release first, and the eviction would not be recorded.
 	released := m.release()
 	_ = m.raw.Close()
 	if released {
-		m.limiter.record(b.limit, m.raw, fmt.Sprintf("memory limit of %d MiB reached; closed the connection", b.size>>20))
+		m.limiter.record(b.Limit, m.raw, fmt.Sprintf("memory limit of %d MiB reached; closed the connection", b.Size>>20))
 	}
 }
 
@@ -282,7 +286,7 @@ func (m *meteredConn) release() bool {
 	m.closed = true
 	m.cancel()
 	m.limiter.metered.Delete(m.raw)
-	m.writeQueueCharge.clear()
+	m.writeQueueCharge.Clear()
 	for _, c := range m.calls {
 		c.removeLocked()
 	}

@@ -1,7 +1,7 @@
 // Package limits protects a Fanfare server or edge relay from clients that use too many
-// resources. [Quotas] bounds the usage of each client identity, and a [Recorder] counts
-// and logs the requests that are rejected for exceeding a limit. The package is
-// independent of gRPC and Prometheus.
+// resources. [Quotas] bounds the usage of each client identity, [Budgets] bounds memory, and a
+// [ConnLimiter] bounds connections. A [Recorder] counts and logs the requests that are rejected
+// for exceeding a limit. The package is independent of gRPC and Prometheus.
 package limits
 
 import (
@@ -24,6 +24,13 @@ const (
 	QuotaCalls         Limit = "quota_calls"
 	QuotaPublishRate   Limit = "quota_publish_rate"
 	QuotaConnections   Limit = "quota_connections"
+)
+
+// Limits that apply to both the gRPC port and the HTTP port.
+const (
+	AnonymousMemory Limit = "anonymous_memory"
+	RequestMemory   Limit = "request_memory"
+	ResponseMemory  Limit = "response_memory"
 )
 
 // Recorder counts and logs rejections. It is safe for concurrent use. A nil Recorder
