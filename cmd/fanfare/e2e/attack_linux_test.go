@@ -63,7 +63,8 @@ var attacks = []attack{
 	{name: "tls_handshakes", port: httpPort, tls: true, start: replayClientHello, fullSize: 4000, limit: "http_anonymous_handshakes"},
 	{name: "subscriptions", port: httpPort, start: openEventStreams, authenticated: true, size: 1100, fullSize: 100_000, limit: "quota_subscriptions"},
 	{name: "large_publishes", port: httpPort, start: publishLargeFrames, authenticated: true, size: 20, fullSize: 150},
-	{name: "partial_publishes", port: httpPort, start: sendPartialPublishes, authenticated: true, size: 300, fullSize: 500, limit: "quota_calls"},
+	{name: "partial_publishes", port: httpPort, start: sendPartialPublishes(1000), authenticated: true, size: 300, fullSize: 500, limit: "quota_calls"},
+	{name: "large_partial_publishes", port: httpPort, start: sendPartialPublishes(4_000_000), authenticated: true, size: 30, fullSize: 500, limit: "request_memory"},
 
 	{name: "idle_connections", port: edgePort, start: openIdleConns, size: 550, fullSize: 4000, limit: "http_anonymous_connections"},
 	{name: "unread_responses", port: edgePort, start: stallRequests("GET", "/fanfare.js"), size: 4, fullSize: 100, limit: "anonymous_memory"},
@@ -149,7 +150,7 @@ func (a attack) run(d *deployment, size int) {
 		awaitOutput(d.t, d.target, `limit reached.*limit\W+`+a.limit)
 		d.awaitMetric(`fanfare_rejections_total{limit="` + a.limit + `"}`)
 	} else if size == a.fullSize { // on a busy CI machine, a smaller attack may stay below the rate limit
-		d.awaitMetric(`fanfare_(throttled_publishes_total|rejections_total{limit="http_buffer_memory"})`)
+		d.awaitMetric(`fanfare_(throttled_publishes_total|rejections_total{limit="request_memory"})`)
 	}
 	d.retry("probes succeed", d.probe)
 	d.retry("another tenant publishes and subscribes", func() error {
@@ -313,9 +314,11 @@ func sendPartialMessages(d *deployment, n int) {
 	d.holdPosts(n, healthCheckPath, http.Header{"Content-Type": {"application/grpc"}}, data)
 }
 
-func sendPartialPublishes(d *deployment, n int) {
-	header := http.Header{"Content-Type": {"application/json"}, "Authorization": {"Bearer " + d.attackerToken}}
-	d.holdPosts(n, "/v1/publish", header, bytes.Repeat([]byte(" "), 4_000_000))
+func sendPartialPublishes(bodyBytes int) func(*deployment, int) {
+	return func(d *deployment, n int) {
+		header := http.Header{"Content-Type": {"application/json"}, "Authorization": {"Bearer " + d.attackerToken}}
+		d.holdPosts(n, "/v1/publish", header, bytes.Repeat([]byte(" "), bodyBytes))
+	}
 }
 
 func openSessionSubscriptions(d *deployment, n int) {

@@ -186,11 +186,8 @@ func New(lis net.Listener, config Config) *Gateway {
 		HTTP2: &http.HTTP2Config{
 			MaxConcurrentStreams: maxHTTP2Streams, SendPingTimeout: deadPeerTimeout, WriteByteTimeout: timeouts.write,
 			MaxReadFrameSize: maxHTTP2FrameBytes, MaxReceiveBufferPerStream: http2WindowBytes,
-			// The connection's flow-control window must fit the windows of all its requests. A
-			// smaller window could cause a deadlock, because RPC handlers reserve memory from a
-			// shared budget to read a body. The unread bodies of requests that are waiting for
-			// memory could fill the window. Requests that already have memory could then never
-			// receive their bodies and release that memory.
+			// The connection's flow-control window fits the windows of all its requests, so that an
+			// unread body does not block the other requests.
 			MaxReceiveBufferPerConnection: maxHTTP2Streams * http2WindowBytes,
 		},
 		ReadHeaderTimeout: timeouts.header,
@@ -398,6 +395,7 @@ func (g *Gateway) AttachServer(backend Backend) error {
 	g.transcoder, err = transcode.New(transcode.Config{
 		Dial: dial, Rules: openapi.Rules, Methods: transcodeMethods(), MaxFrameBytes: backend.MaxFrameBytes,
 		AcquireStream: g.acquireRPCStreamingSlot, Quotas: g.config.Quotas, Rejections: g.config.Rejections, Logger: g.config.Logger,
+		Budgets: g.config.Budgets,
 		// These timeouts must expire before the HTTP server's write timeout, which would
 		// truncate the response.
 		UnaryTimeout: g.config.timeouts.write * 2 / 3, WriteTimeout: g.config.timeouts.write * 2 / 3,

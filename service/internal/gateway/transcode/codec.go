@@ -24,8 +24,6 @@ const (
 	// one byte of flags and a big-endian uint32 length.
 	envelopeBytes  = 5
 	flagCompressed = 1
-	// maxGzipRatio is the highest compression ratio that DEFLATE can reach.
-	maxGzipRatio = 1032
 )
 
 // withEnvelope returns message with its envelope prepended.

@@ -147,8 +147,9 @@ type LimitError struct {
 func (e *LimitError) Error() string { return e.Message }
 
 var (
-	errMemoryLimit = &LimitError{"http_buffer_memory", fmt.Sprintf("HTTP buffer limit reached (%d MiB in total; one client may use half); retry later or use the gRPC port", bufferMemoryBytes>>20)}
-	errCallLimit   = &LimitError{"http_calls", fmt.Sprintf("concurrent HTTP call limit reached (%d in total; one identity may use half); retry later or use the gRPC port", maxUnaryCalls)}
+	errRequestMemory = &LimitError{limits.RequestMemory, "server memory limit for unfinished requests reached; retry with fewer concurrent requests or on another replica"}
+	errJSONMemory    = &LimitError{"json_stream_memory", fmt.Sprintf("memory limit for JSON streams reached (%d MiB in total; one client may use half); retry later or use binary protobuf", jsonMemoryBytes>>20)}
+	errCallLimit     = &LimitError{"http_calls", fmt.Sprintf("concurrent HTTP call limit reached (%d in total; one identity may use half); retry later or use the gRPC port", maxUnaryCalls)}
 )
 
 // RecordLimit records that r failed with err, which must be a [*LimitError] or a
@@ -182,7 +183,10 @@ func limitStatus(limit limits.Limit, cause error) *status.Status {
 // rejectLimit records err with [RecordLimit] and writes it to w in the error format of the
 // request's protocol.
 func (h *Handler) rejectLimit(w http.ResponseWriter, r *http.Request, err error) {
-	limit := RecordLimit(h.config.Rejections, r, callerFrom(r), err)
+	h.writeLimitError(w, r, RecordLimit(h.config.Rejections, r, callerFrom(r), err), err)
+}
+
+func (h *Handler) writeLimitError(w http.ResponseWriter, r *http.Request, limit limits.Limit, err error) {
 	if strings.HasPrefix(r.URL.Path, "/v1/") {
 		RejectLimit(w, limit, err)
 		return

@@ -1,30 +1,24 @@
 package transcode
 
 import (
-	"bytes"
+	"cmp"
 	"context"
-	"errors"
-	"io"
 	"net/http"
-	"net/netip"
 	"sync"
 	"time"
 
 	"golang.org/x/sync/semaphore"
 )
 
-// maxUnreservedBodyBytes is the size up to which a request body needs no reservation, so that
-// small requests never wait for large ones. Such a body takes about as much memory as the
-// connection, headers and goroutines of its request.
-const maxUnreservedBodyBytes = 32 << 10
+// clientKey returns the name under which r's memory is counted: the caller's identity or, if
+// there is none, the connection's remote address.
+func clientKey(r *http.Request) string { return cmp.Or(callerFrom(r).ID, r.RemoteAddr) }
 
-// memoryLimiter caps the buffer memory of all requests. One client may use at most half of
-// the limit, so that it cannot starve other clients.
+// memoryLimiter caps the memory for converting large messages of streaming calls to JSON. One
+// client may use at most half of the limit, so that it cannot starve other clients.
 //
-// An authenticated client is identified by the ID under which its quota usage is counted,
-// normally derived from the JWT subject. An anonymous client is identified by its IPv4
-// address or IPv6 /64 network, so all anonymous requests through one proxy count as one
-// client. All anonymous peers without an IP address also count as one client.
+// Unlike a [limits.Budget], it makes calls wait. All subscribers of a stream receive a large frame
+// at the same moment, so eviction would disconnect healthy clients.
 type memoryLimiter struct {
 	limit  int64
 	total  *semaphore.Weighted
@@ -49,9 +43,9 @@ func newMemoryLimiter(bytes int64) *memoryLimiter {
 // newReservation returns an empty reservation for r, which the caller must close.
 // timeout limits each wait for memory.
 func (m *memoryLimiter) newReservation(r *http.Request, timeout time.Duration) *reservation {
-	client, unaryCalls := callerFrom(r).ID, int64(maxUnaryCalls/2)
-	if client == "" {
-		client, unaryCalls = clientPrefix(r.RemoteAddr).String(), maxUnaryCalls
+	client, unaryCalls := clientKey(r), int64(maxUnaryCalls/2)
+	if callerFrom(r).ID == "" {
+		unaryCalls = maxUnaryCalls
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -64,21 +58,6 @@ func (m *memoryLimiter) newReservation(r *http.Request, timeout time.Duration) *
 	return &reservation{limiter: m, client: client, share: share, timeout: timeout}
 }
 
-// clientPrefix returns the IPv4 address or IPv6 /64 network of a host:port address. It
-// returns the zero Prefix if the host is not an IP address.
-func clientPrefix(address string) netip.Prefix {
-	addrPort, err := netip.ParseAddrPort(address)
-	if err != nil {
-		return netip.Prefix{}
-	}
-	addr := addrPort.Addr().Unmap()
-	bits := addr.BitLen()
-	if addr.Is6() {
-		bits = 64
-	}
-	return netip.PrefixFrom(addr.WithZone(""), bits).Masked()
-}
-
 // reservation is the memory that one request holds from a memoryLimiter. It is not safe
 // for concurrent use.
 type reservation struct {
@@ -89,35 +68,8 @@ type reservation struct {
 	size    int64
 }
 
-// readAll is like io.ReadAll, but grows the reservation as data arrives. Once a body needs a
-// reservation, readAll reserves enough for expectedBytes, which may be negative if the size is
-// unknown. Otherwise concurrent requests could each get part of the memory that they need,
-// and then wait for each other.
-func (r *reservation) readAll(ctx context.Context, in io.Reader, expectedBytes int64) ([]byte, error) {
-	var body bytes.Buffer
-	for {
-		body.Grow(bytes.MinRead)
-		spare := body.AvailableBuffer()
-		n, err := in.Read(spare[:cap(spare)])
-		body.Write(spare[:n])
-		if body.Len() > maxUnreservedBodyBytes {
-			// Reserve three times the size: when the buffer grows, the old array and a new
-			// array of twice the size are both in memory.
-			if err := r.grow(ctx, 3*max(int64(body.Len()), expectedBytes)); err != nil {
-				return nil, err
-			}
-		}
-		switch {
-		case errors.Is(err, io.EOF):
-			return body.Bytes(), nil
-		case err != nil:
-			return nil, err
-		}
-	}
-}
-
 // grow raises the reservation to at least size bytes, waiting for memory if necessary. It
-// returns errMemoryLimit on timeout.
+// returns errJSONMemory on timeout.
 func (r *reservation) grow(ctx context.Context, size int64) error {
 	delta := size - r.size
 	if delta <= 0 {
@@ -126,11 +78,11 @@ func (r *reservation) grow(ctx context.Context, size int64) error {
 	ctx, cancel := context.WithTimeout(ctx, r.timeout)
 	defer cancel()
 	if r.share.Acquire(ctx, delta) != nil {
-		return errMemoryLimit
+		return errJSONMemory
 	}
 	if r.limiter.total.Acquire(ctx, delta) != nil {
 		r.share.Release(delta)
-		return errMemoryLimit
+		return errJSONMemory
 	}
 	r.size = size
 	return nil

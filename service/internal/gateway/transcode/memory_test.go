@@ -7,7 +7,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/service/internal/limits"
@@ -20,17 +19,16 @@ func newClientReservation(m *memoryLimiter, address string) *reservation {
 func TestMemoryLimiter_EnforcesClientAndTotalLimits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, m := t.Context(), newMemoryLimiter(1000)
-		// One client may use half of the total. The two IPv6 addresses are in the same /64
-		// network, so they count as one client. "@" is the address of a Unix socket peer.
-		clientA1, clientA2 := newClientReservation(m, "[2001:db8::1]:1"), newClientReservation(m, "[2001:db8::2]:2")
+		// One client may use half of the total. "@" is the address of a Unix socket peer.
+		clientA1, clientA2 := newClientReservation(m, "192.0.2.1:1"), newClientReservation(m, "192.0.2.1:1")
 		clientB, clientC := newClientReservation(m, "192.0.2.2:1"), newClientReservation(m, "@")
 		require.NoError(t, clientA1.grow(ctx, 500))
-		require.ErrorIs(t, clientA2.grow(ctx, 1), errMemoryLimit, "client A has used its half of the memory")
+		require.ErrorIs(t, clientA2.grow(ctx, 1), errJSONMemory, "client A has used its half of the memory")
 		require.NoError(t, clientB.grow(ctx, 500))
-		require.ErrorIs(t, clientC.grow(ctx, 1), errMemoryLimit, "all memory is in use")
+		require.ErrorIs(t, clientC.grow(ctx, 1), errJSONMemory, "all memory is in use")
 		clientA1.shrink(250)
 		require.NoError(t, clientC.grow(ctx, 250))
-		require.ErrorIs(t, clientA2.grow(ctx, 250), errMemoryLimit, "all memory is in use")
+		require.ErrorIs(t, clientA2.grow(ctx, 250), errJSONMemory, "all memory is in use")
 
 		for _, r := range []*reservation{clientA1, clientA2, clientB, clientC} {
 			r.close()
@@ -49,7 +47,7 @@ func TestMemoryLimiter_SeparatesIdentitiesBehindOneAddress(t *testing.T) {
 		annReservation := newUserReservation("ann")
 		require.NoError(t, annReservation.grow(ctx, 2<<20))
 		require.NoError(t, newUserReservation("ann").grow(ctx, 2<<20))
-		require.ErrorIs(t, newUserReservation("ann").grow(ctx, 1), errMemoryLimit, "ann has used her half of the memory")
+		require.ErrorIs(t, newUserReservation("ann").grow(ctx, 1), errJSONMemory, "ann has used her half of the memory")
 		require.False(t, annReservation.share.unarySlots.TryAcquire(maxUnaryCalls), "one identity must not be able to take every call slot")
 		require.NoError(t, newUserReservation("bob").grow(ctx, 4<<20))
 		annReservation.close()
@@ -64,17 +62,4 @@ func TestReservation_WaitsForMemory(t *testing.T) {
 		time.AfterFunc(time.Second/2, func() { m.total.Release(1000) })
 		require.NoError(t, newClientReservation(m, "192.0.2.1:1").grow(t.Context(), 500))
 	})
-}
-
-func TestClientPrefix(t *testing.T) {
-	for address, want := range map[string]string{
-		"192.0.2.1:1":              "192.0.2.1/32",
-		"[::ffff:192.0.2.1]:2":     "192.0.2.1/32",
-		"[2001:db8:0:1::1]:1":      "2001:db8:0:1::/64",
-		"[2001:db8:0:1:ffff::2]:2": "2001:db8:0:1::/64",
-		"[2001:db8:0:2::1]:1":      "2001:db8:0:2::/64",
-		"[fe80::1%eth0]:1":         "fe80::/64",
-	} {
-		assert.Equal(t, want, clientPrefix(address).String(), address)
-	}
 }

@@ -43,7 +43,7 @@ func (h *Handler) serveStream(w http.ResponseWriter, r *http.Request, method Met
 	ctx, cancel := context.WithCancel(withCallState(r.Context(), call))
 	defer cancel()
 	if isJSON(r) {
-		memory := h.responseMemory.newReservation(r, h.config.WriteTimeout)
+		memory := h.jsonMemory.newReservation(r, h.config.WriteTimeout)
 		defer memory.close()
 		_, responseType := methodTypes(r.URL.Path)
 		mediaType := r.Header.Get("Content-Type")
@@ -70,9 +70,9 @@ func (h *Handler) serveStream(w http.ResponseWriter, r *http.Request, method Met
 func (h *Handler) readStreamRequest(w http.ResponseWriter, r *http.Request) (message []byte, ok bool) {
 	ctx, cancel := context.WithTimeout(r.Context(), h.config.UnaryTimeout)
 	defer cancel()
-	memory := h.requestMemory.newReservation(r, acquireTimeout)
+	memory := h.newRequestMemory(ctx, w, r)
 	defer memory.close()
-	body, err := h.readBody(ctx, memory, w, r)
+	body, err := h.readBody(memory, w, r)
 	if err != nil {
 		h.rejectBody(w, r, err)
 		return nil, false
@@ -95,7 +95,7 @@ func (h *Handler) decodeStreamRequest(r *http.Request, body []byte) ([]byte, err
 	case flags != flagCompressed || !gzipped:
 		return nil, fmt.Errorf("unsupported envelope flags %#x; compressed messages must declare gzip encoding", flags)
 	case len(message) > 0:
-		// readBody has already reserved the memory for decompression.
+		// readBody has already counted the memory for decompression.
 		message, err = io.ReadAll(&gzipBody{ReadCloser: io.NopCloser(bytes.NewReader(message)), limit: maxStreamingRequestBytes})
 		if err != nil {
 			return nil, err
@@ -257,7 +257,7 @@ func (w *jsonStreamWriter) startMessage() {
 	// in memory at the same time.
 	if w.growReservation(4*w.remaining) != nil {
 		w.dropping = true
-		w.call.abortStatus.Store(limitStatus(errMemoryLimit.Limit, errMemoryLimit))
+		w.call.abortStatus.Store(limitStatus(errJSONMemory.Limit, errJSONMemory))
 	}
 }
 

@@ -79,7 +79,7 @@ func TestServeStream_RejectsMalformedRequest(t *testing.T) {
 		})
 	}
 	f.requireRejectedBeforeBodyRead(t, subscribeMethod, "application/json", 415)
-	requireMemoryReleased(t, f.handler.requestMemory)
+	f.requireBudgetsReleased(t)
 }
 
 // This test is not parallel, because it measures the heap of the whole process.
@@ -105,8 +105,8 @@ func TestServeStream_IdleStreamsRetainNoMessages(t *testing.T) {
 	for range streams {
 		subscribe()
 	}
-	requireMemoryReleased(t, f.handler.requestMemory)
-	requireMemoryReleased(t, f.handler.responseMemory)
+	f.requireBudgetsReleased(t)
+	requireMemoryReleased(t, f.handler.jsonMemory)
 	// If each stream retained its frame, the heap would grow by at least
 	// streams*largeFrameBytes.
 	require.Less(t, liveHeapBytes()-before, streams*largeFrameBytes*3/4)
@@ -139,7 +139,7 @@ func TestServeStream_LimitsResponseMemory(t *testing.T) {
 	// WriteTimeout limits both network writes and the wait for memory. Bypass the network, so
 	// that only the wait for memory can time out.
 	f.client = &http.Client{Transport: recorderTransport{f.handler}}
-	acquireAllMemory(t, f.handler.responseMemory)
+	acquireAllMemory(t, f.handler.jsonMemory)
 	count, err = receiveAll(f)
 	requireRPCError(t, err, connect.CodeResourceExhausted, "LIMIT_REACHED")
 	require.Equal(t, 1, count, "only the message before the large one is delivered")

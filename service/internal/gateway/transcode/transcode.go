@@ -16,6 +16,7 @@ package transcode
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -48,12 +49,11 @@ const (
 	// maxUnaryCalls caps concurrent unary calls. The cap bounds memory use, because a response
 	// can be several MiB and stays in memory until the client has read it.
 	maxUnaryCalls = 256
-	// acquireTimeout limits how long a request waits for buffer memory or for a call slot.
+	// acquireTimeout limits how long a request waits for a call slot.
 	// Each of the maxUnaryCalls concurrent calls occupies one slot.
 	acquireTimeout = 5 * time.Second
-	// bufferMemoryBytes is the size of each of two memory budgets: one for buffered request
-	// bodies, and one for large response messages on JSON streams.
-	bufferMemoryBytes = 128 << 20
+	// jsonMemoryBytes limits the memory for large response messages on JSON streams.
+	jsonMemoryBytes = 128 << 20
 	// maxPublicBodyBytes limits requests to public RPCs, such as health checks. These requests
 	// contain at most a service name.
 	maxPublicBodyBytes = 1 << 10
@@ -83,7 +83,7 @@ type Method struct {
 	GRPCOnly bool
 }
 
-// Config configures a [Handler]. Dial, Methods and Rules are required.
+// Config configures a [Handler]. Dial, Methods, Rules and Budgets are required.
 type Config struct {
 	// Dial opens a cleartext connection to the gRPC server. If its error has a gRPC
 	// status, clients receive that status. Otherwise they receive UNAVAILABLE.
@@ -113,6 +113,8 @@ type Config struct {
 	// Quotas limits the requests in progress for each caller that Authorize returns. Nil
 	// means no limit.
 	Quotas *limits.Quotas
+	// Budgets limits the memory held for clients.
+	Budgets *limits.Budgets
 	// Rejections, if not nil, records the requests that exceed a limit.
 	Rejections *limits.Recorder
 	// AcquireStream is called before a streaming call's request is read. The returned
@@ -140,8 +142,7 @@ type Handler struct {
 	// requestTypesByPath maps each REST GET path to the type of its request message.
 	requestTypesByPath map[string]protoreflect.MessageDescriptor
 	unarySlots         *semaphore.Weighted
-	requestMemory      *memoryLimiter
-	responseMemory     *memoryLimiter
+	jsonMemory         *memoryLimiter
 	// json is the standard JSON codec, for all protocols except REST. Their requests come from
 	// generated clients, so an unknown field indicates a newer schema and is ignored.
 	json         vanguard.Codec
@@ -156,15 +157,14 @@ func New(config Config) (*Handler, error) {
 	}
 	config.UnaryTimeout = orDefault(config.UnaryTimeout, defaultUnaryTimeout)
 	config.WriteTimeout = orDefault(config.WriteTimeout, defaultWriteTimeout)
-	config.Rejections.Declare(errMemoryLimit.Limit, errCallLimit.Limit)
+	config.Rejections.Declare(errJSONMemory.Limit, errCallLimit.Limit)
 	h := &Handler{
 		config:             config,
 		rpcErrors:          connect.NewErrorWriter(),
 		upstream:           newUpstream(config),
 		requestTypesByPath: map[string]protoreflect.MessageDescriptor{},
 		unarySlots:         semaphore.NewWeighted(maxUnaryCalls),
-		requestMemory:      newMemoryLimiter(bufferMemoryBytes),
-		responseMemory:     newMemoryLimiter(bufferMemoryBytes),
+		jsonMemory:         newMemoryLimiter(jsonMemoryBytes),
 		json:               newJSONCodec(protoregistry.GlobalTypes, true),
 		maxBodyBytes:       maxBodyBytes(config.MaxFrameBytes),
 	}
@@ -411,17 +411,20 @@ var authErrorStatuses = map[codes.Code]int{
 func (h *Handler) serveUnary(w http.ResponseWriter, r *http.Request, next http.Handler) {
 	ctx, cancel := context.WithTimeout(r.Context(), h.config.UnaryTimeout)
 	defer cancel()
-	memory := h.requestMemory.newReservation(r, acquireTimeout)
+	memory := h.newRequestMemory(ctx, w, r)
 	defer memory.close()
-	body, err := h.readBody(ctx, memory, w, r)
+	ctx = memory.ctx
+	body, err := h.readBody(memory, w, r)
 	if err != nil {
 		h.rejectBody(w, r, err)
 		return
 	}
+	client := h.jsonMemory.newReservation(r, acquireTimeout)
+	defer client.close()
 	// Take a per-client slot and then a global slot. Public RPCs skip both, because their
 	// responses are small and anonymous clients must not be able to use up the slots.
 	if !h.config.Methods[r.URL.Path].Public {
-		for _, slots := range []*semaphore.Weighted{memory.share.unarySlots, h.unarySlots} {
+		for _, slots := range []*semaphore.Weighted{client.share.unarySlots, h.unarySlots} {
 			if !h.acquireSlot(ctx, slots, w, r) {
 				return
 			}
@@ -449,12 +452,12 @@ func (h *Handler) acquireSlot(ctx context.Context, slots *semaphore.Weighted, w 
 	return false
 }
 
-// readBody reads the request body before ctx's deadline and decompresses it if
+// readBody reads the request body before the deadline of memory.ctx and decompresses it if
 // Content-Encoding is gzip. If the body is instead a length-prefixed message with its own
-// compression flag set, readBody only reserves the memory needed to decompress it later.
-func (h *Handler) readBody(ctx context.Context, memory *reservation, w http.ResponseWriter, r *http.Request) ([]byte, error) {
+// compression flag set, readBody only counts the memory needed to decompress it later.
+func (h *Handler) readBody(memory *requestMemory, w http.ResponseWriter, r *http.Request) ([]byte, error) {
 	control := http.NewResponseController(w)
-	if deadline, ok := ctx.Deadline(); ok {
+	if deadline, ok := memory.ctx.Deadline(); ok {
 		_ = control.SetReadDeadline(deadline)
 	}
 	limit := h.maxBodyBytes
@@ -470,16 +473,15 @@ func (h *Handler) readBody(ctx context.Context, memory *reservation, w http.Resp
 		in = &gzipBody{ReadCloser: in, limit: limit}
 		r.Header.Del("Content-Encoding")
 	}
-	body, err := memory.readAll(ctx, in, min(r.ContentLength, limit))
-	if err != nil {
-		return nil, err
+	memory.holder.Add(requestOverheadBytes)
+	body, err := io.ReadAll(chargedReader{in, memory})
+	if isEnveloped(r) && len(body) > envelopeBytes && body[0]&flagCompressed != 0 && err == nil {
+		// Invalid and oversized messages are reported when they are decoded.
+		message := &gzipBody{ReadCloser: io.NopCloser(bytes.NewReader(body[envelopeBytes:])), limit: limit}
+		_, _ = io.Copy(io.Discard, chargedReader{message, memory})
 	}
-	if isEnveloped(r) && len(body) > envelopeBytes && body[0]&flagCompressed != 0 {
-		// Reserve three times the largest possible decompressed size, which leaves room for
-		// intermediate buffers.
-		if err := memory.grow(ctx, 3*min(int64(len(body))*maxGzipRatio, limit)); err != nil {
-			return nil, err
-		}
+	if err = cmp.Or(memory.finishReading(), err); err != nil {
+		return nil, err
 	}
 	// Clear the read deadline. net/http keeps reading in the background to detect a
 	// disconnect, and would cancel the call if that read timed out.
@@ -493,8 +495,12 @@ func (h *Handler) rejectBody(w http.ResponseWriter, r *http.Request, err error) 
 	switch {
 	case errors.As(err, &tooLarge):
 		rejectTooLarge(w, tooLarge.Limit)
-	case r.Context().Err() == nil && errors.Is(err, errMemoryLimit):
-		h.rejectLimit(w, r, err)
+	case errors.Is(err, errRequestMemory):
+		if r.ProtoMajor == 1 {
+			// The interrupted read may have canceled the context of the connection's later requests.
+			w.Header().Set("Connection", "close")
+		}
+		h.writeLimitError(w, r, limits.RequestMemory, err)
 	case errors.Is(err, os.ErrDeadlineExceeded):
 		Reject(w, http.StatusRequestTimeout, "timed out reading the request body; the request was not processed")
 	case errors.Is(err, errNotGzip):

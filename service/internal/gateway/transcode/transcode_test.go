@@ -13,7 +13,6 @@ import (
 	"net/http/httptest"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -130,6 +129,7 @@ func newUnstartedFixture(t *testing.T, server fakeServer, config Config) *fixtur
 		}
 	}
 	config.Rejections = limits.NewRecorder(slog.New(slog.DiscardHandler))
+	config.Budgets = limits.NewBudgets(config.Rejections)
 	config.Rules, config.Logger = openapi.Rules, slog.New(slog.DiscardHandler)
 	config.Methods = map[string]Method{
 		publishMethod: {Publishes: true}, getStreamMethod: {}, subscribeMethod: {Streaming: true}, healthMethod: {Public: true},
@@ -225,6 +225,35 @@ func requireMemoryReleased(t *testing.T, m *memoryLimiter) {
 	m.total.Release(m.limit)
 }
 
+func (f *fixture) requireBudgetsReleased(t *testing.T) {
+	t.Helper()
+	budgets := f.handler.config.Budgets
+	testenv.Eventually(t, "the budgets are empty", func() bool { return budgets.Requests.Used() == 0 && budgets.Responses.Used() == 0 })
+}
+
+// identifyByToken is a Config.Authorize that uses the Authorization header as the identity.
+func identifyByToken(r *http.Request) (limits.Caller, error) {
+	return limits.Caller{ID: r.Header.Get("Authorization")}, nil
+}
+
+// postInBackground sends body to /v1/publish as identity, with the given Content-Length. The upload
+// stalls if body is shorter. The channel receives the status, which is 0 for a network error.
+func (f *fixture) postInBackground(t *testing.T, identity, body string, contentLength int) <-chan int {
+	t.Helper()
+	conn, err := f.client.Transport.(*http.Transport).DialContext(t.Context(), "tcp", "")
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = conn.Close() })
+	result := make(chan int, 1)
+	go func() {
+		_, _ = fmt.Fprintf(conn, "POST /v1/publish HTTP/1.1\r\nHost: test\r\nContent-Type: application/json\r\nAuthorization: %s\r\nContent-Length: %d\r\n\r\n%s", identity, contentLength, body)
+		var code int
+		_, _ = fmt.Fscanf(conn, "HTTP/1.1 %d", &code)
+		result <- code
+	}()
+	synctest.Wait()
+	return result
+}
+
 type readerFunc func([]byte) (int, error)
 
 func (f readerFunc) Read(p []byte) (int, error) { return f(p) }
@@ -285,61 +314,61 @@ func TestHandler_AuthorizesBeforeReadingBody(t *testing.T) {
 func TestHandler_LimitsRequestMemory(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		f := newMemoryFixture(t, fakeServer{}, Config{})
-		memory := newMemoryLimiter(64 << 10)
-		f.handler.requestMemory = memory
-		r := f.postJSON(t, "/v1/publish", paddedJSON(64<<10))
+		f, body := newMemoryFixture(t, fakeServer{}, Config{}), paddedJSON(64<<10)
+		f.handler.config.Budgets.Requests.Size = 128 << 10
+		r := f.postJSON(t, "/v1/publish", body)
 		r.requireJSONError(t, 429, "resource_exhausted", "LIMIT_REACHED")
 		require.Positive(t, r.RetryInMillis)
-		require.EqualValues(t, 1, f.handler.config.Rejections.Counts()[errMemoryLimit.Limit])
-		requireMemoryReleased(t, memory)
+		// Compressed requests count with their decompressed size.
+		require.Equal(t, 429, f.postJSON(t, "/v1/publish", string(compress(t, body)), "Content-Encoding", "gzip").status)
+		message := bytes.NewReader(withEnvelope(flagCompressed, compress(t, body)))
+		f.post(t, publishMethod, "application/grpc-web+json", message, "Grpc-Encoding", "gzip").requireCode(t, connect.CodeResourceExhausted)
+		require.EqualValues(t, 3, f.handler.config.Rejections.Counts()[limits.RequestMemory])
+		f.requireBudgetsReleased(t)
 	})
 }
 
 func TestHandler_StalledBodiesDoNotDelayIdentity(t *testing.T) {
 	t.Parallel()
-	// Eight stalled bodies of 6 MiB use up the identity's memory, so only a small body fits.
-	for stalledBytes, bodyBytes := range map[int]int{200 << 10: 1 << 20, 6 << 20: 30 << 10} {
+	for _, declaredBytes := range []int{200 << 10, 6 << 20} {
 		synctest.Test(t, func(t *testing.T) {
-			f := newMemoryFixture(t, fakeServer{}, Config{
-				Authorize: func(*http.Request) (limits.Caller, error) { return limits.Caller{ID: "ann"}, nil },
-				Quotas:    limits.NewQuotas(limits.Quota{}),
-			})
+			f := newMemoryFixture(t, fakeServer{}, Config{Authorize: identifyByToken, Quotas: limits.NewQuotas(limits.Quota{})})
 			for range 8 {
-				rest, sender := io.Pipe()
-				defer sender.CloseWithError(io.ErrUnexpectedEOF)
-				r := f.newRequest(t, "/v1/publish", "application/json", io.MultiReader(strings.NewReader(paddedJSON(stalledBytes)), rest))
-				r.ContentLength = int64(stalledBytes + 1)
-				go f.handler.ServeHTTP(httptest.NewRecorder(), r)
+				f.postInBackground(t, "ann", paddedJSON(100<<10), declaredBytes)
+				f.postInBackground(t, "bob", paddedJSON(100<<10), declaredBytes)
 			}
-			synctest.Wait()
 			start := time.Now()
-			assert.Equal(t, 200, f.postJSON(t, "/v1/publish", paddedJSON(bodyBytes)).status)
-			assert.Zero(t, time.Since(start), "body of %d bytes", bodyBytes)
-			time.Sleep(acquireTimeout) // lets the requests that are waiting for memory end
+			for _, identity := range []string{"ann", "eve"} {
+				assert.Equal(t, 200, f.postJSON(t, "/v1/publish", paddedJSON(2<<20), "Authorization", identity).status, identity)
+			}
+			assert.Zero(t, time.Since(start))
+			time.Sleep(defaultUnaryTimeout) // lets the stalled requests end
 		})
 	}
 }
 
-// The memory fits one body at a time. If the two bodies shared it, neither could finish.
-func TestHandler_LargeBodiesTakeTurns(t *testing.T) {
+func TestHandler_EvictsRequests(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const size = 200 << 10
-		f := newMemoryFixture(t, fakeServer{}, Config{})
-		f.handler.requestMemory = newMemoryLimiter(2 * 3 * size)
-		var requests sync.WaitGroup
-		for range 2 {
-			requests.Go(func() {
-				body, w := paddedJSON(size), httptest.NewRecorder()
-				pause := readerFunc(func([]byte) (int, error) { time.Sleep(time.Second); return 0, io.EOF })
-				r := f.newRequest(t, "/v1/publish", "application/json", io.MultiReader(strings.NewReader(body[:size/2]), pause, strings.NewReader(body[size/2:])))
-				r.ContentLength = size
-				f.handler.ServeHTTP(w, r)
-				assert.Equal(t, 200, w.Code)
-			})
+		commit := make(chan struct{})
+		f := newMemoryFixture(t, fakeServer{beforeReturn: func(context.Context) { <-commit }}, Config{Authorize: identifyByToken})
+		f.handler.config.Budgets.Requests.Size = 3 * (requestOverheadBytes + messageCopies*size)
+		post := func(identity string) <-chan int { return f.postInBackground(t, identity, paddedJSON(size), size) }
+
+		first, second := post("ann"), post("ann")
+		stalled := f.postInBackground(t, "ann", paddedJSON(size), size+1)
+		start, bob := time.Now(), post("bob")
+		assert.Equal(t, 429, <-stalled, "a request that is still arriving must be evicted before forwarded ones")
+		assert.Equal(t, 429, <-post("ann"), "a new request must not evict its identity's forwarded ones")
+		eve := post("eve")
+		assert.Equal(t, 500, <-first, "the outcome of a forwarded publish is unknown")
+		assert.Zero(t, time.Since(start))
+		close(commit)
+		for _, result := range []<-chan int{second, bob, eve} {
+			assert.Equal(t, 200, <-result)
 		}
-		requests.Wait()
+		f.requireBudgetsReleased(t)
 	})
 }
 
@@ -374,7 +403,7 @@ func TestHandler_LimitsDecompressedSize(t *testing.T) {
 	}
 	body := bytes.NewReader(withEnvelope(flagCompressed, compressed))
 	f.post(t, publishMethod, "application/grpc-web+json", body, "Grpc-Encoding", "gzip").requireCode(t, connect.CodeInvalidArgument)
-	requireMemoryReleased(t, f.handler.requestMemory)
+	f.requireBudgetsReleased(t)
 }
 
 func TestHandler_RejectsInvalidGzip(t *testing.T) {

@@ -231,6 +231,10 @@ func (u *upstream) transportErrorStatus(r *http.Request, err error) *status.Stat
 	switch {
 	case hasDeadline && !time.Now().Before(deadline):
 		return status.New(codes.DeadlineExceeded, "deadline exceeded")
+	case isEvicted(ctx) && u.methods[r.URL.Path].Publishes:
+		return statusWithReason(codes.Unknown, clientlib.ReasonOutcomeUnknown, "server memory limit reached; the request may or may not have been committed")
+	case isEvicted(ctx):
+		return limitStatus(errRequestMemory.Limit, errRequestMemory)
 	case ctx.Err() != nil:
 		return status.New(codes.Canceled, "call canceled")
 	}

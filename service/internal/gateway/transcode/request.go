@@ -1,0 +1,83 @@
+package transcode
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net/http"
+	"sync/atomic"
+	"time"
+
+	"github.com/fanfare-io/fanfare/service/internal/limits"
+)
+
+const (
+	// requestOverheadBytes estimates the memory of a request's headers and goroutines.
+	requestOverheadBytes = 32 << 10
+	// A message counts messageCopies times, because transcoding keeps it in memory in several
+	// encodings.
+	messageCopies = 3
+	// evictedWriteTimeout limits how long an evicted request may take to write its error, because
+	// its memory no longer counts toward the budget.
+	evictedWriteTimeout = time.Second
+)
+
+// requestMemory counts a request toward the request budget. Only bytes that have arrived count,
+// so a client cannot occupy the budget by declaring a large body.
+type requestMemory struct {
+	holder *limits.Holder
+	// ctx is canceled with the cause errRequestMemory if the request is evicted.
+	ctx      context.Context
+	cancel   context.CancelCauseFunc
+	received atomic.Bool // the body has been read
+}
+
+// newRequestMemory returns an empty requestMemory. Close it before the handler returns.
+func (h *Handler) newRequestMemory(ctx context.Context, w http.ResponseWriter, r *http.Request) *requestMemory {
+	m := new(requestMemory)
+	m.ctx, m.cancel = context.WithCancelCause(ctx)
+	m.holder = h.config.Budgets.Requests.NewHolder(clientKey(r), func() {
+		// Cancel first, so that finishReading fails whenever the read deadline is changed here.
+		m.cancel(errRequestMemory)
+		control := http.NewResponseController(w)
+		if !m.received.Load() {
+			_ = control.SetReadDeadline(time.Unix(1, 0))
+		}
+		_ = control.SetWriteDeadline(time.Now().Add(evictedWriteTimeout))
+	})
+	return m
+}
+
+// isEvicted reports whether ctx belongs to a request that the request budget has evicted.
+func isEvicted(ctx context.Context) bool { return errors.Is(context.Cause(ctx), errRequestMemory) }
+
+// finishReading returns errRequestMemory if the request has been evicted. From now on, eviction
+// leaves the outcome of a publish unknown, so the budget prefers requests that are still arriving.
+func (m *requestMemory) finishReading() error {
+	m.holder.EvictLast()
+	m.received.Store(true)
+	if isEvicted(m.ctx) {
+		return errRequestMemory
+	}
+	return nil
+}
+
+func (m *requestMemory) close() {
+	m.holder.Close()
+	m.cancel(nil)
+}
+
+// chargedReader counts the bytes that it reads toward a request's memory.
+type chargedReader struct {
+	reader io.Reader
+	memory *requestMemory
+}
+
+func (r chargedReader) Read(p []byte) (int, error) {
+	n, err := r.reader.Read(p)
+	r.memory.holder.Add(messageCopies * n)
+	if isEvicted(r.memory.ctx) {
+		return 0, errRequestMemory
+	}
+	return n, err
+}
