@@ -149,7 +149,6 @@ func (e *LimitError) Error() string { return e.Message }
 var (
 	errRequestMemory = &LimitError{limits.RequestMemory, "server memory limit for unfinished requests reached; retry with fewer concurrent requests or on another replica"}
 	errJSONMemory    = &LimitError{"json_stream_memory", fmt.Sprintf("memory limit for JSON streams reached (%d MiB in total; one client may use half); retry later or use binary protobuf", jsonMemoryBytes>>20)}
-	errCallLimit     = &LimitError{"http_calls", fmt.Sprintf("concurrent HTTP call limit reached (%d in total; one identity may use half); retry later or use the gRPC port", maxUnaryCalls)}
 )
 
 // RecordLimit records that r failed with err, which must be a [*LimitError] or a

@@ -30,9 +30,6 @@ type memoryLimiter struct {
 // reservation closes.
 type clientShare struct {
 	*semaphore.Weighted
-	// unarySlots limits the client's concurrent unary calls, so that one authenticated
-	// client cannot use all of maxUnaryCalls.
-	unarySlots   *semaphore.Weighted
 	reservations int
 }
 
@@ -43,15 +40,12 @@ func newMemoryLimiter(bytes int64) *memoryLimiter {
 // newReservation returns an empty reservation for r, which the caller must close.
 // timeout limits each wait for memory.
 func (m *memoryLimiter) newReservation(r *http.Request, timeout time.Duration) *reservation {
-	client, unaryCalls := clientKey(r), int64(maxUnaryCalls/2)
-	if callerFrom(r).ID == "" {
-		unaryCalls = maxUnaryCalls
-	}
+	client := clientKey(r)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	share := m.shares[client]
 	if share == nil {
-		share = &clientShare{Weighted: semaphore.NewWeighted(m.limit / 2), unarySlots: semaphore.NewWeighted(unaryCalls)}
+		share = &clientShare{Weighted: semaphore.NewWeighted(m.limit / 2)}
 		m.shares[client] = share
 	}
 	share.reservations++

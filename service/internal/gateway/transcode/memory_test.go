@@ -48,7 +48,6 @@ func TestMemoryLimiter_SeparatesIdentitiesBehindOneAddress(t *testing.T) {
 		require.NoError(t, annReservation.grow(ctx, 2<<20))
 		require.NoError(t, newUserReservation("ann").grow(ctx, 2<<20))
 		require.ErrorIs(t, newUserReservation("ann").grow(ctx, 1), errJSONMemory, "ann has used her half of the memory")
-		require.False(t, annReservation.share.unarySlots.TryAcquire(maxUnaryCalls), "one identity must not be able to take every call slot")
 		require.NoError(t, newUserReservation("bob").grow(ctx, 4<<20))
 		annReservation.close()
 		require.NoError(t, newUserReservation("ann").grow(ctx, 1<<20))

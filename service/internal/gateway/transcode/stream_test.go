@@ -36,7 +36,7 @@ func TestServeStream_AcquiresAndReleasesSlot(t *testing.T) {
 	var limitReached, slotReleased atomic.Bool
 	f := newFixture(t, fakeServer{}, Config{AcquireStream: func(*http.Request, Method) (func(), error) {
 		if limitReached.Load() {
-			return nil, errCallLimit
+			return nil, &LimitError{Message: "too many streams"}
 		}
 		return func() { slotReleased.Store(true) }, nil
 	}})

@@ -8,7 +8,7 @@
 //
 // connectrpc.com/vanguard translates between the protocols. This package adds a uniform
 // error format, and limits on request size (before and after decompression), buffer
-// memory, concurrent unary calls, and read and write times.
+// memory, and read and write times.
 //
 // The server receives the TCP peer's address in X-Forwarded-For. Any value sent by the
 // client is dropped, so behind a reverse proxy the address is the proxy's.
@@ -34,7 +34,6 @@ import (
 
 	"connectrpc.com/connect"
 	"connectrpc.com/vanguard"
-	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
@@ -46,12 +45,6 @@ import (
 )
 
 const (
-	// maxUnaryCalls caps concurrent unary calls. The cap bounds memory use, because a response
-	// can be several MiB and stays in memory until the client has read it.
-	maxUnaryCalls = 256
-	// acquireTimeout limits how long a request waits for a call slot.
-	// Each of the maxUnaryCalls concurrent calls occupies one slot.
-	acquireTimeout = 5 * time.Second
 	// jsonMemoryBytes limits the memory for large response messages on JSON streams.
 	jsonMemoryBytes = 128 << 20
 	// maxPublicBodyBytes limits requests to public RPCs, such as health checks. These requests
@@ -96,10 +89,9 @@ type Config struct {
 	// MaxFrameBytes is the server's payload limit. The request size limit fits a frame
 	// of this size or a full batch, whichever is larger.
 	MaxFrameBytes int
-	// UnaryTimeout limits a unary call, including reading the request and waiting for a
-	// slot, even if the client asks for longer. It also limits reading a streaming
-	// call's request. It must leave time to write the response before
-	// http.Server.WriteTimeout. Zero means 25 seconds.
+	// UnaryTimeout limits a unary call, including reading the request, even if the client
+	// asks for longer. It also limits reading a streaming call's request. It must leave time to
+	// write the response before http.Server.WriteTimeout. Zero means 25 seconds.
 	UnaryTimeout time.Duration
 	// WriteTimeout limits each write of a streaming response. Keep it below the gRPC
 	// server's write timeout. Zero means 20 seconds.
@@ -141,7 +133,6 @@ type Handler struct {
 	rpcErrors *connect.ErrorWriter
 	// requestTypesByPath maps each REST GET path to the type of its request message.
 	requestTypesByPath map[string]protoreflect.MessageDescriptor
-	unarySlots         *semaphore.Weighted
 	jsonMemory         *memoryLimiter
 	// json is the standard JSON codec, for all protocols except REST. Their requests come from
 	// generated clients, so an unknown field indicates a newer schema and is ignored.
@@ -157,13 +148,12 @@ func New(config Config) (*Handler, error) {
 	}
 	config.UnaryTimeout = orDefault(config.UnaryTimeout, defaultUnaryTimeout)
 	config.WriteTimeout = orDefault(config.WriteTimeout, defaultWriteTimeout)
-	config.Rejections.Declare(errJSONMemory.Limit, errCallLimit.Limit)
+	config.Rejections.Declare(errJSONMemory.Limit)
 	h := &Handler{
 		config:             config,
 		rpcErrors:          connect.NewErrorWriter(),
 		upstream:           newUpstream(config),
 		requestTypesByPath: map[string]protoreflect.MessageDescriptor{},
-		unarySlots:         semaphore.NewWeighted(maxUnaryCalls),
 		jsonMemory:         newMemoryLimiter(jsonMemoryBytes),
 		json:               newJSONCodec(protoregistry.GlobalTypes, true),
 		maxBodyBytes:       maxBodyBytes(config.MaxFrameBytes),
@@ -404,52 +394,27 @@ var authErrorStatuses = map[codes.Code]int{
 	codes.Canceled:         499, // nginx's "client closed request"
 }
 
-// serveUnary buffers the request before taking a call slot, so that a slow sender cannot
-// occupy a slot. A single deadline covers reading the request, waiting for a slot and the
-// call itself, because all three count against http.Server.WriteTimeout. Otherwise, a
+// serveUnary buffers the request and then forwards it. A single deadline covers reading the
+// request and the call itself, because both count against http.Server.WriteTimeout. Otherwise, a
 // publish could commit when its response can no longer be written.
 func (h *Handler) serveUnary(w http.ResponseWriter, r *http.Request, next http.Handler) {
 	ctx, cancel := context.WithTimeout(r.Context(), h.config.UnaryTimeout)
 	defer cancel()
 	memory := h.newRequestMemory(ctx, w, r)
 	defer memory.close()
-	ctx = memory.ctx
 	body, err := h.readBody(memory, w, r)
 	if err != nil {
 		h.rejectBody(w, r, err)
 		return
 	}
-	client := h.jsonMemory.newReservation(r, acquireTimeout)
-	defer client.close()
-	// Take a per-client slot and then a global slot. Public RPCs skip both, because their
-	// responses are small and anonymous clients must not be able to use up the slots.
-	if !h.config.Methods[r.URL.Path].Public {
-		for _, slots := range []*semaphore.Weighted{client.share.unarySlots, h.unarySlots} {
-			if !h.acquireSlot(ctx, slots, w, r) {
-				return
-			}
-			defer slots.Release(1)
-		}
-	}
-	r = r.WithContext(withCallState(ctx, &callState{needsValidation: !isJSON(r)}))
+	responseMemory := h.config.Budgets.Responses.NewHolder(clientKey(r), func() {
+		_ = http.NewResponseController(w).SetWriteDeadline(time.Unix(1, 0))
+		cancel()
+	})
+	defer responseMemory.Close()
+	r = r.WithContext(withCallState(memory.ctx, &callState{needsValidation: !isJSON(r), responseMemory: responseMemory}))
 	r.Body, r.ContentLength = io.NopCloser(bytes.NewReader(body)), int64(len(body))
 	next.ServeHTTP(w, r)
-}
-
-// acquireSlot waits for a call slot. On failure it writes the error response and returns
-// false.
-func (h *Handler) acquireSlot(ctx context.Context, slots *semaphore.Weighted, w http.ResponseWriter, r *http.Request) bool {
-	acquireCtx, cancel := context.WithTimeout(ctx, acquireTimeout)
-	defer cancel()
-	switch {
-	case slots.Acquire(acquireCtx, 1) == nil:
-		return true
-	case ctx.Err() != nil:
-		Reject(w, http.StatusGatewayTimeout, "timed out waiting for a call slot; the request was not processed")
-	default:
-		h.rejectLimit(w, r, errCallLimit)
-	}
-	return false
 }
 
 // readBody reads the request body before the deadline of memory.ctx and decompresses it if

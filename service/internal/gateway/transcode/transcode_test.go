@@ -47,6 +47,8 @@ type fakeServer struct {
 	fanfarev1.UnimplementedFanfareServiceServer
 	// responses are sent to each subscriber.
 	responses []*fanfarev1.SubscribeResponse
+	// streamBytes is the approximate size of the response to GetStream.
+	streamBytes int
 	// beforeReturn, if set, runs at the end of each call.
 	beforeReturn func(context.Context)
 }
@@ -65,7 +67,7 @@ func (s fakeServer) Publish(ctx context.Context, _ *fanfarev1.PublishRequest) (*
 }
 
 func (s fakeServer) GetStream(ctx context.Context, _ *fanfarev1.GetStreamRequest) (*fanfarev1.GetStreamResponse, error) {
-	return &fanfarev1.GetStreamResponse{}, s.finish(ctx)
+	return &fanfarev1.GetStreamResponse{Stream: &fanfarev1.Stream{Channel: strings.Repeat("x", s.streamBytes)}}, s.finish(ctx)
 }
 
 func (s fakeServer) Subscribe(_ *fanfarev1.SubscribeRequest, stream fanfarev1.FanfareService_SubscribeServer) error {
@@ -372,19 +374,29 @@ func TestHandler_EvictsRequests(t *testing.T) {
 	})
 }
 
-func TestHandler_LimitsConcurrentUnaryCalls(t *testing.T) {
+func TestHandler_EvictsUnreadResponses(t *testing.T) {
 	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		f := newMemoryFixture(t, fakeServer{}, Config{})
-		require.True(t, f.handler.unarySlots.TryAcquire(maxUnaryCalls))
-		f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 429, "resource_exhausted", "LIMIT_REACHED")
-		require.EqualValues(t, 1, f.handler.config.Rejections.Counts()[errCallLimit.Limit])
-		require.Equal(t, 501, f.postJSON(t, healthMethod, "{}").status, "public methods are exempt from the concurrency limit")
-		f.handler.unarySlots.Release(1)
-		for range 2 {
-			require.Equal(t, 200, f.postJSON(t, "/v1/publish", "{}").status)
-		}
-	})
+	for contentType, request := range map[string][]byte{"application/json": []byte("{}"), "application/grpc-web": withEnvelope(0, nil)} {
+		synctest.Test(t, func(t *testing.T) {
+			const size = 2 << 20 // more than the connection buffers
+			f := newMemoryFixture(t, fakeServer{streamBytes: size}, Config{Authorize: identifyByToken})
+			f.handler.config.Budgets.Responses.Size = 4 * messageCopies * size
+			var bodies []io.Reader
+			for _, identity := range []string{"bob", "ann", "ann", "ann"} {
+				response, err := f.client.Do(f.newRequest(t, getStreamMethod, contentType, bytes.NewReader(request), "Authorization", identity, "Accept-Encoding", "identity"))
+				require.NoError(t, err)
+				t.Cleanup(func() { _ = response.Body.Close() })
+				bodies = append(bodies, response.Body)
+				synctest.Wait()
+			}
+			for i, body := range bodies {
+				_, err := io.Copy(io.Discard, body)
+				assert.Equal(t, i == 1, err != nil, "%s: only ann's first response must be evicted; response %d: %v", contentType, i, err)
+			}
+			require.EqualValues(t, 1, f.handler.config.Rejections.Counts()[limits.ResponseMemory])
+			f.requireBudgetsReleased(t)
+		})
+	}
 }
 
 func TestHandler_LimitsDecompressedSize(t *testing.T) {
@@ -451,13 +463,6 @@ func TestHandler_UnaryTimeout(t *testing.T) {
 			f.post(t, call.path, call.contentType, stalledBody).requireJSONError(t, 408, "deadline_exceeded", "")
 		})
 	}
-	t.Run("waiting at the concurrency limit", func(t *testing.T) {
-		synctest.Test(t, func(t *testing.T) {
-			f := newMemoryFixture(t, fakeServer{}, config)
-			require.True(t, f.handler.unarySlots.TryAcquire(maxUnaryCalls))
-			f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 504, "deadline_exceeded", "")
-		})
-	})
 	t.Run("waiting for the server", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			f := newMemoryFixture(t, fakeServer{beforeReturn: blockUntilDone}, config)

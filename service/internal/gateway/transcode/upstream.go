@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/base64"
+	"encoding/binary"
 	"errors"
 	"io"
 	"log/slog"
@@ -23,6 +24,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
 const (
@@ -44,6 +46,8 @@ type callState struct {
 	needsValidation bool
 	// forwarded is set once the request has been decoded and passed to the proxy.
 	forwarded bool
+	// responseMemory counts a unary call's response. It is nil for a streaming call.
+	responseMemory *limits.Holder
 	// abortStatus is set if the gateway drops part of a response stream. The server does
 	// not know about the loss, so the client receives this status instead of OK or
 	// CANCELED.
@@ -253,20 +257,31 @@ func (u *upstream) transportErrorStatus(r *http.Request, err error) *status.Stat
 }
 
 // wrapResponse makes an interrupted response end with a gRPC status. By default,
-// ReverseProxy would abort the client's connection without sending a status.
+// ReverseProxy would abort the client's connection without sending a status. wrapResponse
+// also counts a unary response toward the response budget.
 func (u *upstream) wrapResponse(response *http.Response) error {
-	response.Body = &responseBody{ReadCloser: response.Body, response: response, upstream: u}
+	body := &responseBody{Reader: response.Body, Closer: response.Body, response: response, upstream: u}
+	response.Body = body
+	if memory := callStateFrom(response.Request.Context()).responseMemory; memory != nil {
+		// Count the whole message before the first write to the client, which can block. After a
+		// read error, the next read fails too and reports the error.
+		prefix := make([]byte, envelopeBytes)
+		n, _ := io.ReadFull(body.Reader, prefix)
+		body.Reader = io.MultiReader(bytes.NewReader(prefix[:n]), body.Reader)
+		memory.Add(messageCopies * int(binary.BigEndian.Uint32(prefix[1:])))
+	}
 	return nil
 }
 
 type responseBody struct {
-	io.ReadCloser
+	io.Reader
+	io.Closer
 	response *http.Response
 	upstream *upstream
 }
 
 func (b *responseBody) Read(p []byte) (int, error) {
-	n, err := b.ReadCloser.Read(p)
+	n, err := b.Reader.Read(p)
 	if err == nil {
 		return n, nil
 	}
