@@ -50,25 +50,25 @@ type attack struct {
 
 var attacks = []attack{
 	{name: "partial_messages", port: grpcPort, start: sendPartialMessages, size: 500, fullSize: 500, limit: "anonymous_memory"},
-	{name: "idle_connections", port: grpcPort, start: openIdleConns, size: 300, fullSize: 4000, limit: "grpc_anonymous_connections"},
-	{name: "tls_handshakes", port: grpcPort, tls: true, start: replayClientHello, fullSize: 4000, limit: "grpc_anonymous_handshakes"},
+	{name: "idle_connections", port: grpcPort, start: openIdleConns, size: 300, fullSize: 4000, limit: "anonymous_connections"},
+	{name: "tls_handshakes", port: grpcPort, tls: true, start: replayClientHello, fullSize: 4000, limit: "anonymous_handshakes"},
 	{name: "subscriptions", port: grpcPort, start: openSessionSubscriptions, authenticated: true, size: 1100, fullSize: 100_000, limit: "quota_subscriptions"},
 	{name: "large_publishes", port: grpcPort, start: publishLargeFrames, authenticated: true, size: 20, fullSize: 150},
 
-	{name: "idle_connections", port: httpPort, start: openIdleConns, size: 550, fullSize: 4000, limit: "http_anonymous_connections"},
+	{name: "idle_connections", port: httpPort, start: openIdleConns, size: 550, fullSize: 4000, limit: "anonymous_connections"},
 	{name: "partial_headers", port: httpPort, start: sendPartialHeaders, size: 100, fullSize: 2000, limit: "anonymous_memory"},
 	{name: "partial_bodies_tls", port: httpPort, tls: true, start: stallRequests("POST", healthCheckPath), size: 4, fullSize: 100, limit: "anonymous_memory"},
 	{name: "unread_metrics", port: httpPort, start: stallRequests("GET", "/metrics"), size: 4, fullSize: 100, limit: "anonymous_memory"},
 	{name: "unread_responses_after_token", port: httpPort, start: stallRequestsAfterToken, size: 4, fullSize: 100, limit: "anonymous_memory"},
-	{name: "tls_handshakes", port: httpPort, tls: true, start: replayClientHello, fullSize: 4000, limit: "http_anonymous_handshakes"},
+	{name: "tls_handshakes", port: httpPort, tls: true, start: replayClientHello, fullSize: 4000, limit: "anonymous_handshakes"},
 	{name: "subscriptions", port: httpPort, start: openEventStreams, authenticated: true, size: 1100, fullSize: 100_000, limit: "quota_subscriptions"},
 	{name: "large_publishes", port: httpPort, start: publishLargeFrames, authenticated: true, size: 20, fullSize: 150},
 	{name: "partial_publishes", port: httpPort, start: sendPartialPublishes(1000), authenticated: true, size: 300, fullSize: 500, limit: "quota_calls"},
 	{name: "large_partial_publishes", port: httpPort, start: sendPartialPublishes(4_000_000), authenticated: true, size: 30, fullSize: 500, limit: "request_memory"},
 
-	{name: "idle_connections", port: edgePort, start: openIdleConns, size: 550, fullSize: 4000, limit: "http_anonymous_connections"},
+	{name: "idle_connections", port: edgePort, start: openIdleConns, size: 550, fullSize: 4000, limit: "anonymous_connections"},
 	{name: "unread_responses", port: edgePort, start: stallRequests("GET", "/fanfare.js"), size: 4, fullSize: 100, limit: "anonymous_memory"},
-	{name: "tls_handshakes", port: edgePort, tls: true, start: replayClientHello, fullSize: 4000, limit: "http_anonymous_handshakes"},
+	{name: "tls_handshakes", port: edgePort, tls: true, start: replayClientHello, fullSize: 4000, limit: "anonymous_handshakes"},
 	{name: "subscriptions", port: edgePort, start: openEventStreams, authenticated: true, size: 1100, fullSize: 100_000, limit: "quota_subscriptions"},
 }
 

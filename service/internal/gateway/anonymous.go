@@ -2,7 +2,6 @@ package gateway
 
 import (
 	"bytes"
-	"context"
 	"crypto/tls"
 	"net"
 	"net/http"
@@ -16,9 +15,6 @@ import (
 )
 
 const (
-	limitAnonymousConns limits.Limit = "http_anonymous_connections"
-	limitHandshakeRate  limits.Limit = "http_anonymous_handshakes"
-
 	maxAnonymousConns = 512
 	// anonymousInputRate limits the combined input of all unauthenticated connections, in bytes
 	// per second. The first unthrottledBytes of each connection are exempt, which is enough for
@@ -57,11 +53,9 @@ const (
 // new connections, because health probes and new clients are also anonymous.
 type anonymousListener struct {
 	net.Listener
-	limiter    *limits.ConnLimiter
-	rejections *limits.Recorder
-	inputRate  *rate.Limiter
-	usesTLS    bool
-	budget     *limits.Budget
+	limiter   *limits.ConnLimiter
+	inputRate *rate.Limiter
+	budget    *limits.Budget
 }
 
 // anonymousUsage counts the requests and input that a connection has received since it was
@@ -77,18 +71,10 @@ func (u *anonymousUsage) estimatedMemory() int {
 }
 
 func newAnonymousListener(lis net.Listener, usesTLS bool, budget *limits.Budget, rejections *limits.Recorder) *anonymousListener {
-	rejections.Declare(limitAnonymousConns, limitHandshakeRate)
 	return &anonymousListener{
-		Listener: lis, rejections: rejections, usesTLS: usesTLS, budget: budget,
-		inputRate: rate.NewLimiter(anonymousInputRate, anonymousInputRate),
-		limiter: limits.NewConnLimiter(limits.AnonymousConnConfig(maxAnonymousConns, usesTLS, func(conn net.Conn) {
-			recordEviction(rejections, limitAnonymousConns, maxAnonymousConns, conn.RemoteAddr())
-		})),
+		Listener: lis, budget: budget, inputRate: rate.NewLimiter(anonymousInputRate, anonymousInputRate),
+		limiter: limits.NewConnLimiter(limits.AnonymousConnConfig(maxAnonymousConns, usesTLS, rejections)),
 	}
-}
-
-func recordEviction(rejections *limits.Recorder, limit limits.Limit, value any, peer net.Addr) {
-	rejections.Record(context.Background(), limit, "value", value, "peer.address", peer.String())
 }
 
 func (l *anonymousListener) Accept() (net.Conn, error) {
@@ -97,7 +83,6 @@ func (l *anonymousListener) Accept() (net.Conn, error) {
 		return nil, err
 	}
 	c := &meteredConn{Conn: conn, listener: l, done: make(chan struct{})}
-	c.handshakePending.Store(l.usesTLS)
 	c.memory = l.budget.NewHolder(conn.RemoteAddr().String(), func() { _ = c.abort() })
 	l.limiter.Add(c)
 	return c, nil
@@ -109,7 +94,7 @@ type meteredConn struct {
 	net.Conn
 	listener              *anonymousListener
 	authenticated, closed atomic.Bool
-	handshakePending      atomic.Bool   // true until the first Read of a TLS connection
+	readStarted           atomic.Bool
 	done                  chan struct{} // closed by Close
 	// unauthenticatedRequests is the set of requests (*meteredRequest) in progress that have
 	// no valid credential. While the connection is anonymous, its memory estimate includes
@@ -160,12 +145,8 @@ func withAnonymousLimits(next http.HandlerFunc) http.Handler {
 }
 
 func (c *meteredConn) Read(p []byte) (int, error) {
-	if c.handshakePending.Swap(false) {
-		throttled, err := c.listener.limiter.WaitHandshake(c)
-		if throttled {
-			c.listener.rejections.Record(context.Background(), limitHandshakeRate, "peer.address", c.RemoteAddr().String())
-		}
-		if err != nil {
+	if !c.readStarted.Swap(true) {
+		if err := c.listener.limiter.WaitHandshake(c); err != nil {
 			return 0, err
 		}
 	}

@@ -157,13 +157,11 @@ func New(lis net.Listener, config Config) *Gateway {
 		lis: netutil.LimitListener(userTimeoutListener{lis}, maxStreams+reservedConns+1),
 		limiter: limits.NewConnLimiter(limits.ConnConfig{
 			MaxConns: maxStreams + reservedConns, MaxPins: maxStreams, Grace: evictionGrace,
-			OnEvict: func(conn net.Conn) {
-				recordEviction(config.Rejections, limitConns, maxStreams+reservedConns, conn.RemoteAddr())
-			},
+			Rejections: config.Rejections, Limit: limitConns,
 		}),
 		config: config,
 	}
-	config.Rejections.Declare(limitConns, limitStreamingCalls, limitUpstreamSubscriptions)
+	config.Rejections.Declare(limitUpstreamSubscriptions)
 	if config.Verifier != nil || config.Signer != nil {
 		g.lis = newAnonymousListener(g.lis, config.TLS != nil, &config.Budgets.Anonymous, config.Rejections)
 	}
@@ -232,7 +230,6 @@ const (
 	reservedConns = 64
 
 	limitConns                 limits.Limit = "http_connections"
-	limitStreamingCalls        limits.Limit = "http_streaming_calls"
 	limitUpstreamSubscriptions limits.Limit = "sse_upstream_subscriptions"
 )
 
@@ -269,7 +266,7 @@ func (g *Gateway) acquireStreamingSlot(r *http.Request) (release func(), err err
 	if release, ok := g.limiter.Pin(requestConn(r)); ok {
 		return release, nil
 	}
-	return nil, &transcode.LimitError{Limit: limitStreamingCalls, Message: fmt.Sprintf(
+	return nil, &transcode.LimitError{Limit: limitConns, Message: fmt.Sprintf(
 		"HTTP streaming call limit reached (%d); retry later, or raise --http-max-connections on the server", g.config.MaxConnections)}
 }
 

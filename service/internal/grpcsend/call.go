@@ -216,7 +216,8 @@ func (c *call) admit(caller limits.Caller) error {
 		return c.abort(limits.QuotaConnections, fmt.Sprintf("identity %q: %v", caller.ID, err))
 	}
 	if !c.pinConn() {
-		return c.abort(limitConns, m.limiter.connLimitMessage())
+		return c.abort(limitConns, fmt.Sprintf(
+			"server limit of %d gRPC connections reached; retry on another replica, or raise the server's open file limit", m.limiter.config.MaxConns))
 	}
 	return nil
 }

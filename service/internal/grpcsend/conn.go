@@ -150,7 +150,7 @@ func (c trackingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credential
 	creds := c.TransportCredentials
 	if raw.LocalAddr().Network() == "unix" || isInProcess(raw) {
 		creds = insecure.NewCredentials()
-	} else if err := c.limiter.waitHandshake(raw); err != nil {
+	} else if err := c.limiter.anonymousConns.WaitHandshake(raw); err != nil {
 		return nil, nil, err
 	}
 	handshakeConn := &readerConn{raw, io.LimitReader(raw, maxHandshakeBytes)}

@@ -15,12 +15,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
-// Names of the limits in logs and metrics.
-const (
-	limitConns          limits.Limit = "grpc_connections"
-	limitAnonymousConns limits.Limit = "grpc_anonymous_connections"
-	limitHandshakeRate  limits.Limit = "grpc_anonymous_handshakes"
-)
+const limitConns limits.Limit = "grpc_connections"
 
 const (
 	// maxAnonymousConns limits the connections that have not presented a valid token. Each
@@ -96,7 +91,6 @@ type Limiter struct {
 // NewLimiter returns a Limiter.
 func NewLimiter(config LimiterConfig) *Limiter {
 	config.MaxConns = max(config.MaxConns, 8)
-	config.Rejections.Declare(limitConns, limitAnonymousConns, limitHandshakeRate)
 	l := &Limiter{
 		config:                  config,
 		anonymousBudget:         &config.Budgets.Anonymous,
@@ -108,14 +102,14 @@ func NewLimiter(config LimiterConfig) *Limiter {
 		anonymousRate:           rate.NewLimiter(anonymousReadRate, anonymousReadRate/8),
 	}
 	anonymousCap := min(maxAnonymousConns, config.MaxConns/4)
-	anonymousConfig := limits.AnonymousConnConfig(anonymousCap, config.TLS, func(conn net.Conn) {
+	anonymousConfig := limits.AnonymousConnConfig(anonymousCap, config.TLS, config.Rejections)
+	anonymousConfig.OnEvict = func(conn net.Conn) {
 		if m, ok := l.metered.Load(conn); ok {
 			// A Read that the limiter has paused is not waiting on the socket, so it
 			// would not notice that conn was closed. release makes that Read fail.
 			m.(*meteredConn).release()
 		}
-		l.record(limitAnonymousConns, conn, fmt.Sprintf("limit of %d unauthenticated connections reached", anonymousCap))
-	})
+	}
 	if !config.Authenticates {
 		// Without authentication every client is trusted. A proxy that keeps many gRPC health
 		// Watch calls open could exceed the anonymous budget.
@@ -128,29 +122,13 @@ func NewLimiter(config LimiterConfig) *Limiter {
 		// be evicted. It is below MaxConns so that there is always room for a new
 		// connection.
 		MaxConns: admittedCap, MaxPins: admittedCap - anonymousCap/2, Grace: evictionGrace,
-		OnEvict: func(conn net.Conn) { l.record(limitConns, conn, l.connLimitMessage()) },
+		Rejections: config.Rejections, Limit: limitConns,
 	})
 	return l
 }
 
-func (l *Limiter) connLimitMessage() string {
-	return fmt.Sprintf("server limit of %d gRPC connections reached; retry on another replica, or raise the server's open file limit", l.config.MaxConns)
-}
-
 func (l *Limiter) record(limit limits.Limit, conn net.Conn, message string) {
 	l.config.Rejections.Record(context.Background(), limit, "peer.address", fmt.Sprint(conn.RemoteAddr()), "error", message)
-}
-
-// waitHandshake applies the rate limit for TLS handshakes. It fails if conn is evicted.
-func (l *Limiter) waitHandshake(conn net.Conn) error {
-	if !l.config.TLS {
-		return nil
-	}
-	throttled, err := l.anonymousConns.WaitHandshake(conn)
-	if throttled {
-		l.record(limitHandshakeRate, conn, "TLS handshake rate limit reached")
-	}
-	return err
 }
 
 // enforce evicts calls and connections until memory use is within every budget. It checks

@@ -411,7 +411,7 @@ func TestLimiter_AnonymousConnections(t *testing.T) {
 		for range 10 {
 			require.Equal(t, codes.OK, s.dial("").call(checkMethod))
 		}
-		require.Equal(t, 10, s.rejections(limitAnonymousConns))
+		require.Equal(t, 10, s.rejections(limits.AnonymousConnections))
 		require.Zero(t, s.chargedBytes(), "eviction must interrupt the verification")
 		require.False(t, admittedClient.closed())
 	})

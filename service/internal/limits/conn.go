@@ -2,6 +2,7 @@ package limits
 
 import (
 	"container/list"
+	"context"
 	"crypto/tls"
 	"net"
 	"net/netip"
@@ -48,6 +49,9 @@ type ConnConfig struct {
 	// its handshake no longer counts toward the limit, so legitimate clients are not slowed
 	// down. Zero means no limit.
 	HandshakeInterval time.Duration
+	// Rejections, if not nil, records evictions under the name Limit, and throttled handshakes.
+	Rejections *Recorder
+	Limit      Limit
 	// OnEvict, if not nil, is called after an evicted connection has been closed.
 	OnEvict func(net.Conn)
 }
@@ -57,11 +61,11 @@ type ConnConfig struct {
 // connections in Linux's accept queue. Grace is short enough for the limiter to accept all
 // of those connections within a second. LongGrace is longer with TLS, because a burst of
 // handshakes can take seconds of CPU time before the first client authenticates.
-func AnonymousConnConfig(maxConns int, usesTLS bool, onEvict func(net.Conn)) ConnConfig {
+func AnonymousConnConfig(maxConns int, usesTLS bool, rejections *Recorder) ConnConfig {
 	const floodConnsPerSecond, minGrace = 6400, 40 * time.Millisecond
 	config := ConnConfig{
 		MaxConns: maxConns, Grace: max(minGrace, time.Duration(maxConns)*time.Second/floodConnsPerSecond),
-		LongGrace: 2 * time.Second, OnEvict: onEvict,
+		LongGrace: 2 * time.Second, Rejections: rejections, Limit: AnonymousConnections,
 	}
 	if usesTLS {
 		config.LongGrace = 4 * time.Second
@@ -113,6 +117,7 @@ type trackedConn struct {
 
 // NewConnLimiter returns an empty ConnLimiter.
 func NewConnLimiter(config ConnConfig) *ConnLimiter {
+	config.Rejections.Declare(config.Limit, AnonymousHandshakes)
 	return &ConnLimiter{
 		config: config, handshakeLock: make(chan struct{}, 1),
 		conns: make(map[net.Conn]*trackedConn), sources: make(map[netip.Prefix]*source),
@@ -139,6 +144,12 @@ func (l *ConnLimiter) Add(conn net.Conn) {
 	if l.config.OnEvict != nil {
 		l.config.OnEvict(evictedConn)
 	}
+	l.record(l.config.Limit, evictedConn)
+}
+
+func (l *ConnLimiter) record(limit Limit, conn net.Conn) {
+	l.config.Rejections.Record(context.Background(), limit, "max_connections", l.config.MaxConns,
+		"local.address", conn.LocalAddr().String(), "peer.address", conn.RemoteAddr().String())
 }
 
 // wait sleeps for one polling interval and charges the time to the wait budget.

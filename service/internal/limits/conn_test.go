@@ -18,6 +18,8 @@ type fakeConn struct {
 
 func (c *fakeConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.ParseIP(c.ip)} }
 
+func (c *fakeConn) LocalAddr() net.Addr { return &net.TCPAddr{} }
+
 func (c *fakeConn) Close() error {
 	c.closed = true
 	return nil

@@ -6,17 +6,20 @@ import (
 )
 
 // WaitHandshake blocks until [ConnConfig.HandshakeInterval] allows conn to start its TLS
-// handshake. It reports whether the rate limit was reached, and returns net.ErrClosed if conn
-// is evicted or removed while it waits. Call it once per connection, outside the accept loop.
+// handshake. It returns net.ErrClosed if conn is evicted or removed while it waits. Call it
+// once per connection, outside the accept loop.
 //
 // Waiting connections are served in round-robin order by client address, so a flood from one
 // address delays a client at another address by only one handshake.
-func (l *ConnLimiter) WaitHandshake(conn net.Conn) (throttled bool, err error) {
+func (l *ConnLimiter) WaitHandshake(conn net.Conn) error {
+	if l.config.HandshakeInterval == 0 {
+		return nil
+	}
 	l.mu.Lock()
 	c := l.conns[conn]
 	l.mu.Unlock()
 	if c == nil {
-		return false, nil // an evicted connection is closed, so its handshake fails at once
+		return nil // an evicted connection is closed, so its handshake fails at once
 	}
 	// Take the lock for the client's address, and then the limiter-wide lock. Each address
 	// thus has at most one connection waiting for the limiter-wide lock. Both locks are
@@ -26,19 +29,22 @@ func (l *ConnLimiter) WaitHandshake(conn net.Conn) (throttled bool, err error) {
 		case lock <- struct{}{}:
 			defer func() { <-lock }()
 		case <-c.removed:
-			return false, net.ErrClosed
+			return net.ErrClosed
 		}
 	}
-	for delay := l.tryTakeHandshakeToken(c); delay > 0; delay = l.tryTakeHandshakeToken(c) {
-		throttled = true
+	delay := l.tryTakeHandshakeToken(c)
+	if delay > 0 {
+		l.record(AnonymousHandshakes, conn)
+	}
+	for ; delay > 0; delay = l.tryTakeHandshakeToken(c) {
 		select {
 		case <-time.After(delay):
 		case <-c.removed:
-			return true, net.ErrClosed
+			return net.ErrClosed
 		}
 	}
 	l.Touch(conn) // after a long wait, conn would otherwise be the next to be evicted
-	return throttled, nil
+	return nil
 }
 
 // tryTakeHandshakeToken takes a token from the handshake token bucket and returns zero. If

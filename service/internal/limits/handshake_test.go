@@ -1,6 +1,7 @@
 package limits
 
 import (
+	"log/slog"
 	"net"
 	"sync"
 	"testing"
@@ -12,7 +13,7 @@ import (
 )
 
 // handshakeConfig allows a burst of 20 handshakes (2*MaxConns), and then one per second.
-var handshakeConfig = ConnConfig{MaxConns: 10, HandshakeInterval: time.Second}
+var handshakeConfig = ConnConfig{MaxConns: 10, HandshakeInterval: time.Second, Rejections: NewRecorder(slog.New(slog.DiscardHandler))}
 
 // runHandshakes connects n clients in sequence, calls remove after each handshake, and
 // returns the total time taken.
@@ -21,9 +22,9 @@ func runHandshakes(t *testing.T, limiter *ConnLimiter, n int, remove func(net.Co
 	for range n {
 		conn, connectedAt := &fakeConn{ip: "192.0.2.1"}, time.Now()
 		limiter.Add(conn)
-		throttled, err := limiter.WaitHandshake(conn)
-		require.NoError(t, err)
-		require.Equal(t, time.Since(connectedAt) > 0, throttled)
+		throttledBefore := limiter.config.Rejections.Counts()[AnonymousHandshakes]
+		require.NoError(t, limiter.WaitHandshake(conn))
+		require.Equal(t, time.Since(connectedAt) > 0, limiter.config.Rejections.Counts()[AnonymousHandshakes] > throttledBefore)
 		remove(conn)
 	}
 	return time.Since(start)
@@ -51,7 +52,7 @@ func TestWaitHandshake_ServesAddressesRoundRobin(t *testing.T) {
 			defer limiter.Remove(conn)
 			attackers.Go(func() {
 				// Only the first attacker is allowed a handshake before the test ends.
-				if _, err := limiter.WaitHandshake(conn); i > 0 {
+				if err := limiter.WaitHandshake(conn); i > 0 {
 					assert.ErrorIs(t, err, net.ErrClosed, "Remove must end the wait")
 				}
 			})

@@ -28,9 +28,11 @@ const (
 
 // Limits that apply to both the gRPC port and the HTTP port.
 const (
-	AnonymousMemory Limit = "anonymous_memory"
-	RequestMemory   Limit = "request_memory"
-	ResponseMemory  Limit = "response_memory"
+	AnonymousConnections Limit = "anonymous_connections"
+	AnonymousHandshakes  Limit = "anonymous_handshakes"
+	AnonymousMemory      Limit = "anonymous_memory"
+	RequestMemory        Limit = "request_memory"
+	ResponseMemory       Limit = "response_memory"
 )
 
 // Recorder counts and logs rejections. It is safe for concurrent use. A nil Recorder
