@@ -46,8 +46,6 @@ var quotaRetryDelays = map[limits.Limit]time.Duration{
 const (
 	limitSubscriptions limits.Limit = "subscriptions"
 	limitPublishQueue  limits.Limit = "publish_queue"
-	limitPolicies      limits.Limit = "policies"
-	limitListScan      limits.Limit = "list_scan"
 )
 
 var errEphemeralUnavailable = errors.New("ephemeral frames are unavailable because this server polls its database; publish a durable frame")
@@ -275,7 +273,7 @@ var storeErrors = []struct {
 		reason: fanfarev1.ErrorReason_ERROR_REASON_SEQUENCE_EXHAUSTED, omitCause: true,
 	},
 	{
-		sentinel: backlog.ErrTooManyPolicies, code: codes.ResourceExhausted, limit: limitPolicies,
+		sentinel: backlog.ErrTooManyPolicies, code: codes.ResourceExhausted,
 		reason: fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED, omitCause: true,
 	},
 	{

@@ -153,6 +153,5 @@ func (s *Server) listVisibleStreams(ctx context.Context, channel string, after b
 var errScanLimit error = &rpcError{
 	code:    codes.ResourceExhausted,
 	reason:  fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED,
-	limit:   limitListScan,
 	message: fmt.Sprintf("scan limit reached: the token permits none of the next %d streams; filter by channel", maxListScanPages*backlog.MaxListedStreams),
 }
