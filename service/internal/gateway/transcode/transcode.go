@@ -425,8 +425,8 @@ func (h *Handler) readBody(memory *requestMemory, w http.ResponseWriter, r *http
 	if deadline, ok := memory.ctx.Deadline(); ok {
 		_ = control.SetReadDeadline(deadline)
 	}
-	limit := h.maxBodyBytes
-	if method := h.config.Methods[r.URL.Path]; method.Public {
+	limit, method := h.maxBodyBytes, h.config.Methods[r.URL.Path]
+	if method.Public {
 		limit = maxPublicBodyBytes
 	} else if method.Streaming {
 		limit = maxStreamingRequestBytes
@@ -441,9 +441,12 @@ func (h *Handler) readBody(memory *requestMemory, w http.ResponseWriter, r *http
 	memory.holder.Add(requestOverheadBytes)
 	body, err := io.ReadAll(chargedReader{in, memory})
 	if isEnveloped(r) && len(body) > envelopeBytes && body[0]&flagCompressed != 0 && err == nil {
-		// Invalid and oversized messages are reported when they are decoded.
 		message := &gzipBody{ReadCloser: io.NopCloser(bytes.NewReader(body[envelopeBytes:])), limit: limit}
-		_, _ = io.Copy(io.Discard, chargedReader{message, memory})
+		// The decoder reports invalid and oversized messages in the RPC's protocol, but it does not
+		// apply the lower limit of public methods.
+		if _, gzipErr := io.Copy(io.Discard, chargedReader{message, memory}); method.Public {
+			err = gzipErr
+		}
 	}
 	if err = cmp.Or(memory.finishReading(), err); err != nil {
 		return nil, err

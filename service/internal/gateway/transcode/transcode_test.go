@@ -311,6 +311,8 @@ func TestHandler_AuthorizesBeforeReadingBody(t *testing.T) {
 	// lower request size limit than other methods.
 	f.postJSON(t, healthMethod, "{}").requireJSONError(t, 501, "unimplemented", "")
 	require.Equal(t, 413, f.postJSON(t, healthMethod, paddedJSON(maxPublicBodyBytes+1)).status)
+	compressed := bytes.NewReader(withEnvelope(flagCompressed, compress(t, paddedJSON(maxPublicBodyBytes+1))))
+	require.Equal(t, 413, f.post(t, healthMethod, "application/grpc-web+json", compressed, "Grpc-Encoding", "gzip").status)
 }
 
 func TestHandler_LimitsRequestMemory(t *testing.T) {
