@@ -14,9 +14,9 @@ import (
 const (
 	// requestOverheadBytes estimates the memory of a request's headers and goroutines.
 	requestOverheadBytes = 32 << 10
-	// A message counts messageCopies times, because transcoding keeps it in memory in several
-	// encodings.
-	messageCopies = 3
+	// A message counts several times, because transcoding keeps it in memory in several encodings.
+	// A request is also copied for retries, and by the server.
+	requestCopies, responseCopies = 6, 3
 	// evictedWriteTimeout limits how long an evicted request may take to write its error, because
 	// its memory no longer counts toward the budget.
 	evictedWriteTimeout = time.Second
@@ -75,7 +75,7 @@ type chargedReader struct {
 
 func (r chargedReader) Read(p []byte) (int, error) {
 	n, err := r.reader.Read(p)
-	r.memory.holder.Add(messageCopies * n)
+	r.memory.holder.Add(requestCopies * n)
 	if isEvicted(r.memory.ctx) {
 		return 0, errRequestMemory
 	}

@@ -357,7 +357,7 @@ func TestHandler_EvictsRequests(t *testing.T) {
 		const size = 200 << 10
 		commit := make(chan struct{})
 		f := newMemoryFixture(t, fakeServer{beforeReturn: func(context.Context) { <-commit }}, Config{Authorize: identifyByToken})
-		f.handler.config.Budgets.Requests.Size = 3 * (requestOverheadBytes + messageCopies*size)
+		f.handler.config.Budgets.Requests.Size = 3 * (requestOverheadBytes + requestCopies*size)
 		post := func(identity string) <-chan int { return f.postInBackground(t, identity, paddedJSON(size), size) }
 
 		first, second := post("ann"), post("ann")
@@ -382,7 +382,7 @@ func TestHandler_EvictsUnreadResponses(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			const size = 2 << 20 // more than the connection buffers
 			f := newMemoryFixture(t, fakeServer{streamBytes: size}, Config{Authorize: identifyByToken})
-			f.handler.config.Budgets.Responses.Size = 4 * messageCopies * size
+			f.handler.config.Budgets.Responses.Size = 4 * responseCopies * size
 			var bodies []io.Reader
 			for _, identity := range []string{"bob", "ann", "ann", "ann"} {
 				response, err := f.client.Do(f.newRequest(t, getStreamMethod, contentType, bytes.NewReader(request), "Authorization", identity, "Accept-Encoding", "identity"))

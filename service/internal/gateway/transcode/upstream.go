@@ -268,7 +268,7 @@ func (u *upstream) wrapResponse(response *http.Response) error {
 		prefix := make([]byte, envelopeBytes)
 		n, _ := io.ReadFull(body.Reader, prefix)
 		body.Reader = io.MultiReader(bytes.NewReader(prefix[:n]), body.Reader)
-		memory.Add(messageCopies * int(binary.BigEndian.Uint32(prefix[1:])))
+		memory.Add(responseCopies * int(binary.BigEndian.Uint32(prefix[1:])))
 	}
 	return nil
 }
