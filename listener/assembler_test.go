@@ -30,7 +30,7 @@ func decodeAll(t testing.TB, payloads []string) []Envelope {
 	t.Helper()
 	var all []Envelope
 	for _, p := range payloads {
-		e, err := DecodeEnvelope(p)
+		e, err := decodeEnvelope(p)
 		require.NoError(t, err)
 		all = append(all, e)
 	}
@@ -47,7 +47,7 @@ func reassembleAll(a *assembler, envelopes []Envelope) (announcements []backlog.
 
 func TestAssembler_JoinsSplitEntries(t *testing.T) {
 	want := sampleTransaction()
-	payloads := EncodeTransaction(testKey, want)
+	payloads := encodeTransaction(testKey, want)
 	for _, p := range payloads {
 		require.LessOrEqual(t, len(p), maxEnvelopeBytes)
 		require.True(t, utf8.ValidString(p))
@@ -130,7 +130,7 @@ func TestAssembler_BrokenEntries(t *testing.T) {
 		// A valid transaction must still be delivered. It also makes the assembler discard and
 		// count any entry that is still incomplete.
 		nextTransaction := Envelope{Origin: 5, Announcements: []backlog.Announcement{frameAnnouncement(1, []byte("x"), nil), largeEphemeral(1)}}
-		gotNext, brokenLater := reassembleAll(a, decodeAll(t, EncodeTransaction(testKey, nextTransaction)))
+		gotNext, brokenLater := reassembleAll(a, decodeAll(t, encodeTransaction(testKey, nextTransaction)))
 		require.Equal(t, test.wantBroken, brokenCount+brokenLater, name)
 		require.Len(t, got, test.wantAnnouncements, name)
 		require.Equal(t, nextTransaction.Announcements, gotNext, name)
@@ -163,7 +163,7 @@ func FuzzSplit(f *testing.F) {
 		}}
 		neighbor := frameAnnouncement(1, []byte("neighbor"), nil)
 		e := Envelope{Origin: 5, PID: 1<<32 - 1, Transaction: 1<<64 - 1, Index: 1 << 63, Announcements: []backlog.Announcement{neighbor, want, want, neighbor}}
-		payloads := EncodeTransaction(Key{ID: 1<<63 - 1}, e)
+		payloads := encodeTransaction(Key{ID: 1<<63 - 1}, e)
 		for _, p := range payloads {
 			require.LessOrEqual(t, len(p), maxEnvelopeBytes)
 			require.True(t, utf8.ValidString(p))

@@ -97,11 +97,10 @@ func (a *Authenticator) OnConnect(c Connected) {
 // Open verifies and decodes a notification. It fails with ErrUnknownVersion,
 // ErrMalformed, ErrUnknownKey, ErrForged or ErrReplayed. After ErrUnknownKey or
 // ErrForged the notification may be retried with new keys.
-func (a *Authenticator) Open(n Notification) (Envelope, error) { return a.open(n, nil) }
-
-// open is like Open, but skips entries for which isResident returns false. A nil
-// isResident keeps all entries.
-func (a *Authenticator) open(n Notification, isResident func(backlog.StreamName) bool) (Envelope, error) {
+//
+// Open skips entries for which isResident returns false. A nil isResident keeps all
+// entries. The announcements do not share memory with the notification.
+func (a *Authenticator) Open(n Notification, isResident func(backlog.StreamName) bool) (Envelope, error) {
 	h, err := parseHeader(n.Payload)
 	if err != nil {
 		return Envelope{}, err
@@ -179,10 +178,8 @@ type signer struct {
 
 func newSigner(secret []byte) *signer { return &signer{mac: hmac.New(sha256.New, secret)} }
 
-// digest signs the text before and after an envelope's digest field.
-func (s *signer) digest(prefix, rest string) string { return string(s.sign(prefix, rest)) }
-
-// sign is like digest, but its result is valid only until the next call.
+// sign returns the digest of the text before and after an envelope's digest field. The
+// result is valid only until the next call.
 func (s *signer) sign(prefix, rest string) []byte {
 	s.mac.Reset()
 	s.text = append(append(s.text[:0], prefix...), rest...)

@@ -21,7 +21,7 @@ func newTestAuthenticator(oldestTransaction uint64) *Authenticator {
 func signedNotification(pid uint32, transaction, index uint64) Notification {
 	e := sampleEnvelope()
 	e.PID, e.Transaction, e.Index = pid, transaction, index
-	return Notification{PID: pid, Payload: EncodeEnvelope(testKey, e)}
+	return Notification{PID: pid, Payload: encodeEnvelope(testKey, e)}
 }
 
 func TestAuthenticator_RejectsReplays(t *testing.T) {
@@ -43,7 +43,7 @@ func TestAuthenticator_RejectsReplays(t *testing.T) {
 		{"transaction that ended before the listener connected", 3, 99, 1, ErrReplayed},
 		{"skipped index", 1, 105, 7, nil},
 	} {
-		_, err := a.Open(signedNotification(step.pid, step.transaction, step.index))
+		_, err := a.Open(signedNotification(step.pid, step.transaction, step.index), nil)
 		require.ErrorIs(t, err, step.want, step.name)
 	}
 }
@@ -51,29 +51,29 @@ func TestAuthenticator_RejectsReplays(t *testing.T) {
 func TestAuthenticator_RejectsForgeries(t *testing.T) {
 	valid := signedNotification(1, 100, 1)
 	a := newTestAuthenticator(1)
-	_, err := a.Open(Notification{PID: 2, Payload: valid.Payload})
+	_, err := a.Open(Notification{PID: 2, Payload: valid.Payload}, nil)
 	require.ErrorIs(t, err, ErrForged)
 	for range 2000 {
 		b := []byte(valid.Payload)
 		i := rand.IntN(len(b))
 		b[i] ^= byte(1 + rand.IntN(255))
-		_, err := a.Open(Notification{PID: 1, Payload: string(b)})
+		_, err := a.Open(Notification{PID: 1, Payload: string(b)}, nil)
 		require.Error(t, err)
 	}
 	for i := range len(valid.Payload) {
-		_, err := a.Open(Notification{PID: 1, Payload: valid.Payload[:i]})
+		_, err := a.Open(Notification{PID: 1, Payload: valid.Payload[:i]}, nil)
 		require.Error(t, err, "payload truncated to %d bytes", i)
 	}
-	signedWithUnknownKey := Notification{PID: sampleEnvelope().PID, Payload: EncodeEnvelope(Key{ID: 99, Secret: testKey.Secret}, sampleEnvelope())}
-	_, err = a.Open(signedWithUnknownKey)
+	signedWithUnknownKey := Notification{PID: sampleEnvelope().PID, Payload: encodeEnvelope(Key{ID: 99, Secret: testKey.Secret}, sampleEnvelope())}
+	_, err = a.Open(signedWithUnknownKey, nil)
 	require.ErrorIs(t, err, ErrUnknownKey)
 	envelope := sampleEnvelope()
 	envelope.PID = 1
-	_, err = a.Open(Notification{PID: 1, Payload: EncodeEnvelope(Key{ID: testKey.ID, Secret: []byte("guess")}, envelope)})
+	_, err = a.Open(Notification{PID: 1, Payload: encodeEnvelope(Key{ID: testKey.ID, Secret: []byte("guess")}, envelope)}, nil)
 	require.ErrorIs(t, err, ErrForged)
 	// The rejected forgeries must not cause the valid notification to be treated as a
 	// replay.
-	_, err = a.Open(valid)
+	_, err = a.Open(valid, nil)
 	require.NoError(t, err)
 }
 
@@ -83,13 +83,13 @@ func TestAuthenticator_RejectsForgeries(t *testing.T) {
 // or was restored.
 func TestAuthenticator_Reconnect(t *testing.T) {
 	a := newTestAuthenticator(100)
-	_, err := a.Open(signedNotification(1, 500, 1))
+	_, err := a.Open(signedNotification(1, 500, 1), nil)
 	require.NoError(t, err)
 	a.OnConnect(Connected{Session: backlog.ListenSession{ID: 2, Origin: 5}, OldestTransaction: 100})
-	_, err = a.Open(signedNotification(1, 500, 1))
+	_, err = a.Open(signedNotification(1, 500, 1), nil)
 	require.ErrorIs(t, err, ErrReplayed)
 	a.OnConnect(Connected{Session: backlog.ListenSession{ID: 3, Origin: 6}, OldestTransaction: 50})
-	_, err = a.Open(signedNotification(1, 60, 1))
+	_, err = a.Open(signedNotification(1, 60, 1), nil)
 	require.NoError(t, err)
 }
 
@@ -99,12 +99,12 @@ func TestAuthenticator_RejectsReplaysAfterEviction(t *testing.T) {
 	notifications := make([]Notification, 100)
 	for i := range notifications {
 		notifications[i] = signedNotification(uint32(i+1), uint64(1000+i), 1)
-		_, err := a.Open(notifications[i])
+		_, err := a.Open(notifications[i], nil)
 		require.NoError(t, err, "notification %d", i)
 		require.LessOrEqual(t, len(a.watermarks), a.watermarkLimit)
 	}
 	for i, n := range notifications {
-		_, err := a.Open(n)
+		_, err := a.Open(n, nil)
 		require.ErrorIs(t, err, ErrReplayed, "notification %d", i)
 	}
 }
@@ -115,7 +115,7 @@ func FuzzAuthenticator(f *testing.F) {
 	f.Add(uint32(2), valid.Payload)
 	f.Fuzz(func(t *testing.T, pid uint32, payload string) {
 		a := newTestAuthenticator(1)
-		_, err := a.Open(Notification{PID: pid, Payload: payload})
+		_, err := a.Open(Notification{PID: pid, Payload: payload}, nil)
 		if err == nil {
 			require.EqualValues(t, 1, pid)
 			require.Equal(t, valid.Payload, payload)
@@ -136,7 +136,7 @@ func BenchmarkAuthenticator_Open(b *testing.B) {
 			StreamEpoch: 1 << 62, Origin: e.Origin, Frame: f,
 		})
 	}
-	payload := EncodeTransaction(key, e)[0]
+	payload := encodeTransaction(key, e)[0]
 	a := NewAuthenticator()
 	a.SetKeys([]Key{key})
 	// A stream is resident if the server holds it in memory.
@@ -146,7 +146,7 @@ func BenchmarkAuthenticator_Open(b *testing.B) {
 			b.ReportAllocs()
 			for b.Loop() {
 				clear(a.watermarks)
-				opened, err := a.open(Notification{PID: e.PID, Payload: payload}, func(backlog.StreamName) bool { return resident })
+				opened, err := a.Open(Notification{PID: e.PID, Payload: payload}, func(backlog.StreamName) bool { return resident })
 				if err != nil {
 					b.Fatal(err)
 				}

@@ -240,7 +240,7 @@ func (b *Bus) dispatchEvent(ctx context.Context, sink backlog.Sink, i item) {
 // needs no further work. It must not block, so key reloads and deliveries are left to
 // Run's goroutine.
 func (b *Bus) fastPath(sink backlog.Sink, i *item) (done bool) {
-	envelope, err := b.authenticator.open(i.notification, sink.IsResident)
+	envelope, err := b.authenticator.Open(i.notification, sink.IsResident)
 	if err == nil && b.assembler.nextPart == 0 && envelope.isEmpty() {
 		b.countEnvelope(&envelope)
 		return true
@@ -266,14 +266,14 @@ func (b *Bus) verify(ctx context.Context, sink backlog.Sink, i item) []backlog.A
 	n := i.notification
 	if i.result == nil {
 		i.result = &verifyResult{}
-		i.result.envelope, i.result.err = b.authenticator.open(n, sink.IsResident)
+		i.result.envelope, i.result.err = b.authenticator.Open(n, sink.IsResident)
 	}
 	envelope, err := i.result.envelope, i.result.err
 	// Reload the keys if the key is unknown, and also if the signature is wrong: a schema
 	// that was dropped and recreated has new secrets under the old key IDs.
 	if errors.Is(err, ErrUnknownKey) || errors.Is(err, ErrForged) && !errors.Is(err, errPIDMismatch) {
 		if b.reloadKeys(ctx) {
-			envelope, err = b.authenticator.open(n, sink.IsResident)
+			envelope, err = b.authenticator.Open(n, sink.IsResident)
 		} else {
 			b.scheduleOnMissed() // the envelope may be signed with a key that is not loaded yet
 		}

@@ -104,7 +104,7 @@ func (o *offlineBus) notify(payload string) {
 // nextPayloads encodes announcements as the NOTIFY payloads of a new transaction.
 func (o *offlineBus) nextPayloads(announcements ...backlog.Announcement) []string {
 	o.transaction++
-	return EncodeTransaction(o.key, Envelope{Origin: 5, PID: 1, Transaction: o.transaction, Index: 1, Announcements: announcements})
+	return encodeTransaction(o.key, Envelope{Origin: 5, PID: 1, Transaction: o.transaction, Index: 1, Announcements: announcements})
 }
 
 func (o *offlineBus) publish(announcements ...backlog.Announcement) {
@@ -154,17 +154,17 @@ func TestBus_ReportsPossibleLoss(t *testing.T) {
 		}, missedTrace},
 		"key not loaded yet": {func(o *offlineBus) { o.notifyWithNewKey() }, missedTrace},
 		"transaction too old": {func(o *offlineBus) {
-			o.bus.inbox.OnNotify(Notification{PID: 9, Payload: EncodeEnvelope(testKey, Envelope{Origin: 5, PID: 9, Transaction: 3, Index: 1})})
+			o.bus.inbox.OnNotify(Notification{PID: 9, Payload: encodeEnvelope(testKey, Envelope{Origin: 5, PID: 9, Transaction: 3, Index: 1})})
 		}, missedTrace},
 		"older than the backend's last envelope": {func(o *offlineBus) {
-			o.notify(EncodeEnvelope(testKey, Envelope{Origin: 5, PID: 1, Transaction: 3, Index: 1}))
+			o.notify(encodeEnvelope(testKey, Envelope{Origin: 5, PID: 1, Transaction: 3, Index: 1}))
 		}, resyncTrace},
 		"policy changed": {func(o *offlineBus) { o.notify(o.signEntry("H")) }, resyncTrace},
 		"garbage":        {func(o *offlineBus) { o.notify("x") }, resyncTrace},
 		"replay": {func(o *offlineBus) {
 			// Use an empty envelope, so that only the replay causes a resync.
 			o.transaction++
-			p := EncodeEnvelope(testKey, Envelope{Origin: 5, PID: 1, Transaction: o.transaction, Index: 1})
+			p := encodeEnvelope(testKey, Envelope{Origin: 5, PID: 1, Transaction: o.transaction, Index: 1})
 			o.notify(p)
 			o.notify(p)
 		}, resyncTrace},
@@ -201,7 +201,7 @@ func TestBus_ReportsPossibleLoss(t *testing.T) {
 func (o *offlineBus) notifyWithNewKey() {
 	newKey := Key{ID: 77, Secret: []byte("next")}
 	o.keys.set(testKey, newKey)
-	o.notify(EncodeEnvelope(newKey, Envelope{Origin: 5, PID: 1, Transaction: o.transaction + 1, Index: 1}))
+	o.notify(encodeEnvelope(newKey, Envelope{Origin: 5, PID: 1, Transaction: o.transaction + 1, Index: 1}))
 }
 
 // An envelope that still fails verification after a key reload is a forgery, so dropping it
@@ -211,7 +211,7 @@ func TestBus_ForgeryDoesNotCauseOnMissed(t *testing.T) {
 		o := newOfflineBus(t)
 		for _, key := range []Key{{ID: 77, Secret: testKey.Secret}, {ID: testKey.ID, Secret: []byte("guess")}} {
 			time.Sleep(2 * reloadInterval)
-			o.notify(EncodeEnvelope(key, Envelope{Origin: 5, PID: 1, Transaction: 200, Index: 1}))
+			o.notify(encodeEnvelope(key, Envelope{Origin: 5, PID: 1, Transaction: 200, Index: 1}))
 			synctest.Wait()
 			require.Equal(t, "resync", o.sink.takeTrace())
 		}
@@ -431,7 +431,7 @@ func (p *publisher) announceInTransaction(ctx context.Context, announcements ...
 	if err := tx.QueryRow(ctx, "select pg_current_xact_id()::text::bigint").Scan(&e.Transaction); err != nil {
 		return err
 	}
-	for _, payload := range EncodeTransaction(p.key, e) {
+	for _, payload := range encodeTransaction(p.key, e) {
 		if _, err := tx.Exec(ctx, "select pg_notify($1, $2)", busChannel, payload); err != nil {
 			return err
 		}
@@ -555,10 +555,10 @@ func TestAuthenticator_NonResidentDoesNotAllocate(t *testing.T) {
 	for n := range uint64(20) {
 		e.Announcements = append(e.Announcements, nonResidentFrame(n))
 	}
-	n := Notification{PID: 1, Payload: EncodeEnvelope(testKey, e)}
+	n := Notification{PID: 1, Payload: encodeEnvelope(testKey, e)}
 	verify := func() {
 		clear(a.watermarks)
-		got, err := a.open(n, func(backlog.StreamName) bool { return false })
+		got, err := a.Open(n, func(backlog.StreamName) bool { return false })
 		require.NoError(t, err)
 		require.Equal(t, 20, got.NonResident)
 		require.Nil(t, got.Announcements)

@@ -76,8 +76,8 @@ func TestBus_RejectsForgeries(t *testing.T) {
 		genuinePayload, // replayed by another process
 		strings.Replace(genuinePayload, "D", "C", 1),      // garbled
 		genuinePayload + "\nC\tchat/messages\t\t1\t99\t2", // extra entry appended
-		EncodeEnvelope(Key{ID: testKey.ID, Secret: []byte("guess")}, forgedEnvelope),
-		EncodeEnvelope(Key{ID: 4711, Secret: []byte("mine")}, forgedEnvelope),
+		encodeEnvelope(Key{ID: testKey.ID, Secret: []byte("guess")}, forgedEnvelope),
+		encodeEnvelope(Key{ID: 4711, Secret: []byte("mine")}, forgedEnvelope),
 	}
 	startTime := time.Now()
 	notify(t, b.db, busChannel, "first")
@@ -397,7 +397,7 @@ func (p *publisher) send(e Envelope) string {
 	require.NoError(p.t, err)
 	e.Origin, e.Index, e.PID = 5, 1, p.conn.PgConn().PID()
 	require.NoError(p.t, tx.QueryRow(p.t.Context(), "select pg_current_xact_id()::text::bigint").Scan(&e.Transaction))
-	payload := EncodeEnvelope(p.key, e)
+	payload := encodeEnvelope(p.key, e)
 	_, err = tx.Exec(p.t.Context(), "select pg_notify($1, $2)", busChannel, payload)
 	require.NoError(p.t, err)
 	require.NoError(p.t, tx.Commit(p.t.Context()))

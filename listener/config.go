@@ -57,8 +57,8 @@ type Config struct {
 	// CommandTimeout bounds each command on a new connection, until LISTEN is active.
 	// Default 5 s.
 	CommandTimeout time.Duration
-	// EnsureTimeout limits how long [Listener.Ensure] waits for LISTEN to become active, even
-	// if the context has no deadline. Default 10 s.
+	// EnsureTimeout limits how long [Bus.Ensure] waits for LISTEN to become active, even if
+	// the context has no deadline. Default 10 s.
 	EnsureTimeout time.Duration
 	// HealthyAfter is how long a connection must last to reset the reconnect backoff.
 	// Default 10 s.

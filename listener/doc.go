@@ -13,8 +13,8 @@
 // blocking read, so that Run applies the change. The interruption leaves the connection
 // usable and loses no data.
 //
-// The listener listens on a notify channel while a caller holds a reference to the
-// channel ([Listener.Ensure]) or a [Consumer] is attached to it ([Listener.Attach]).
+// The listener listens on a notify channel while a [Consumer] is attached to it
+// ([Listener.Attach]).
 //
 // Consumers run on the listener's goroutine and must not block: a session that stops
 // reading fills the server's notification queue, holds back vacuum and eventually fails

@@ -77,7 +77,7 @@ func sampleEnvelope() Envelope {
 
 func TestEnvelope_RoundTrip(t *testing.T) {
 	want := sampleEnvelope()
-	got, err := DecodeEnvelope(EncodeEnvelope(testKey, want))
+	got, err := decodeEnvelope(encodeEnvelope(testKey, want))
 	require.NoError(t, err)
 	require.Equal(t, want, got)
 }
@@ -92,7 +92,7 @@ func TestEnvelope_TextFormat(t *testing.T) {
 	}}
 	want := "F1\t1\t" + newSigner([]byte("secret")).digest("F1\t1\t", "2\t3\t4\t1\nD\tchat/messages\träum 1\t4611686018427387907\t8\t99\tt\te\t{\"k\":\"v\"}\taGk=\nC\tchat/messages\träum 1\t4611686018427387907\t8\t6") +
 		"\t2\t3\t4\t1\nD\tchat/messages\träum 1\t4611686018427387907\t8\t99\tt\te\t{\"k\":\"v\"}\taGk=\nC\tchat/messages\träum 1\t4611686018427387907\t8\t6"
-	require.Equal(t, want, EncodeEnvelope(Key{ID: 1, Secret: []byte("secret")}, e))
+	require.Equal(t, want, encodeEnvelope(Key{ID: 1, Secret: []byte("secret")}, e))
 	// RFC 4231, test case 2.
 	require.Equal(t, "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843", newSigner([]byte("Jefe")).digest("what do ya want ", "for nothing?"))
 }
@@ -105,7 +105,7 @@ func TestEnvelope_EphemeralTextFormat(t *testing.T) {
 	})
 	e := Envelope{Origin: 2, PID: 3, Transaction: 4, Index: 1, Announcements: []backlog.Announcement{a}, Parts: []Part{{Offset: 1, ID: 1, Number: 2, Total: 3, Chunk: "a\tb"}}}
 	want := "2\t3\t4\t1\nE\tchat/messages\träum 1\t4611686018427387907\t8\t6\t99\tt\te\t{\"k\":\"v\"}\taGk=\nS\t1\t2\t3\ta\tb"
-	require.True(t, strings.HasSuffix(EncodeEnvelope(testKey, e), "\t"+want))
+	require.True(t, strings.HasSuffix(encodeEnvelope(testKey, e), "\t"+want))
 }
 
 // The SQL functions compute the HMAC with nested sha256() calls, and the Go signer must give
@@ -130,7 +130,7 @@ func TestSigner_MatchesSQL(t *testing.T) {
 // A newer version may append fields to a line ("new" below) or add entry kinds ("Z" and
 // "HZ"). The decoder must ignore both.
 func TestDecodeEnvelope_ForwardCompatible(t *testing.T) {
-	got, err := DecodeEnvelope("F1\t1\tdigest\t2\t3\t4\t1\tnew\nZ\twhat ever\nC\tc\ts\t8\t9\t10\tnew\nD\tc\ts\t8\t9\t99\t\t\t\taGk=\tnew\nH\tnew\nHZ\nE\tc\ts\t8\t9\t7\t99\t\t\t\taGk=\tnew\nP\tc\ts\t8\t9\tid\tnew")
+	got, err := decodeEnvelope("F1\t1\tdigest\t2\t3\t4\t1\tnew\nZ\twhat ever\nC\tc\ts\t8\t9\t10\tnew\nD\tc\ts\t8\t9\t99\t\t\t\taGk=\tnew\nH\tnew\nHZ\nE\tc\ts\t8\t9\t7\t99\t\t\t\taGk=\tnew\nP\tc\ts\t8\t9\tid\tnew")
 	require.NoError(t, err)
 	require.Equal(t, 2, got.UnknownEntries)
 	require.True(t, got.Resync)
@@ -188,16 +188,16 @@ func TestDecodeEnvelope_Malformed(t *testing.T) {
 		"part without an id":     {header + "\nS\t\t1\t2\tx", ErrMalformed},
 		"bad time":               {header + "\nD\tc\ts\t8\t9\tnow\t\t\t\taGk=", ErrMalformed},
 	} {
-		_, err := DecodeEnvelope(test.payload)
+		_, err := decodeEnvelope(test.payload)
 		require.ErrorIs(t, err, test.want, name)
 	}
 }
 
 // A retained frame must not keep its 8 kB envelope in memory.
 func TestDecodeEnvelope_CopiesStrings(t *testing.T) {
-	b := []byte(EncodeEnvelope(testKey, sampleEnvelope()))
+	b := []byte(encodeEnvelope(testKey, sampleEnvelope()))
 	payload := string(b)
-	e, err := DecodeEnvelope(payload)
+	e, err := decodeEnvelope(payload)
 	require.NoError(t, err)
 	sharesMemory := func(s string) bool {
 		for i := 0; i+len(s) <= len(payload) && s != ""; i++ {
@@ -215,7 +215,7 @@ func TestDecodeEnvelope_CopiesStrings(t *testing.T) {
 }
 
 func FuzzDecodeEnvelope(f *testing.F) {
-	f.Add(EncodeEnvelope(testKey, sampleEnvelope()))
+	f.Add(encodeEnvelope(testKey, sampleEnvelope()))
 	f.Add("F1\t1\tdigest\t2\t3\t4\t1\nZ\tx\nC\tc\ts\t8\t9\t10\tnew")
 	f.Add("F1\t1\tdigest\t2\t3\t4\t1\nH\nH\tx\n")
 	f.Add("F1\t1\tdigest\t2\t3\t4\t1\nE\tc\ts\t8\t9\t7\t99\t\t\t{\"k\":\"v\"}\taGk=\nS\t1\t1\t2\tE\tc")
@@ -223,7 +223,7 @@ func FuzzDecodeEnvelope(f *testing.F) {
 	f.Add("F2\t")
 	f.Add("F1\t0\t\t0\t0\t0\t0\nD\t0\t\t0\t0\t0\t\t\t{}\t")
 	f.Fuzz(func(t *testing.T, payload string) {
-		e, err := DecodeEnvelope(payload)
+		e, err := decodeEnvelope(payload)
 		if err != nil {
 			if !errors.Is(err, ErrMalformed) {
 				require.ErrorIs(t, err, ErrUnknownVersion)
@@ -239,7 +239,7 @@ func FuzzDecodeEnvelope(f *testing.F) {
 			}
 		}
 		e.UnknownEntries = 0
-		roundTripped, err := DecodeEnvelope(EncodeEnvelope(Key{ID: e.KeyID}, e))
+		roundTripped, err := decodeEnvelope(encodeEnvelope(Key{ID: e.KeyID}, e))
 		require.NoError(t, err)
 		require.Len(t, roundTripped.Announcements, len(e.Announcements))
 		require.Equal(t, e.Resync, roundTripped.Resync)

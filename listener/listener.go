@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -94,13 +95,12 @@ type Listener struct {
 	poolerInSessionMode bool // true once a test notification has arrived through a pooler
 	// staleSession is the latest session that RefreshOrigin asked to end.
 	staleSession backlog.ListenSession
-	// changed is closed and replaced to wake callers of Ensure.
+	// changed is closed and replaced to wake callers of awaitSession.
 	changed chan struct{}
 }
 
-// registration tracks the users of one notify channel.
+// registration tracks the consumers of one notify channel.
 type registration struct {
-	references  int // Ensure calls not yet released
 	attachments []*attachment
 	// sessionID is the latest session that executed LISTEN for the channel.
 	sessionID uint64
@@ -110,8 +110,6 @@ type registration struct {
 type attachment struct {
 	consumer Consumer
 	active   bool // between OnListen and OnDisconnect; owned by Run's goroutine
-	// sessionID is the latest session passed to OnListen. Listener.mu guards it.
-	sessionID uint64
 }
 
 // New validates config and returns a Listener. It does not connect until Run.
@@ -145,48 +143,21 @@ func (l *Listener) Run(ctx context.Context) error {
 	return err
 }
 
-// Ensure adds a reference to a notify channel and waits until LISTEN is active and the
-// channel's consumers have received OnListen. The consumers then receive every later
-// notification until the returned session ends. Call Release after each successful
-// Ensure.
-//
-// If ctx ends or Config.EnsureTimeout expires first, Ensure fails with ErrNotListening
-// and holds no reference.
-func (l *Listener) Ensure(ctx context.Context, notifyChannel string) (backlog.ListenSession, error) {
-	if err := checkNotifyChannel(notifyChannel); err != nil {
-		return backlog.ListenSession{}, err
-	}
-	l.updateChannels(func() { l.registerLocked(notifyChannel).references++ })
-	active, err := l.awaitSession(ctx, func() (backlog.ListenSession, <-chan struct{}) { return l.readySession(notifyChannel), nil })
-	if err != nil {
-		l.Release(notifyChannel)
-	}
-	return active, err
-}
-
-// Release drops a reference added by Ensure. The listener executes UNLISTEN once a
-// channel has no references or consumers.
-func (l *Listener) Release(notifyChannel string) {
-	l.updateChannels(func() {
-		reg := l.channels[notifyChannel]
-		if reg == nil || reg.references == 0 {
-			return // unbalanced Release
-		}
-		reg.references--
-		l.removeIfUnusedLocked(notifyChannel)
-	})
-}
-
 // Attach adds a consumer to a notify channel. If a session is active, OnListen is called
 // asynchronously. Detaching is asynchronous too: the consumer may still receive events
-// that are already being dispatched.
+// that are already being dispatched. The listener executes UNLISTEN once a channel has no
+// consumers.
 func (l *Listener) Attach(notifyChannel string, c Consumer) (detach func(), err error) {
 	if err := checkNotifyChannel(notifyChannel); err != nil {
 		return nil, err
 	}
 	a := &attachment{consumer: c}
 	l.updateChannels(func() {
-		reg := l.registerLocked(notifyChannel)
+		reg := l.channels[notifyChannel]
+		if reg == nil {
+			reg = &registration{}
+			l.channels[notifyChannel] = reg
+		}
 		reg.attachments = append(slices.Clone(reg.attachments), a)
 	})
 	return func() {
@@ -201,7 +172,9 @@ func (l *Listener) Attach(notifyChannel string, c Consumer) (detach func(), err 
 			}
 			// Copy on write: the listener's goroutine iterates without the lock.
 			reg.attachments = slices.Delete(slices.Clone(reg.attachments), i, i+1)
-			l.removeIfUnusedLocked(notifyChannel)
+			if len(reg.attachments) == 0 {
+				delete(l.channels, notifyChannel)
+			}
 		})
 	}, nil
 }
@@ -242,21 +215,6 @@ func (l *Listener) State() State {
 	return l.state
 }
 
-func (l *Listener) registerLocked(notifyChannel string) *registration {
-	reg := l.channels[notifyChannel]
-	if reg == nil {
-		reg = &registration{}
-		l.channels[notifyChannel] = reg
-	}
-	return reg
-}
-
-func (l *Listener) removeIfUnusedLocked(notifyChannel string) {
-	if reg := l.channels[notifyChannel]; reg.references == 0 && len(reg.attachments) == 0 {
-		delete(l.channels, notifyChannel)
-	}
-}
-
 // updateChannels runs f under the lock and wakes the session to apply the new channel set.
 func (l *Listener) updateChannels(f func()) {
 	l.mu.Lock()
@@ -280,22 +238,6 @@ func (l *Listener) sessionFor(notifyChannel string) backlog.ListenSession {
 		return l.state.Session
 	}
 	return backlog.ListenSession{}
-}
-
-// readySession is like sessionFor, but also requires that all of the channel's consumers
-// have received OnListen.
-func (l *Listener) readySession(notifyChannel string) backlog.ListenSession {
-	active := l.sessionFor(notifyChannel)
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if reg := l.channels[notifyChannel]; reg != nil {
-		for _, a := range reg.attachments {
-			if a.sessionID != active.ID {
-				return backlog.ListenSession{}
-			}
-		}
-	}
-	return active
 }
 
 // awaitSession waits until getSession returns a session. It checks again when the
@@ -352,16 +294,14 @@ func (l *Listener) markUp(s *session) {
 	l.state.Pooled = s.pooled
 }
 
-// markReady unblocks Ensure for the session's channels.
+// markReady records that LISTEN is active on the session's channels, and wakes callers of
+// awaitSession.
 func (l *Listener) markReady(s *session) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for name, attachments := range s.activeChannels {
+	for name := range s.activeChannels {
 		if reg := l.channels[name]; reg != nil {
 			reg.sessionID = s.connected.Session.ID
-		}
-		for _, a := range attachments {
-			a.sessionID = s.connected.Session.ID
 		}
 	}
 	l.broadcastLocked()
@@ -381,7 +321,7 @@ func (l *Listener) markDown(err error) {
 	l.broadcastLocked()
 }
 
-// stop makes waiting and later callers of Ensure fail with cause.
+// stop makes waiting and later callers of awaitSession fail with cause.
 func (l *Listener) stop(cause error) {
 	l.markDown(cause)
 	l.mu.Lock()
@@ -394,16 +334,7 @@ func (l *Listener) stop(cause error) {
 func (l *Listener) channelNames() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	names := make([]string, 0, len(l.channels))
-	for name := range l.channels {
-		names = append(names, name)
-	}
-	slices.Sort(names)
-	const maxNames = 8
-	if len(names) > maxNames {
-		names = append(names[:maxNames], fmt.Sprintf("and %d more", len(names)-maxNames))
-	}
-	return strings.Join(names, ", ")
+	return strings.Join(slices.Sorted(maps.Keys(l.channels)), ", ")
 }
 
 // Frames are delayed while the listener is disconnected, so reconnect delays are short:

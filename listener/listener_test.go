@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5/pgproto3"
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -62,15 +61,12 @@ func TestListener_ChannelNames(t *testing.T) {
 		testenv.Eventually(t, "a notification on "+name, func() bool { return r.has("hello") })
 	}
 	for _, name := range []string{"", strings.Repeat("x", 64), strings.Repeat("é", 32), "nul\x00", "\xff"} {
-		_, err := l.Ensure(t.Context(), name)
-		require.Error(t, err, name)
-		require.NotErrorIs(t, err, ErrNotListening, name)
-		_, err = l.Attach(name, &recorder{})
+		_, err := l.Attach(name, &recorder{})
 		require.Error(t, err, name)
 	}
 }
 
-func TestListener_Release(t *testing.T) {
+func TestListener_Detach(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	db := pgtest.Dial(t, url)
@@ -85,42 +81,39 @@ func TestListener_Release(t *testing.T) {
 	})
 	l, _ := startListener(t, Config{URL: proxy.url(url)})
 	ensureListening(t, l, "kept")
-	ensureListening(t, l, "released")
-	ensureListening(t, l, "released")
-	l.Release("released")
-	r := &recorder{}
-	detach, err := l.Attach("released", r)
-	require.NoError(t, err)
-	l.Release("released")
-	l.Release("released") // an unbalanced Release is ignored
-	testenv.Eventually(t, "OnListen", func() bool { listens, _ := r.counts(); return listens == 1 })
-	notify(t, db, "released", "still wanted")
-	testenv.Eventually(t, "delivery to the consumer that is still attached", func() bool { return r.has("still wanted") })
-	detach()
-	detach()
+	first, second := &recorder{}, &recorder{}
+	detachFirst, detachSecond := attachAndAwaitListen(t, l, "detached", first), attachAndAwaitListen(t, l, "detached", second)
+	detachFirst()
+	detachFirst() // a repeated call is ignored
+	notify(t, db, "detached", "still wanted")
+	testenv.Eventually(t, "delivery to the consumer that is still attached", func() bool { return second.has("still wanted") })
+	detachSecond()
 
-	// A channel's last Release causes an UNLISTEN. If Ensure is called right afterward, the
-	// channel must still receive notifications.
-	for i := range 50 {
-		ensureListening(t, l, "toggled")
-		l.Release("toggled")
-		marker := fmt.Sprintf("round %d", i)
-		consumer := &recorder{}
-		detach, err := l.Attach("toggled", consumer)
-		require.NoError(t, err)
-		ensureListening(t, l, "toggled")
+	// Detaching a channel's last consumer causes an UNLISTEN. A consumer that is attached
+	// right afterward must still receive notifications.
+	for i := range 20 {
+		marker, consumer := fmt.Sprintf("round %d", i), &recorder{}
+		detach := attachAndAwaitListen(t, l, "toggled", consumer)
 		notify(t, db, "toggled", marker)
 		testenv.Eventually(t, marker, func() bool { return consumer.has(marker) })
-		l.Release("toggled")
 		detach()
 	}
 
 	// Notifications arrive in order. If "unwanted" has not arrived by the time "marker"
 	// does, it was never delivered.
-	notify(t, db, "released", "unwanted")
+	notify(t, db, "detached", "unwanted")
 	notify(t, db, "kept", "marker")
 	testenv.Eventually(t, "the marker", func() bool { return onConnection.has("marker") })
 	require.False(t, onConnection.has("unwanted"))
+}
+
+// attachAndAwaitListen attaches r and waits until it has received OnListen.
+func attachAndAwaitListen(t *testing.T, l *Listener, name string, r *recorder) (detach func()) {
+	t.Helper()
+	detach, err := l.Attach(name, r)
+	require.NoError(t, err)
+	testenv.Eventually(t, "OnListen", func() bool { listens, _ := r.counts(); return listens > 0 })
+	return detach
 }
 
 func TestListener_ReconnectsAfterTermination(t *testing.T) {
@@ -146,7 +139,6 @@ func TestListener_ReconnectsAfterTermination(t *testing.T) {
 		testenv.Eventually(t, "a new session", func() bool { return l.Current().ID > sessionID })
 		for _, name := range names {
 			require.Greater(t, ensureListening(t, l, name).ID, sessionID, "round=%v", round)
-			l.Release(name)
 			marker := fmt.Sprintf("round %d on %s", round, name)
 			notify(t, db, name, marker)
 			testenv.Eventually(t, marker, func() bool { return consumers[name].has(marker) })
@@ -288,14 +280,13 @@ func TestListener_ServerRestart(t *testing.T) {
 		func() { crashBackend(t, url) },
 	} {
 		before := ensureListening(t, l, "a")
-		l.Release("a")
 		restart()
 		testenv.Eventually(t, "the next session", func() bool { return l.Current().ID > before.ID })
 		r.requireDelivery(t, l, pgtest.Dial(t, url), "a", fmt.Sprintf("after %d", before.ID))
 	}
 }
 
-// During an outage, logs are rate-limited and Ensure reports the cause.
+// During an outage, logs are rate-limited and awaitSession reports the cause.
 func TestListener_ServerUnavailable(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
@@ -316,7 +307,7 @@ func TestListener_ServerUnavailable(t *testing.T) {
 	proxy.Restore()
 	testenv.Eventually(t, "recovery", func() bool { return l.Current().ID > 1 })
 	for _, name := range []string{"new", "old"} {
-		testenv.Eventually(t, name, func() bool { _, err := l.Ensure(t.Context(), name); return err == nil })
+		testenv.Eventually(t, name, func() bool { _, err := attachAndWait(t.Context(), l, name); return err == nil })
 	}
 }
 
@@ -349,15 +340,15 @@ func TestListener_StopsInAnyState(t *testing.T) {
 		require.NoError(t, err)
 		stop := run(t, l.Run)
 		ensureErr := make(chan error, 1)
-		go func() { _, err := l.Ensure(context.Background(), "a"); ensureErr <- err }()
+		go func() { _, err := attachAndWait(context.Background(), l, "a"); ensureErr <- err }()
 		testenv.Eventually(t, "the state to test: "+name, func() bool { return test.inState(l) })
 		if name == "pinging a dead server" {
 			stalledPingProxy.Blackhole(pgtest.BothWays)
 			time.Sleep(100 * time.Millisecond) // let a ping start
 		}
 		stop()
-		<-ensureErr //nolint:errcheck // Ensure must return, with or without an error
-		_, err = l.Ensure(t.Context(), "a")
+		<-ensureErr //nolint:errcheck // the wait must end, with or without an error
+		_, err = attachAndWait(t.Context(), l, "a")
 		require.ErrorIs(t, err, ErrNotListening, name)
 		require.Error(t, l.Run(t.Context()), name)
 	}
@@ -383,37 +374,6 @@ func TestBus_StopsDuringKeyLoad(t *testing.T) {
 	})
 	stop()
 	require.Zero(t, b.Current().ID)
-}
-
-func TestListener_CanceledEnsureReleasesReference(t *testing.T) {
-	t.Parallel()
-	url := pgtest.NewDatabase(t)
-	db := pgtest.Dial(t, url)
-	l, _ := startListener(t, Config{URL: url})
-	ensureListening(t, l, "a")
-	var callers sync.WaitGroup
-	for i := range 200 {
-		callers.Go(func() {
-			ctx, cancel := context.WithTimeout(context.Background(), time.Duration(i%10)*100*time.Microsecond)
-			defer cancel()
-			name := fmt.Sprintf("many_%d", i)
-			if _, err := l.Ensure(ctx, name); err == nil {
-				l.Release(name)
-			} else {
-				assert.ErrorIs(t, err, ErrNotListening)
-				assert.ErrorIs(t, err, context.DeadlineExceeded)
-			}
-		})
-	}
-	callers.Wait()
-	r := attachRecorder(t, l, "a")
-	ensureListening(t, l, "a")
-	notify(t, db, "a", "alive")
-	testenv.Eventually(t, "a notification", func() bool { return r.has("alive") })
-	l.mu.Lock()
-	channelCount := len(l.channels)
-	l.mu.Unlock()
-	require.Equal(t, 1, channelCount)
 }
 
 func TestListener_HonorsSSLMode(t *testing.T) {
@@ -452,7 +412,7 @@ func TestNew_ParsesURL(t *testing.T) {
 // To add or remove a channel, the listener interrupts its wait for notifications. This
 // must not lose any notification. The ping interval is long, so that a ping cannot end
 // the wait and hide a missing interrupt.
-func TestListener_EnsureUnderLoad(t *testing.T) {
+func TestListener_AttachUnderLoad(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	publisher := pgtest.Dial(t, url)
@@ -480,18 +440,9 @@ func TestListener_EnsureUnderLoad(t *testing.T) {
 		}
 	})
 
-	for i := range 50 {
-		ensureListening(t, l, fmt.Sprintf("one_%d", i))
-	}
-	for i := range 200 {
-		wg.Go(func() {
-			_, err := l.Ensure(context.Background(), fmt.Sprintf("many_%d", i))
-			assert.NoError(t, err)
-		})
-	}
-	// Releases interrupt the wait as well.
-	for i := range 50 {
-		l.Release(fmt.Sprintf("one_%d", i))
+	for range 50 {
+		detach := attachAndAwaitListen(t, l, "toggled", &recorder{})
+		detach()
 	}
 	ensureListening(t, l, "last")
 	close(stop)
@@ -501,42 +452,24 @@ func TestListener_EnsureUnderLoad(t *testing.T) {
 	require.EqualValues(t, 1, l.Current().ID)
 }
 
-// Half of the callers time out while the listener is still connecting.
-func TestListener_EnsureDuringStartup(t *testing.T) {
+// Consumers that are attached while the listener is connecting must not be missed.
+func TestListener_AttachDuringStartup(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	db := pgtest.Dial(t, url)
-	for round := range testenv.Scale(3, 10) {
+	for range testenv.Scale(3, 10) {
 		l, err := New(Config{URL: url})
 		require.NoError(t, err)
 		stop := run(t, l.Run)
-		var callers sync.WaitGroup
-		recorders := make([]*recorder, 200)
-		for i := range recorders {
-			recorders[i] = attachRecorder(t, l, fmt.Sprintf("boot_%d", i))
-			callers.Go(func() {
-				ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
-				if i%2 == 1 {
-					cancel()
-					ctx, cancel = context.WithTimeout(context.Background(), time.Duration(1+i%10)*time.Millisecond)
-				}
-				defer cancel()
-				_, err := l.Ensure(ctx, fmt.Sprintf("boot_%d", i))
-				if err != nil {
-					assert.NotZero(t, i%2, "round %d: caller %d failed despite its long timeout", round, i)
-				}
-			})
+		recorders := map[string]*recorder{}
+		for i, name := range []string{"a", "b", "c"} {
+			time.Sleep(time.Duration(i) * 2 * time.Millisecond) // attach at different stages of connecting
+			recorders[name] = attachRecorder(t, l, name)
 		}
-		callers.Wait()
-		pgtest.Exec(t, db, "select pg_notify('boot_' || i, 'hello') from generate_series(0, 199) i")
-		testenv.Eventually(t, "all notifications", func() bool {
-			for _, r := range recorders {
-				if !r.has("hello") {
-					return false
-				}
-			}
-			return true
-		})
+		for name, r := range recorders {
+			testenv.Eventually(t, "OnListen", func() bool { listens, _ := r.counts(); return listens > 0 })
+			r.requireDelivery(t, l, db, name, "hello")
+		}
 		stop()
 	}
 }

@@ -80,10 +80,25 @@ func startListener(t testing.TB, config Config, channels ...string) (*Listener, 
 	return l, logs
 }
 
+// attachAndWait attaches a consumer to the named notify channel and waits for its session,
+// like Bus.Ensure. Consumers that were attached earlier have then received OnListen too.
+func attachAndWait(ctx context.Context, l *Listener, name string) (backlog.ListenSession, error) {
+	r := &recorder{}
+	if _, err := l.Attach(name, r); err != nil {
+		return backlog.ListenSession{}, err
+	}
+	return l.awaitSession(ctx, func() (backlog.ListenSession, <-chan struct{}) {
+		if listens, _ := r.counts(); listens == 0 {
+			return backlog.ListenSession{}, nil
+		}
+		return l.sessionFor(name), nil
+	})
+}
+
 // ensureListening waits until l is listening on the named notify channel.
 func ensureListening(t testing.TB, l *Listener, name string) backlog.ListenSession {
 	t.Helper()
-	listenSession, err := l.Ensure(t.Context(), name)
+	listenSession, err := attachAndWait(t.Context(), l, name)
 	require.NoError(t, err)
 	return listenSession
 }
@@ -95,7 +110,6 @@ func (r *recorder) requireDelivery(t testing.TB, l *Listener, conn *pgx.Conn, na
 	for deadline := time.Now().Add(testenv.Timeout); !r.has(payload); {
 		require.False(t, time.Now().After(deadline), "timed out waiting for %q", payload)
 		listenSession := ensureListening(t, l, name)
-		l.Release(name)
 		notify(t, conn, name, payload)
 		testenv.Eventually(t, fmt.Sprintf("delivery of %q or a reconnect", payload), func() bool {
 			return r.has(payload) || l.Current().ID > listenSession.ID
@@ -103,12 +117,12 @@ func (r *recorder) requireDelivery(t testing.TB, l *Listener, conn *pgx.Conn, na
 	}
 }
 
-// awaitEnsureError retries Ensure until its error contains substring. On a busy machine,
-// the first calls may time out before the cause is known.
+// awaitEnsureError retries attachAndWait until its error contains substring. On a busy
+// machine, the first calls may time out before the cause is known.
 func awaitEnsureError(t testing.TB, l *Listener, name, substring string) (err error) {
 	t.Helper()
-	testenv.Eventually(t, "Ensure to fail because of "+substring, func() bool {
-		_, err = l.Ensure(t.Context(), name)
+	testenv.Eventually(t, "attachAndWait to fail because of "+substring, func() bool {
+		_, err = attachAndWait(t.Context(), l, name)
 		require.Error(t, err)
 		return strings.Contains(strings.ToLower(err.Error()), substring)
 	})

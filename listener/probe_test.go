@@ -34,7 +34,7 @@ func TestProbe_DetectsTransactionPooler(t *testing.T) {
 	l, err := New(Config{URL: proxy.url(url), Probe: newProbeFunc(url), ProbeTimeout: 300 * time.Millisecond})
 	require.NoError(t, err)
 	ensureErr := make(chan error, 1)
-	go func() { _, err := l.Ensure(context.Background(), "a"); ensureErr <- err }()
+	go func() { _, err := attachAndWait(context.Background(), l, "a"); ensureErr <- err }()
 	var probeErr *ProbeError
 	err = l.Run(t.Context())
 	require.ErrorAs(t, err, &probeErr)

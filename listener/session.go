@@ -237,8 +237,7 @@ func (l *Listener) snapshotChannels() map[string][]*attachment {
 	return snapshot
 }
 
-// activateConsumers calls OnListen on new consumers. It must precede markReady, so that
-// consumers are told about a session before Listener.Ensure returns that session.
+// activateConsumers calls OnListen on new consumers.
 func (s *session) activateConsumers() {
 	for _, attachments := range s.activeChannels {
 		for _, a := range attachments {

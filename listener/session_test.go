@@ -75,7 +75,7 @@ func TestSession_PingTimeoutAppliesToAllCommands(t *testing.T) {
 		command      func(*Listener)
 	}{
 		"probe":  {100 * time.Millisecond, func(*Listener) {}},
-		"listen": {time.Hour, func(l *Listener) { go func() { _, _ = l.Ensure(context.Background(), "b") }() }},
+		"listen": {time.Hour, func(l *Listener) { go func() { _, _ = attachAndWait(context.Background(), l, "b") }() }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -145,7 +145,6 @@ func TestSession_ReconnectsOnAnyError(t *testing.T) {
 	}
 	for name, inject := range faults {
 		oldSession := ensureListening(t, l, "a")
-		l.Release("a")
 		proxy.forEachConn(inject)
 		testenv.Eventually(t, "the next session after: "+name, func() bool { return l.Current().ID > oldSession.ID })
 		r.requireDelivery(t, l, db, "a", name)
@@ -211,9 +210,9 @@ func TestSession_RecoversFromQueueBug(t *testing.T) {
 	require.LessOrEqual(t, usageCount, listenCount)
 	require.NotEmpty(t, logs.Lines("could not access status of transaction 4711"))
 	proxy.setHooks(nil, nil)
-	// Retry Ensure, because the backoff may be longer than EnsureTimeout.
+	// Retry, because the backoff may be longer than EnsureTimeout.
 	testenv.Eventually(t, "recovery", func() bool {
-		_, err := l.Ensure(t.Context(), "a")
+		_, err := attachAndWait(t.Context(), l, "a")
 		return err == nil
 	})
 }
@@ -359,7 +358,7 @@ func TestSession_TooManyConnections(t *testing.T) {
 	server := pgtest.Start(t, "max_connections=5", "superuser_reserved_connections=0", "max_wal_senders=0")
 	url := server.URL("postgres")
 	l, logs := startListener(t, Config{URL: url, EnsureTimeout: 300 * time.Millisecond})
-	testenv.Eventually(t, "the first session", func() bool { _, err := l.Ensure(t.Context(), "a"); return err == nil })
+	testenv.Eventually(t, "the first session", func() bool { _, err := attachAndWait(t.Context(), l, "a"); return err == nil })
 	db := pgtest.Dial(t, url)
 	killListeners(t, db)
 	var otherConns []*pgx.Conn

@@ -2,6 +2,8 @@ package pgbacklog
 
 import (
 	"context"
+	"crypto/hmac"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"slices"
@@ -56,7 +58,7 @@ func readAnnouncements(t *testing.T, conn *pgx.Conn, n int) []backlog.Announceme
 			if entry == "" {
 				continue
 			}
-			e, err := listener.DecodeEnvelope(headerLine + "\n" + entry)
+			e, err := decodeEntry(notification.PID, headerLine, entry)
 			require.NoError(t, err, entry)
 			require.Len(t, e.Announcements, 1, entry)
 			all = append(all, e.Announcements...)
@@ -64,6 +66,18 @@ func readAnnouncements(t *testing.T, conn *pgx.Conn, n int) []backlog.Announceme
 	}
 	assert.LessOrEqual(t, len(all), n)
 	return all
+}
+
+// decodeEntry decodes an envelope that holds only the given entry. The original digest does
+// not match that envelope, so decodeEntry signs it with an empty key.
+func decodeEntry(pid uint32, headerLine, entry string) (listener.Envelope, error) {
+	fields := strings.SplitN(headerLine, "\t", 4) // version, key ID, digest and the rest
+	beforeDigest, afterDigest := fields[0]+"\t0\t", fields[3]+"\n"+entry
+	mac := hmac.New(sha256.New, nil)
+	_, _ = mac.Write([]byte(beforeDigest + afterDigest)) // a hash never fails
+	authenticator := listener.NewAuthenticator()
+	authenticator.SetKeys([]listener.Key{{ID: 0}})
+	return authenticator.Open(listener.Notification{PID: pid, Payload: fmt.Sprintf("%s%x\t%s", beforeDigest, mac.Sum(nil), afterDigest)}, nil)
 }
 
 // entryAssembler reassembles an entry (an encoded announcement) that was split across
