@@ -66,34 +66,54 @@ select 2, s.ord, f.sequence, s.epoch # f.origin, f.payload, f.headers, f.content
   from stream s cross join lateral (
     select * from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence > s.start_after order by f.sequence) f`
 
-// Result columns of the read statements. Their meaning depends on the row kind.
-const (
-	// columnKind is one of the kinds below.
-	columnKind = iota
-	// columnRequest is the 1-based request index. pageSQL leaves it null.
-	columnRequest
-	// columnSequence holds the frame's sequence in a rowFrame, and the sequence just before
-	// the first frame in a rowState. In a rowServer it is 1 if the server is in recovery.
-	columnSequence
-	// columnEpoch holds the frame's epoch in a rowFrame, and the server's origin in a
-	// rowServer. In a rowState it holds the origin of the position just before the first
-	// frame, or null if that origin is unknown.
-	columnEpoch
-	columnPayload
-	columnHeaders
-	// columnState is the first of stateColumns. A rowFrame has no state, so it uses the
-	// first three of these columns for its content type, event type and creation time. A
-	// rowServer has the server's current time in columnCreated.
-	columnState
-	columnContentType = columnState
-	columnEventType   = columnState + 1
-	columnCreated     = columnState + 2
-	// columnLookupOrigins holds the origin of each looked-up sequence, or null if unknown. The
-	// column is set only in the rowState rows of loadSQL.
-	columnLookupOrigins = columnState + 5
-)
+// row is a result row of the read statements. The meaning of a column depends on the row's
+// kind.
+type row struct {
+	kind int64
+	// request is the 1-based request index. pageSQL leaves it null.
+	request pgtype.Int8
+	// sequence holds the frame's sequence in a rowFrame, and the sequence just before the
+	// first frame in a rowState. In a rowServer it is 1 if the server is in recovery.
+	sequence pgtype.Int8
+	// epoch holds the frame's epoch in a rowFrame, and the server's origin in a rowServer. In
+	// a rowState it holds the origin of the position just before the first frame, or null if
+	// that origin is unknown.
+	epoch   pgtype.Int8
+	payload []byte
+	headers map[string]string
+	// The next five fields hold stateColumns. A rowFrame has no state, so it uses the first
+	// three for its content type, event type and creation time. A rowServer has the server's
+	// current time in created.
+	channelOrContentType, scopeOrEventType pgtype.Text
+	created, updated                       pgtype.Timestamptz
+	stateFields                            []pgtype.Int8
+	// lookupOrigins holds the origin of each looked-up sequence, or null if unknown. It is set
+	// only in the rowState rows of loadSQL.
+	lookupOrigins []pgtype.Int8
+}
 
-// Values of columnKind.
+// The following methods return the scan targets for the columns of each statement.
+
+func (r *row) changedTargets() []any { return []any{&r.kind, &r.request, &r.sequence, &r.epoch} }
+
+func (r *row) stateTargets() []any {
+	return []any{&r.channelOrContentType, &r.scopeOrEventType, &r.created, &r.updated, &r.stateFields}
+}
+
+func (r *row) pageTargets() []any {
+	return slices.Concat(r.changedTargets(), []any{&r.payload, &r.headers}, r.stateTargets())
+}
+
+func (r *row) loadTargets() []any { return append(r.pageTargets(), &r.lookupOrigins) }
+
+// eachRow calls fn for every row and then closes rows. The *row is reused between calls.
+func eachRow(rows pgx.Rows, targets func(*row) []any, fn func(*row) error) error {
+	var r row
+	_, err := pgx.ForEachRow(rows, targets(&r), func() error { return fn(&r) })
+	return err
+}
+
+// Values of row.kind.
 const (
 	rowServer = 0
 	rowState  = 1
@@ -115,24 +135,17 @@ const (
 	stateBase
 	stateBaseOrigin
 	stateSealed
-	stateFieldCount
 )
 
 func (r *row) serverIdentity() serverIdentity {
-	return serverIdentity{origin: r.bigint(columnEpoch), recovery: r.bigint(columnSequence) == 1}
+	return serverIdentity{origin: r.epoch.Int64, recovery: r.sequence.Int64 == 1}
 }
 
-// state decodes stateColumns, starting at the given column.
-func (r *row) state(first int) backlog.StreamState {
-	var array [stateFieldCount]pgtype.Int8
-	list := r.bigintArray(first+4, array[:0])
-	if len(list) != stateFieldCount {
-		r.fail(first+4, fmt.Errorf("unexpected array length %d", len(list)))
-		return backlog.StreamState{}
-	}
-	field := func(index int) int64 { return list[index].Int64 } // 0 for null
+// state decodes stateColumns.
+func (r *row) state() backlog.StreamState {
+	field := func(index int) int64 { return r.stateFields[index].Int64 } // 0 for null
 	return backlog.StreamState{
-		Stream:              backlog.StreamName{Channel: r.text(first), Scope: r.text(first + 1)},
+		Stream:              backlog.StreamName{Channel: r.channelOrContentType.String, Scope: r.scopeOrEventType.String},
 		Exists:              true,
 		StreamEpoch:         uint64(field(stateEpoch)),
 		Head:                backlog.Position{Epoch: uint64(field(stateEpoch) ^ field(stateHeadOrigin)), Sequence: uint64(field(stateHead))},
@@ -145,8 +158,8 @@ func (r *row) state(first int) backlog.StreamState {
 		Ephemeral:           field(stateEphemeral) == 1,
 		Backlog:             uint64(field(stateBacklog)),
 		RetentionAge:        microseconds(field(stateRetentionMicroseconds)),
-		Created:             r.time(first + 2),
-		Updated:             r.time(first + 3),
+		Created:             r.created.Time.UTC(),
+		Updated:             r.updated.Time.UTC(),
 	}
 }
 
@@ -158,9 +171,9 @@ func microseconds(n int64) time.Duration {
 // startPosition decodes the position before the first frame from a rowState. Its epoch is 0
 // if that position is unknown.
 func (r *row) startPosition(streamEpoch uint64) backlog.Position {
-	p := backlog.Position{Sequence: uint64(r.bigint(columnSequence))}
-	if !r.isNull(columnEpoch) {
-		p.Epoch = streamEpoch ^ uint64(r.bigint(columnEpoch))
+	p := backlog.Position{Sequence: uint64(r.sequence.Int64)}
+	if r.epoch.Valid {
+		p.Epoch = streamEpoch ^ uint64(r.epoch.Int64)
 	}
 	return p
 }
@@ -168,12 +181,12 @@ func (r *row) startPosition(streamEpoch uint64) backlog.Position {
 // frame decodes a row of kind rowFrame.
 func (r *row) frame() backlog.Frame {
 	return backlog.Frame{
-		Position:    backlog.Position{Epoch: uint64(r.bigint(columnEpoch)), Sequence: uint64(r.bigint(columnSequence))},
-		ContentType: r.text(columnContentType),
-		EventType:   r.text(columnEventType),
-		Headers:     r.headers(columnHeaders),
-		Payload:     r.payload(columnPayload),
-		Created:     r.time(columnCreated),
+		Position:    backlog.Position{Epoch: uint64(r.epoch.Int64), Sequence: uint64(r.sequence.Int64)},
+		ContentType: r.channelOrContentType.String,
+		EventType:   r.scopeOrEventType.String,
+		Headers:     r.headers,
+		Payload:     r.payload,
+		Created:     r.created.Time.UTC(),
 	}
 }
 
@@ -227,17 +240,19 @@ func collectLoad(rows pgx.Rows, requests []backlog.LoadRequest) (serverIdentity,
 			loaded.LookupResults[j].Sequence = sequence
 		}
 	}
-	err := eachRow(rows, func(r *row) {
-		switch r.bigint(columnKind) {
-		case rowServer:
+	err := eachRow(rows, (*row).loadTargets, func(r *row) error {
+		switch n := r.request.Int64; {
+		case r.kind == rowServer:
 			identity = r.serverIdentity()
-			result.Origin, now = uint64(identity.origin), r.time(columnCreated)
-		case rowState:
-			r.decodeLoaded(r.resultEntry(result.Streams))
-		case rowFrame:
-			loaded := r.resultEntry(result.Streams)
-			loaded.Frames = append(loaded.Frames, r.frame())
+			result.Origin, now = uint64(identity.origin), r.created.Time.UTC()
+		case n < 1 || n > int64(len(requests)):
+			return fmt.Errorf("request index %d out of range [1, %d]", n, len(requests))
+		case r.kind == rowState:
+			r.decodeLoaded(&result.Streams[n-1])
+		default:
+			result.Streams[n-1].Frames = append(result.Streams[n-1].Frames, r.frame())
 		}
+		return nil
 	})
 	for i := range result.Streams {
 		if age := result.Streams[i].State.RetentionAge; age > 0 {
@@ -249,22 +264,11 @@ func collectLoad(rows pgx.Rows, requests []backlog.LoadRequest) (serverIdentity,
 	return identity, result, err
 }
 
-// resultEntry returns the result entry that the row belongs to.
-func (r *row) resultEntry(streams []backlog.Loaded) *backlog.Loaded {
-	n := r.bigint(columnRequest)
-	if n < 1 || n > int64(len(streams)) {
-		r.fail(columnRequest, fmt.Errorf("request index %d out of range [1, %d]", n, len(streams)))
-		return new(backlog.Loaded)
-	}
-	return &streams[n-1]
-}
-
 // decodeLoaded decodes a row of kind rowState.
 func (r *row) decodeLoaded(l *backlog.Loaded) {
-	l.State = r.state(columnState)
+	l.State = r.state()
 	l.Before = r.startPosition(l.State.StreamEpoch)
-	var array [4]pgtype.Int8
-	for i, origin := range r.bigintArray(columnLookupOrigins, array[:0]) {
+	for i, origin := range r.lookupOrigins {
 		if origin.Valid && i < len(l.LookupResults) {
 			l.LookupResults[i].Epoch = l.State.StreamEpoch ^ uint64(origin.Int64)
 		}
@@ -362,12 +366,12 @@ func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.Pag
 // collectPage reads the rows of pageSQL, in whatever order they come.
 func collectPage(rows pgx.Rows, request backlog.PageRequest) (identity serverIdentity, page backlog.Page, after backlog.Position, err error) {
 	page.State.Stream = request.Stream
-	err = eachRow(rows, func(r *row) {
-		switch r.bigint(columnKind) {
+	err = eachRow(rows, (*row).pageTargets, func(r *row) error {
+		switch r.kind {
 		case rowServer:
 			identity = r.serverIdentity()
 		case rowState:
-			page.State = r.state(columnState)
+			page.State = r.state()
 			after = r.startPosition(page.State.StreamEpoch)
 			if head := page.State.Head.Sequence; head > after.Sequence {
 				page.Frames = growFrames(page.Frames, min(head-after.Sequence, uint64(max(request.MaxFrames, 0))))
@@ -375,6 +379,7 @@ func collectPage(rows pgx.Rows, request backlog.PageRequest) (identity serverIde
 		case rowFrame:
 			page.Frames = append(page.Frames, r.frame())
 		}
+		return nil
 	})
 	sortFrames(page.Frames)
 	return identity, page, after, err
@@ -417,12 +422,13 @@ func (s *Store) Changed(ctx context.Context, origin uint64, known []backlog.Stre
 	var changed []int
 	err := s.read(ctx, s.loadPool, origin, "check streams for changes", s.sql.changed, changedArguments(known), func(rows pgx.Rows) (identity serverIdentity, err error) {
 		changed = changed[:0]
-		err = eachRow(rows, func(r *row) {
-			if r.bigint(columnKind) == rowServer {
+		err = eachRow(rows, (*row).changedTargets, func(r *row) error {
+			if r.kind == rowServer {
 				identity = r.serverIdentity()
 			} else {
-				changed = append(changed, int(r.bigint(columnRequest)-1))
+				changed = append(changed, int(r.request.Int64-1))
 			}
+			return nil
 		})
 		return identity, err
 	})
@@ -508,7 +514,10 @@ func (s *Store) list(ctx context.Context, sql string, args []any) ([]backlog.Str
 	var states []backlog.StreamState
 	err := s.read(ctx, s.loadPool, 0, "list streams", sql, args, func(rows pgx.Rows) (serverIdentity, error) {
 		states = nil
-		return serverIdentity{}, eachRow(rows, func(r *row) { states = append(states, r.state(0)) })
+		return serverIdentity{}, eachRow(rows, (*row).stateTargets, func(r *row) error {
+			states = append(states, r.state())
+			return nil
+		})
 	})
 	if err != nil {
 		return nil, err

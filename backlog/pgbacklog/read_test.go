@@ -241,3 +241,63 @@ func TestRead_UsesGenericPlan(t *testing.T) {
 		require.Zero(t, n, sql)
 	}
 }
+
+// Reads must return the same results in the text format, which pgx uses in the query modes
+// that do not prepare statements.
+func TestRead_BinaryMatchesText(t *testing.T) {
+	t.Parallel()
+	url := newMigratedDatabase(t)
+	binaryStore := startStore(t, url)
+	for i, payload := range []string{"", "\x00\xff", "x", "yy", strings.Repeat("x", 64<<10), "z"} {
+		p := backlog.Publication{
+			Stream: backlog.StreamName{Channel: "c", Scope: "é"}, Payload: []byte(payload),
+			ContentType: []string{"", "text/plain", "äöü"}[i%3], EventType: strconv.Itoa(i / 3),
+		}
+		if i%2 == 0 {
+			p.Headers = map[string]string{"ü": `"\` + strconv.Itoa(i), "empty": ""}
+		}
+		mustPublish(t, binaryStore, p)
+	}
+	mustPublish(t, binaryStore, publication("reopened", "1"))
+	require.NoError(t, closeStream(t.Context(), binaryStore, "reopened"))
+	mustPublish(t, binaryStore, publication("reopened", "2"))
+	require.NoError(t, binaryStore.SetPolicy(t.Context(), backlog.Policy{Channel: "c", Backlog: new(uint64(10)), RetentionAge: new(36 * time.Hour)}))
+	read := func(s *Store) (results struct {
+		Load   backlog.LoadResult
+		Page   backlog.Page
+		States []backlog.StreamState
+	}) {
+		t.Helper()
+		request := func(scope string, frames int, lookups ...uint64) backlog.LoadRequest {
+			return backlog.LoadRequest{Stream: backlog.StreamName{Channel: "c", Scope: scope}, MaxFrames: frames, MaxBytes: 1 << 20, LookupSequences: lookups}
+		}
+		var err error
+		results.Load, err = s.Load(t.Context(), 0, []backlog.LoadRequest{
+			request("é", 10, 0, 3, 99), request("none", 10, 1), request("reopened", 10), request("é", 2, 6), request("é", 0),
+		})
+		require.NoError(t, err)
+		for i := range results.Load.Streams {
+			stream := &results.Load.Streams[i]
+			cutoffAge := time.Since(stream.NotBefore).Round(time.Hour)
+			if stream.State.Exists {
+				assert.Equal(t, 36*time.Hour, cutoffAge)
+			}
+			stream.NotBefore = time.Time{} // depends on the current time
+		}
+		results.Page, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: request("é", 0).Stream, MaxFrames: 9, MaxBytes: 1 << 20})
+		require.NoError(t, err)
+		results.States, err = s.ListStreams(t.Context(), "", backlog.StreamName{}, 9)
+		require.NoError(t, err)
+		return results
+	}
+	// In the "exec" query mode, pgx requests results in the text format.
+	textPool, err := pgxpool.New(t.Context(), url+"&default_query_exec_mode=exec")
+	require.NoError(t, err)
+	defer textPool.Close()
+	want := read(&Store{cfg: binaryStore.cfg, sql: binaryStore.sql, loadPool: textPool, pagePool: textPool})
+	n := len(want.Load.Streams[0].Frames)
+	require.Equal(t, 6, n)
+	require.Len(t, want.Page.Frames, 6)
+	require.Len(t, want.States, 2)
+	require.Equal(t, want, read(binaryStore))
+}
