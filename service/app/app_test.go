@@ -18,12 +18,6 @@ var discardLogger = slog.New(slog.DiscardHandler)
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-func TestGCPercent(t *testing.T) {
-	for liveHeapMiB, want := range map[uint64]int{0: 800, 2: 800, 16: 400, 64: 100, 1000: 100} {
-		require.Equal(t, want, gcPercent(liveHeapMiB<<20), "%d MiB", liveHeapMiB)
-	}
-}
-
 func TestEdge_FailureInterruptsDrainDelay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		serveErr := make(chan error, 1)

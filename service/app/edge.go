@@ -90,7 +90,7 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	}
 
 	registry := metrics.NewRegistry("edge", cfg.Version)
-	cfg.Gateway.Quotas, cfg.Gateway.Rejections = limits.NewQuotas(cfg.Quota), newRejectionRecorder(cfg.Logger)
+	cfg.Gateway.Quotas, cfg.Gateway.Rejections = limits.NewQuotas(cfg.Quota), limits.NewRecorder(cfg.Logger)
 	registry.AddRejections(cfg.Gateway.Rejections)
 	cfg.Gateway.Metrics = cfg.Monitoring.publicHandler(registry)
 	now := time.Now()

@@ -86,7 +86,7 @@ func Serve(ctx context.Context, cfg ServeConfig) error {
 
 func runServe(ctx context.Context, cfg ServeConfig) error {
 	cfg.Service.DrainDelay = cmp.Or(cfg.DrainDelay, -1) // the service treats 0 as its default and -1 as no delay
-	cfg.Service.Quotas, cfg.Service.Rejections = limits.NewQuotas(cfg.Quota), newRejectionRecorder(cfg.Logger)
+	cfg.Service.Quotas, cfg.Service.Rejections = limits.NewQuotas(cfg.Quota), limits.NewRecorder(cfg.Logger)
 	cfg.Service.Budgets = limits.NewBudgets(cfg.Service.Rejections)
 	cfg.Gateway.Quotas, cfg.Gateway.Budgets, cfg.Gateway.Rejections = cfg.Service.Quotas, cfg.Service.Budgets, cfg.Service.Rejections
 	if fileLimit, known := openFileLimit(); known {

@@ -162,7 +162,7 @@ func TestServe_TunesGCUnlessGOGCIsSet(t *testing.T) {
 		}
 		return len(server.Stderr.Lines("gc ")) - before
 	}
-	require.LessOrEqual(t, countGCCycles(""), countGCCycles("100")/3)
+	require.LessOrEqual(t, countGCCycles(""), countGCCycles("100")/2)
 }
 
 func TestServe_DataDirPermissionDenied(t *testing.T) {

@@ -38,9 +38,6 @@ const (
 // Recorder counts and logs rejections. It is safe for concurrent use. A nil Recorder
 // records nothing.
 type Recorder struct {
-	// OnRecord, if not nil, is called for each rejection. Set it before first use.
-	OnRecord func(Limit)
-
 	logger  *slog.Logger
 	sampler logsample.Sampler
 
@@ -79,9 +76,6 @@ func (r *Recorder) Record(ctx context.Context, limit Limit, args ...any) {
 	r.mu.Lock()
 	r.counts[limit]++
 	r.mu.Unlock()
-	if r.OnRecord != nil {
-		r.OnRecord(limit)
-	}
 	r.sampler.LogKey(ctx, r.logger, slog.LevelWarn, string(limit), "limit reached", append([]any{"limit", string(limit)}, args...)...)
 }
 
