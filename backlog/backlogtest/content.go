@@ -92,7 +92,7 @@ func testContentAndEventTypes(h *harness) {
 // specialNames are chosen to reveal SQL injection bugs. Some of the names would also collide
 // if a store applied faulty escaping, Unicode normalization or case folding.
 var specialNames = []string{
-	`a"b`, `a'b`, `a;b`, `a--b`, `"; NOTIFY x, 'y`, `pg_sleep(5)`, `$1`, `%s`, `a\b`, `😀`, `select`, `fanfare`, `fanfare.streams`,
+	`a"b`, `a'b`, `a;b`, `a--b`, `"; NOTIFY x, 'y`, `pg_sleep(5)`, `$1`, `%s`, `a\b`, `😀`, `select`, `fanfare`, `Fanfare.streams`,
 	"orders", "Orders", "ORDERS", "a:b", "a_b", "a-b", "a b", "a/b", "a.b", "a|b", "a,b", "{a,b}", `{"a"}`, "NULL", "null", " ", "  ",
 	"é", "e\u0301", "\u00a0", "\u200b", "a\u2028b", "ß", "SS", "ı", "I", "i", "https://example.com/channels?x=1#y",
 }
