@@ -187,6 +187,7 @@ func TestREST_InvalidFields(t *testing.T) {
 		{"payload too large", "/v1/publish", publishBody("c", "s", strings.Repeat("x", 1<<20+1)), "frame.payload", ""},
 		{"unknown field", "/v1/publish", `{"frame": {"bogus": "c"}}`, "", "bogus"},
 		{"duplicate field", "/v1/publish", `{"frame": {"channel": "c", "channel": "d"}}`, "", "channel"},
+		{"query with a body", "/v1/streams/close?channel=other", `{"channel": "c"}`, "query", "body"},
 		{"truncated JSON", "/v1/publish", `{"frame":`, "", ""},
 		{"trailing data", "/v1/publish", publishBody("c", "s", "x") + " extra", "", "extra"},
 		{"invalid Base64", "/v1/publish", `{"frame": {"channel": "c", "payload_base64": "?"}}`, "", "Base64"},
@@ -220,6 +221,8 @@ func TestREST_InvalidFields(t *testing.T) {
 			require.Contains(t, problem.Message, tc.wantInMessage)
 		})
 	}
+	response := send(t, f.url+"/v1/publish", publishBody("c", "s", "x"), withHeader("Idempotency-Key", "k"))
+	require.Equal(t, "Idempotency-Key", response.requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD").Field)
 }
 
 func TestRouter_ProtocolErrorsAreJSON(t *testing.T) {

@@ -314,6 +314,16 @@ func (h *Handler) serveREST(w http.ResponseWriter, r *http.Request) {
 			Reject(w, http.StatusUnsupportedMediaType, "unsupported Content-Type; use application/json (UTF-8)")
 			return
 		}
+		// vanguard would let query parameters override the body's fields.
+		if r.URL.RawQuery != "" {
+			RejectField(w, "query", "query parameters are not allowed in a request with a JSON body; put the fields in the body")
+			return
+		}
+		// Ignoring the header would make the caller's retries unsafe.
+		if r.Header.Get("Idempotency-Key") != "" {
+			RejectField(w, "Idempotency-Key", "Idempotency-Key applies only to POST /v1/events; set a frame's idempotency_key or a task's unique_key in the body")
+			return
+		}
 	} else {
 		r.Header.Del("Content-Type")
 		if !h.normalizeQuery(w, r) {
