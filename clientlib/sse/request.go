@@ -196,6 +196,9 @@ func checkStreams(streams []clientlib.Stream) error {
 		if s.Channel == "" {
 			return badField("channel", "is empty; it must be 1 to %d bytes", maxNameBytes)
 		}
+		if strings.HasPrefix(s.Channel, "fanfare.") {
+			return badField("channel", `must not begin with "fanfare.", which is reserved`)
+		}
 		if err := checkName("channel", s.Channel); err != nil {
 			return err
 		}

@@ -19,6 +19,7 @@ func TestRequest_Invalid(t *testing.T) {
 		{"/v1/events", "", "channel", "channel is empty"},
 		{"/v1/events?channel=" + tooLongName, "", "channel", "256 bytes; the limit is 255"},
 		{"/v1/events?channel=a&scope=" + tooLongName, "", "scope", "256 bytes; the limit is 255"},
+		{"/v1/events?channel=fanfare.x", "", "channel", "reserved"},
 		{"/v1/events?channel=a%0Ab", "", "channel", "control character U+000A"},
 		{"/v1/events?channel=a%C2%85b", "", "channel", "control character U+0085"},
 		{"/v1/events?channel=%FF", "", "channel", "UTF-8"},
