@@ -135,7 +135,7 @@ func (p *program) enqueue(ctx context.Context, o *enqueueOptions, request *fanfa
 	// report the stored task's ID on standard error.
 	signal.Ignore(syscall.SIGPIPE)
 	if o.json {
-		err = p.display(p.stdout).JSONEncoder(p.stdout).Encode(map[string]any{"id": response.GetTaskId(), "duplicate": response.GetDuplicate()})
+		err = p.display(p.stdout).JSONEncoder(p.stdout).Encode(map[string]any{"task_id": response.GetTaskId(), "duplicate": response.GetDuplicate()})
 	} else {
 		_, err = fmt.Fprintln(p.stdout, response.GetTaskId())
 	}

@@ -10,7 +10,7 @@ func TestTask_ManageTasks(t *testing.T) {
 	t.Parallel()
 	s := startServer(t)
 	require.Equal(t, "1\n", s.mustRun("task enqueue jobs emails --data a --unique-key k --delay 2d"))
-	require.JSONEq(t, `{"id": 2, "duplicate": false}`, s.withInput("\xff").mustRun("task enqueue jobs reports --json"))
+	require.JSONEq(t, `{"task_id": 2, "duplicate": false}`, s.withInput("\xff").mustRun("task enqueue jobs reports --json"))
 	require.Equal(t, "1\n", s.run("task enqueue jobs emails --unique-key k").expect(exitOK, "duplicate key").stdout)
 	require.Regexp(t, `^ID.*\n1 +jobs +emails +waiting +0/10 .*Z +-\n$`, s.mustRun("task list jobs emails"))
 
