@@ -124,7 +124,7 @@ func (fx *fixture) startApplication(primaryURL string) *application {
 func (a *application) write(primaryURL, value string) (completeSQL string) {
 	a.t.Helper()
 	id := pgtest.Query[int64](a.t, pgtest.Dial(a.t, primaryURL), `with i as (insert into t values ($1))
-		select fanfare.enqueue('jobs', 'emails', $1) from fanfare.send('app', '', $1)`, value)
+		select task_id from fanfare.enqueue('jobs', 'emails', $1), fanfare.send('app', '', $1)`, value)
 	a.sub.requirePayloads(value, fmt.Sprintf(`{"op": "insert", "table": "t", "old": null, "new": {"s": %q}}`, value))
 	require.Empty(a.t, a.sub.gaps())
 	for { // skip the errors that the worker received during an outage
