@@ -113,8 +113,8 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 		// because the protobuf codec would otherwise merge them itself.
 		data = mem.BufferSlice{data.MaterializeToBuffer(mem.DefaultBufferPool())}
 		defer data.Free()
-		if countFields(data[0].ReadOnlyData(), message.ProtoReflect().Descriptor(), 0) > maxRequestFields {
-			return errTooManyFields
+		if err := CheckFieldCount(data[0].ReadOnlyData(), message.ProtoReflect().Descriptor()); err != nil {
+			return err
 		}
 	}
 	err := c.CodecV2.Unmarshal(data, v)
@@ -159,6 +159,14 @@ func (d decompressor) Do(compressed io.Reader) ([]byte, error) {
 const maxRequestFields = 128_000
 
 var errTooManyFields = fmt.Errorf("request has more than %d fields", maxRequestFields)
+
+// CheckFieldCount returns an error if an encoded request has too many fields to decode safely.
+func CheckFieldCount(b []byte, message protoreflect.MessageDescriptor) error {
+	if countFields(b, message, 0) > maxRequestFields {
+		return errTooManyFields
+	}
+	return nil
+}
 
 // countFields returns count plus the number of fields in an encoded message, including
 // nested fields. It stops early if the data is malformed or the total exceeds

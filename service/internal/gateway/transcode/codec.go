@@ -5,6 +5,7 @@ import (
 	"compress/gzip"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"io"
 	"net/http"
 	"strings"
@@ -16,7 +17,9 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
 const (
@@ -24,6 +27,14 @@ const (
 	// one byte of flags and a big-endian uint32 length.
 	envelopeBytes  = 5
 	flagCompressed = 1
+
+	// maxJSONObjects and maxJSONValues limit a JSON request to about twice the largest batch, in
+	// which each frame is an object that contains an object of headers.
+	maxJSONObjects = 4 * backlog.MaxBatchFrames
+	maxJSONValues  = 100 * backlog.MaxBatchFrames
+	// maxMaskedRequestBytes limits a JSON request with a field mask, which is a string that is
+	// decoded into a list. A valid request has only a name and a few numbers.
+	maxMaskedRequestBytes = 16 << 10
 )
 
 // withEnvelope returns message with its envelope prepended.
@@ -50,7 +61,35 @@ func validateRequest(fullMethod string, body []byte) error {
 	if err != nil {
 		return err
 	}
+	if err := grpcsend.CheckFieldCount(message, requestType.Descriptor()); err != nil {
+		return err
+	}
 	return proto.Unmarshal(message, requestType.New().Interface())
+}
+
+// checkJSONSize rejects a request that would take too much memory once decoded. The limit on the
+// body is not enough, because an empty frame takes three bytes in JSON and hundreds in memory.
+func checkJSONSize(text []byte, message protoreflect.MessageDescriptor) error {
+	if len(text) > maxMaskedRequestBytes && message.Fields().ByName("update_mask") != nil {
+		return errors.New(tooLargeMessage(maxMaskedRequestBytes))
+	}
+	objects, values, inString := 0, 1, false
+	for i := 0; i < len(text); i++ {
+		switch c := text[i]; {
+		case c == '"':
+			inString = !inString
+		case c == '\\':
+			i++ // the escaped character may be a quote
+		case c == '{' && !inString:
+			objects++
+		case c == ',' && !inString:
+			values++
+		}
+	}
+	if objects > maxJSONObjects || values > maxJSONValues {
+		return fmt.Errorf("more than %d JSON objects or %d values; a batch may have up to %d frames", maxJSONObjects, maxJSONValues, backlog.MaxBatchFrames)
+	}
+	return nil
 }
 
 // methodTypes returns a method's request and response types, or nil for both if the method
@@ -83,7 +122,11 @@ func newJSONCodec(types vanguard.TypeResolver, discardUnknown bool) vanguard.Cod
 
 // Unmarshal implements vanguard.Codec. It is called only for requests.
 func (c jsonCodec) Unmarshal(text []byte, message proto.Message) error {
-	if err := c.JSONCodec.Unmarshal(text, message); err != nil {
+	err := checkJSONSize(text, message.ProtoReflect().Descriptor())
+	if err == nil {
+		err = c.JSONCodec.Unmarshal(text, message)
+	}
+	if err != nil {
 		return toConnectError(malformedRequestStatus(err))
 	}
 	return nil

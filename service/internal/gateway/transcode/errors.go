@@ -214,7 +214,7 @@ func writeProblem(w http.ResponseWriter, httpStatus int, p Problem) {
 // [Problem] bodies. vanguard writes either a JSON google.rpc.Status or plain text.
 func withRESTErrors(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		e := &errorWriter{ResponseWriter: w}
+		e := &errorWriter{ResponseWriter: chargedWriter{w, callStateFrom(r.Context()).responseMemory}}
 		next.ServeHTTP(e, r)
 		if e.status == 0 {
 			return

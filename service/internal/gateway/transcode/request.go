@@ -81,3 +81,18 @@ func (r chargedReader) Read(p []byte) (int, error) {
 	}
 	return n, err
 }
+
+// chargedWriter counts a REST response toward the response budget before a write can block.
+// responseCopies does not cover it, because escaping makes a text payload up to six times as large.
+type chargedWriter struct {
+	http.ResponseWriter
+	memory *limits.Holder
+}
+
+func (w chargedWriter) Write(p []byte) (int, error) {
+	w.memory.Add(len(p))
+	return w.ResponseWriter.Write(p)
+}
+
+// Unwrap supports [http.ResponseController].
+func (w chargedWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }

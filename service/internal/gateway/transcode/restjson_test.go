@@ -4,6 +4,7 @@ import (
 	"context"
 	"io"
 	"testing"
+	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/genproto/googleapis/api/annotations"
@@ -74,12 +75,16 @@ func (fakeServer) ReadFrames(context.Context, *fanfarev1.ReadFramesRequest) (*fa
 
 func TestHandler_ServesLargestEscapedPayload(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, fakeServer{}, Config{})
-	response, err := f.client.Get(f.url + "/v1/frames")
-	require.NoError(t, err)
-	defer response.Body.Close()
-	require.Equal(t, 200, response.StatusCode)
-	size, err := io.Copy(io.Discard, response.Body)
-	require.NoError(t, err)
-	require.Greater(t, int(size), 6*backlog.MaxBatchBytes)
+	synctest.Test(t, func(t *testing.T) {
+		f := newMemoryFixture(t, fakeServer{}, Config{})
+		response, err := f.client.Get(f.url + "/v1/frames")
+		require.NoError(t, err)
+		defer response.Body.Close()
+		require.Equal(t, 200, response.StatusCode)
+		// The response is larger than the connection's buffer, so the handler is still writing it.
+		require.Greater(t, f.handler.config.Budgets.Responses.Used(), response.ContentLength, "the unread JSON must count toward the budget")
+		size, err := io.Copy(io.Discard, response.Body)
+		require.NoError(t, err)
+		require.Greater(t, int(size), 6*backlog.MaxBatchBytes)
+	})
 }

@@ -417,6 +417,12 @@ func (h *Handler) serveUnary(w http.ResponseWriter, r *http.Request, next http.H
 		h.rejectBody(w, r, err)
 		return
 	}
+	// vanguard allocates the length that an envelope declares, which the budget has not counted.
+	// Drop a malformed body, so that the call fails as one without a message. A raw publish has no
+	// envelope, whatever its Content-Type.
+	if _, _, err := parseEnvelope(body); err != nil && isEnveloped(r) && !strings.HasPrefix(r.URL.Path, eventsPath) {
+		body = nil
+	}
 	responseMemory := h.config.Budgets.Responses.NewHolder(clientKey(r), func() {
 		_ = http.NewResponseController(w).SetWriteDeadline(time.Unix(1, 0))
 		cancel()

@@ -27,6 +27,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/gen/openapi"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
@@ -35,6 +36,8 @@ import (
 
 const (
 	publishMethod   = fanfarev1.FanfareService_Publish_FullMethodName
+	batchMethod     = fanfarev1.FanfareService_PublishBatch_FullMethodName
+	policyMethod    = fanfarev1.FanfareService_SetPolicy_FullMethodName
 	getStreamMethod = fanfarev1.FanfareService_GetStream_FullMethodName
 	subscribeMethod = fanfarev1.FanfareService_Subscribe_FullMethodName
 	healthMethod    = grpc_health_v1.Health_Check_FullMethodName
@@ -135,6 +138,7 @@ func newUnstartedFixture(t *testing.T, server fakeServer, config Config) *fixtur
 	config.Rules, config.Logger = openapi.Rules, slog.New(slog.DiscardHandler)
 	config.Methods = map[string]Method{
 		publishMethod: {Publishes: true}, getStreamMethod: {}, subscribeMethod: {Streaming: true}, healthMethod: {Public: true},
+		batchMethod: {Publishes: true}, policyMethod: {},
 	}
 	var err error
 	f.handler, err = New(config)
@@ -319,7 +323,9 @@ func TestHandler_LimitsRequestMemory(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f, body := newMemoryFixture(t, fakeServer{}, Config{}), paddedJSON(64<<10)
-		f.handler.config.Budgets.Requests.Size = 128 << 10
+		// Only the last byte exceeds the budget. An earlier rejection could close the connection
+		// while the client is still writing.
+		f.handler.config.Budgets.Requests.Size = int64(requestOverheadBytes + requestCopies*len(body) - 1)
 		r := f.postJSON(t, "/v1/publish", body)
 		r.requireJSONError(t, 429, "resource_exhausted", "LIMIT_REACHED")
 		require.Positive(t, r.RetryInMillis)
@@ -447,6 +453,40 @@ func TestHandler_RejectsMalformedMessages(t *testing.T) {
 	require.Less(t, len(r.Message), 1024, "the error message must truncate the invalid value")
 	for name := range r.header {
 		require.NotContains(t, name, "Grpc-", "REST errors must not carry gRPC headers")
+	}
+}
+
+// Decoding these requests would take far more memory than the request budget counts for them.
+// The fake server answers UNIMPLEMENTED, so INVALID_ARGUMENT shows that they were not forwarded.
+func TestHandler_RejectsRequestsThatExpand(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, fakeServer{}, Config{})
+	batch := func(frame string, n int) string {
+		return `{"frames":[` + strings.Repeat(frame+",", n-1) + frame + "]}"
+	}
+	var headers []string
+	for i := range backlog.MaxHeaders {
+		headers = append(headers, fmt.Sprintf(`"%d":""`, i))
+	}
+	fullFrame := `{"headers":{` + strings.Join(headers, ",") + `},"event_type":"\"` + strings.Repeat("{,", 100) + `\\"}`
+	longMask := `{"update_mask":"a` + strings.Repeat(",a", 40_000) + `"}`
+	falseLength := string(withEnvelope(0, []byte("{}"))) + "\x00\x01\xff\xff\xff" // declares 32 MiB
+	for name, tt := range map[string]struct {
+		path, contentType, body string
+		want                    connect.Code
+	}{
+		"largest batch":  {batchMethod, "application/json", batch(fullFrame, backlog.MaxBatchFrames), connect.CodeUnimplemented},
+		"REST frames":    {"/v1/publish-batch", "application/json", batch("{}", 10_000), connect.CodeInvalidArgument},
+		"Connect frames": {batchMethod, "application/json", batch("{}", 10_000), connect.CodeInvalidArgument},
+		"binary frames":  {batchMethod, "application/proto", strings.Repeat("\x0a\x00", 130_000), connect.CodeInvalidArgument},
+		"headers":        {batchMethod, "application/json", batch(fullFrame, 4*backlog.MaxBatchFrames), connect.CodeInvalidArgument},
+		"field mask":     {policyMethod, "application/json", longMask, connect.CodeInvalidArgument},
+		"false length":   {batchMethod, "application/grpc-web+json", falseLength, connect.CodeInvalidArgument},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			f.post(t, tt.path, tt.contentType, strings.NewReader(tt.body)).requireCode(t, tt.want)
+		})
 	}
 }
 

@@ -113,7 +113,7 @@ func (u *upstream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	body, err := io.ReadAll(r.Body)
 	if err == nil && len(body) == 0 {
 		// Even an empty gRPC message has a 5-byte prefix, so an empty body holds no message.
-		err = errors.New("missing request message")
+		err = errors.New("expected exactly one complete message")
 	}
 	if err == nil && call.needsValidation {
 		err = validateRequest(r.URL.Path, body)
