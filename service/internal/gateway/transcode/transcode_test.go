@@ -382,10 +382,12 @@ func TestHandler_EvictsRequests(t *testing.T) {
 	})
 }
 
+// This test cannot use synctest. While a write is blocked, ReverseProxy's flush timer may wait for a
+// mutex, which keeps a bubble from becoming idle.
 func TestHandler_EvictsUnreadResponses(t *testing.T) {
 	t.Parallel()
 	for contentType, request := range map[string][]byte{"application/json": []byte("{}"), "application/grpc-web": withEnvelope(0, nil)} {
-		synctest.Test(t, func(t *testing.T) {
+		t.Run(contentType, func(t *testing.T) {
 			const size = 2 << 20 // more than the connection buffers
 			f := newMemoryFixture(t, fakeServer{streamBytes: size}, Config{Authorize: identifyByToken})
 			f.handler.config.Budgets.Responses.Size = 4 * responseCopies * size
@@ -395,11 +397,13 @@ func TestHandler_EvictsUnreadResponses(t *testing.T) {
 				require.NoError(t, err)
 				t.Cleanup(func() { _ = response.Body.Close() })
 				bodies = append(bodies, response.Body)
-				synctest.Wait()
 			}
+			testenv.Eventually(t, "the evicted request ends", func() bool {
+				return f.handler.config.Budgets.Requests.Used() == int64(3*(requestOverheadBytes+requestCopies*len(request)))
+			})
 			for i, body := range bodies {
-				_, err := io.Copy(io.Discard, body)
-				assert.Equal(t, i == 1, err != nil, "%s: only ann's first response must be evicted; response %d: %v", contentType, i, err)
+				n, err := io.Copy(io.Discard, body)
+				assert.Equal(t, i == 1, n < size, "%s: only ann's first response must be evicted; response %d: %v", contentType, i, err)
 			}
 			require.EqualValues(t, 1, f.handler.config.Rejections.Counts()[limits.ResponseMemory])
 			f.requireBudgetsReleased(t)
