@@ -20,6 +20,9 @@ type Method struct {
 	// Publishes is true if the RPC stores frames or tasks. A proxy that loses the connection during
 	// such a call must report OUTCOME_UNKNOWN, because a retry could store them twice.
 	Publishes bool
+	// EndsStream is true if the RPC closes or seals a stream. A proxy must report OUTCOME_UNKNOWN
+	// for such a call too, because a retry could end a stream that has since been reopened.
+	EndsStream bool
 	// GRPCOnly is true for client-streaming RPCs, which the HTTP gateway rejects.
 	GRPCOnly bool
 
@@ -49,8 +52,8 @@ var methods = map[string]Method{
 	fanfarev1.FanfareService_ReadFrames_FullMethodName:      {action: auth.Subscribe, largeResponse: true},
 	fanfarev1.FanfareService_GetStream_FullMethodName:       {action: auth.Subscribe},
 	fanfarev1.FanfareService_ListStreams_FullMethodName:     {action: auth.Subscribe, largeResponse: true},
-	fanfarev1.FanfareService_CloseStream_FullMethodName:     {action: auth.Admin},
-	fanfarev1.FanfareService_SealStream_FullMethodName:      {action: auth.Seal},
+	fanfarev1.FanfareService_CloseStream_FullMethodName:     {action: auth.Admin, EndsStream: true},
+	fanfarev1.FanfareService_SealStream_FullMethodName:      {action: auth.Seal, EndsStream: true},
 	fanfarev1.FanfareService_GetPolicy_FullMethodName:       {action: auth.Admin},
 	fanfarev1.FanfareService_ListPolicies_FullMethodName:    {action: auth.Admin, largeResponse: true},
 	fanfarev1.FanfareService_SetPolicy_FullMethodName:       {action: auth.Admin},

@@ -429,7 +429,7 @@ func (g *Gateway) AttachServer(backend Backend) error {
 func transcodeMethods() map[string]transcode.Method {
 	methods := map[string]transcode.Method{}
 	for name, m := range service.Methods() {
-		methods[name] = transcode.Method{Public: m.Public, Streaming: m.Streaming, Publishes: m.Publishes, GRPCOnly: m.GRPCOnly}
+		methods[name] = transcode.Method{Public: m.Public, Streaming: m.Streaming, UnsafeToRetry: m.Publishes || m.EndsStream, GRPCOnly: m.GRPCOnly}
 	}
 	return methods
 }

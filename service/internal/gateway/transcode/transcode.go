@@ -69,9 +69,9 @@ type Method struct {
 	Public bool
 	// Streaming is true unless the RPC is unary.
 	Streaming bool
-	// Publishes is true if the RPC stores frames or tasks. A lost server connection is then
-	// reported as OUTCOME_UNKNOWN instead of UNAVAILABLE.
-	Publishes bool
+	// UnsafeToRetry is true if repeating the RPC could apply it twice. An eviction or a lost server
+	// connection is then reported as OUTCOME_UNKNOWN, which clients do not retry blindly.
+	UnsafeToRetry bool
 	// GRPCOnly rejects the RPC with UNIMPLEMENTED. It must be set for client-streaming RPCs.
 	GRPCOnly bool
 }

@@ -137,8 +137,8 @@ func newUnstartedFixture(t *testing.T, server fakeServer, config Config) *fixtur
 	config.Budgets = limits.NewBudgets(config.Rejections)
 	config.Rules, config.Logger = openapi.Rules, slog.New(slog.DiscardHandler)
 	config.Methods = map[string]Method{
-		publishMethod: {Publishes: true}, getStreamMethod: {}, subscribeMethod: {Streaming: true}, healthMethod: {Public: true},
-		batchMethod: {Publishes: true}, policyMethod: {},
+		publishMethod: {UnsafeToRetry: true}, getStreamMethod: {}, subscribeMethod: {Streaming: true}, healthMethod: {Public: true},
+		batchMethod: {UnsafeToRetry: true}, policyMethod: {},
 	}
 	var err error
 	f.handler, err = New(config)

@@ -235,7 +235,7 @@ func (u *upstream) transportErrorStatus(r *http.Request, err error) *status.Stat
 	switch {
 	case hasDeadline && !time.Now().Before(deadline):
 		return status.New(codes.DeadlineExceeded, "deadline exceeded")
-	case isEvicted(ctx) && u.methods[r.URL.Path].Publishes:
+	case isEvicted(ctx) && u.methods[r.URL.Path].UnsafeToRetry:
 		return statusWithReason(codes.Unknown, clientlib.ReasonOutcomeUnknown, "server memory limit reached; the request may or may not have been committed")
 	case isEvicted(ctx):
 		return limitStatus(errRequestMemory.Limit, errRequestMemory)
@@ -248,7 +248,7 @@ func (u *upstream) transportErrorStatus(r *http.Request, err error) *status.Stat
 		if st, ok := status.FromError(dialErr.error); ok {
 			return st
 		}
-	} else if u.methods[r.URL.Path].Publishes {
+	} else if u.methods[r.URL.Path].UnsafeToRetry {
 		// The request may have reached the server. Report UNKNOWN, because clients take
 		// UNAVAILABLE to mean that nothing was stored.
 		return statusWithReason(codes.Unknown, clientlib.ReasonOutcomeUnknown, "connection to the server lost; the request may or may not have been committed")
