@@ -36,7 +36,7 @@ func TestCompose(t *testing.T) {
 
 	publishArgs := []string{"publish", "news", "sport", "--data", "hello"}
 	require.Error(t, proxy.command(publishArgs...).Run(), "a token must be required")
-	proxy.env = append(proxy.env, "FANFARE_TOKEN="+run(t, replicas[0].command("token", "--publish", "*", "--subscribe", "*")))
+	proxy.env = append(proxy.env, "FANFARE_TOKEN="+run(t, replicas[0].command("token", "--publish", "*", "--subscribe", "*", "--enqueue", "*")))
 	run(t, proxy.command(publishArgs...))
 	stopAndCheckLog(t, servers[0])
 	require.Contains(t, run(t, proxy.command("subscribe", "news", "sport", "--count", "1")), "hello")
