@@ -90,6 +90,7 @@ declare
   v_column       record;
   v_scopes       text[];
   v_by_column    boolean := false; -- whether to_jsonb failed on the whole row
+  v_has_virtual  boolean := false;
   v_truncated    boolean := false;
   v_ignored      text; -- unused result of send_change; an assignment is cheaper than PERFORM
 begin
@@ -141,8 +142,12 @@ begin
     v_old := case when tg_op <> 'INSERT' then '{}' end;
   end;
   -- Convert one column at a time if necessary. That includes virtual generated columns
-  -- (PostgreSQL 18), which are null in a trigger's rows and must be computed.
-  if v_by_column or current_setting('server_version_num')::int >= 180000 then
+  -- (PostgreSQL 18), which are null in a trigger's rows and must be computed. The loop's query is
+  -- slow, so two cheaper tests come first.
+  if current_setting('server_version_num')::int >= 180000 and coalesce(v_new, v_old) @@ '$.* == null' then
+    v_has_virtual := exists (select from pg_attribute where attrelid = tg_relid and attnum > 0 and attgenerated = 'v');
+  end if;
+  if v_by_column or v_has_virtual then
     for v_column in
       select a.attname as name,
              case a.attgenerated
