@@ -12,6 +12,8 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/fanfare-io/fanfare/service/internal/fieldcount"
 )
 
 // Message is a response whose delivery is tracked. Its wire encoding is the bytes of
@@ -108,12 +110,12 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 	message, isProto := v.(proto.Message)
 	// An encoded field takes at least two bytes, so a short request cannot have too many
 	// fields and is not checked.
-	if isProto && data.Len() > 2*maxRequestFields {
-		// countFields needs contiguous bytes. Merging the buffers here costs no extra copy,
+	if isProto && data.Len() > 2*fieldcount.Max {
+		// Counting needs contiguous bytes. Merging the buffers here costs no extra copy,
 		// because the protobuf codec would otherwise merge them itself.
 		data = mem.BufferSlice{data.MaterializeToBuffer(mem.DefaultBufferPool())}
 		defer data.Free()
-		if err := CheckFieldCount(data[0].ReadOnlyData(), message.ProtoReflect().Descriptor()); err != nil {
+		if err := fieldcount.Check(data[0].ReadOnlyData(), message.ProtoReflect().Descriptor()); err != nil {
 			return err
 		}
 	}
@@ -151,41 +153,6 @@ func (d decompressor) Do(compressed io.Reader) ([]byte, error) {
 		defer closer.Close() // returns the reader to its pool
 	}
 	return io.ReadAll(io.LimitReader(r, int64(d.maxBytes)+1))
-}
-
-// maxRequestFields limits the number of fields in a request. A size limit alone does
-// not protect memory, because an empty frame takes two bytes on the wire but about a
-// hundred times as much once decoded. The largest valid batch is within this limit.
-const maxRequestFields = 128_000
-
-var errTooManyFields = fmt.Errorf("request has more than %d fields", maxRequestFields)
-
-// CheckFieldCount returns an error if an encoded request has too many fields to decode safely.
-func CheckFieldCount(b []byte, message protoreflect.MessageDescriptor) error {
-	if countFields(b, message, 0) > maxRequestFields {
-		return errTooManyFields
-	}
-	return nil
-}
-
-// countFields returns count plus the number of fields in an encoded message, including
-// nested fields. It stops early if the data is malformed or the total exceeds
-// maxRequestFields.
-func countFields(b []byte, message protoreflect.MessageDescriptor, count int) int {
-	for count <= maxRequestFields {
-		number, wireType, length := protowire.ConsumeField(b)
-		if length < 0 {
-			break
-		}
-		count++
-		if field := message.Fields().ByNumber(number); field != nil && field.Message() != nil && wireType == protowire.BytesType {
-			_, _, tagLength := protowire.ConsumeTag(b)
-			value, _ := protowire.ConsumeBytes(b[tagLength:])
-			count = countFields(value, field.Message(), count)
-		}
-		b = b[length:]
-	}
-	return count
 }
 
 // replaceInvalidText copies an encoded message, replacing invalid strings with InvalidText.

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/internal/fieldcount"
 )
 
 func TestCodec_RejectsMalformedInput(t *testing.T) {
@@ -37,6 +38,6 @@ func FuzzReplaceInvalidText(f *testing.F) {
 
 func TestCodec_RejectsTooManyFields(t *testing.T) {
 	// Each pair of bytes encodes an empty frame: the tag of field 1, then a length of 0.
-	emptyFrames := bytes.Repeat([]byte{0x0a, 0}, maxRequestFields+1)
-	require.ErrorIs(t, NewCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(emptyFrames)}, &fanfarev1.PublishBatchRequest{}), errTooManyFields)
+	emptyFrames := bytes.Repeat([]byte{0x0a, 0}, fieldcount.Max+1)
+	require.ErrorIs(t, NewCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(emptyFrames)}, &fanfarev1.PublishBatchRequest{}), fieldcount.ErrTooMany)
 }

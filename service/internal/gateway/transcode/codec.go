@@ -19,7 +19,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
-	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
+	"github.com/fanfare-io/fanfare/service/internal/fieldcount"
 )
 
 const (
@@ -61,7 +61,7 @@ func validateRequest(fullMethod string, body []byte) error {
 	if err != nil {
 		return err
 	}
-	if err := grpcsend.CheckFieldCount(message, requestType.Descriptor()); err != nil {
+	if err := fieldcount.Check(message, requestType.Descriptor()); err != nil {
 		return err
 	}
 	return proto.Unmarshal(message, requestType.New().Interface())

@@ -1,0 +1,45 @@
+// Package fieldcount limits the number of fields in an encoded protobuf request, for both ports.
+package fieldcount
+
+import (
+	"fmt"
+
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
+
+// Max limits the number of fields in a request. A size limit alone does
+// not protect memory, because an empty frame takes two bytes on the wire but about a
+// hundred times as much once decoded. The largest valid batch is within this limit.
+const Max = 128_000
+
+// ErrTooMany is the error of [Check].
+var ErrTooMany = fmt.Errorf("request has more than %d fields", Max)
+
+// Check returns an error if an encoded request has too many fields to decode safely.
+func Check(b []byte, message protoreflect.MessageDescriptor) error {
+	if countFields(b, message, 0) > Max {
+		return ErrTooMany
+	}
+	return nil
+}
+
+// countFields returns count plus the number of fields in an encoded message, including
+// nested fields. It stops early if the data is malformed or the total exceeds
+// Max.
+func countFields(b []byte, message protoreflect.MessageDescriptor, count int) int {
+	for count <= Max {
+		number, wireType, length := protowire.ConsumeField(b)
+		if length < 0 {
+			break
+		}
+		count++
+		if field := message.Fields().ByNumber(number); field != nil && field.Message() != nil && wireType == protowire.BytesType {
+			_, _, tagLength := protowire.ConsumeTag(b)
+			value, _ := protowire.ConsumeBytes(b[tagLength:])
+			count = countFields(value, field.Message(), count)
+		}
+		b = b[length:]
+	}
+	return count
+}
