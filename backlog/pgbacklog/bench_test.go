@@ -228,6 +228,30 @@ func BenchmarkPublishWithOpenTransaction(b *testing.B) {
 	}
 }
 
+// BenchmarkPublishOldSnapshot compares the rate of 64 callers on 100 streams before and after
+// another transaction has held a snapshot for a minute. Run it with -benchtime 1x.
+func BenchmarkPublishOldSnapshot(b *testing.B) {
+	for b.Loop() {
+		url := newMigratedDatabase(b)
+		s := startStore(b, url)
+		var next atomic.Int64
+		rate := func(d time.Duration) float64 {
+			return measureRate(b, 64, d, func(ctx context.Context) error {
+				_, err := backlog.Publish(ctx, s, backlog.Publication{
+					Stream: backlog.StreamName{Channel: "bench", Scope: fmt.Sprint(next.Add(1) % 100)}, Payload: make([]byte, 200),
+				})
+				return err
+			})
+		}
+		before := rate(5 * time.Second)
+		pgtest.Exec(b, pgtest.Dial(b, url), "begin isolation level repeatable read; select from fanfare.streams")
+		rate(time.Minute)
+		after := rate(5 * time.Second)
+		b.ReportMetric(after, "publishes/s")
+		b.ReportMetric(after/before, "ratio-to-no-snapshot")
+	}
+}
+
 // BenchmarkLoadWithPolicies loads 1,000 streams with up to the maximum number of
 // policies.
 func BenchmarkLoadWithPolicies(b *testing.B) {

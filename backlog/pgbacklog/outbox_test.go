@@ -405,22 +405,6 @@ func TestSequencer_DoesNotRescanDeadRows(t *testing.T) {
 		"select sum(pg_stat_get_xact_tuples_returned(oid))::int from pg_class where relname like 'outbox%'"), 9, "rows and index entries read")
 }
 
-// An old snapshot prevents PostgreSQL from removing the earlier versions of a stream's row.
-func TestSequencer_DoesNotScanOldStreamVersions(t *testing.T) {
-	t.Parallel()
-	fx := newOutboxFixture(t, newMigratedDatabase(t))
-	mustPublish(t, fx.Store, publication("a", "first"))
-	fx.execute(t, "alter table fanfare.streams set (autovacuum_enabled = false)")
-	fx.begin("repeatable read")
-	fx.execute(t, "do $$ begin for i in 1 .. 500 loop update fanfare.streams set updated = now(); end loop; end $$")
-
-	fx.send(fx.conn, "a", "second")
-	conn := fx.begin("read committed")
-	pgtest.Exec(t, conn, "select fanfare._sequence(null, 0, 0)")
-	require.Equal(t, 1, pgtest.Query[int](t, conn, "select pg_stat_get_xact_tuples_returned('fanfare.streams_pkey'::regclass)"), "index entries read")
-	require.Equal(t, []string{"first", "second"}, storedPayloads(t, conn, "a"))
-}
-
 // Restoring a dump can insert rows into a part of the outbox that the sequencer has already
 // scanned. The sequencer must find these rows when the origin (a number that identifies the
 // database's history) changes, or otherwise at its next periodic rescan.

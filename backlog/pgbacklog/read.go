@@ -33,7 +33,7 @@ const serverRowSQL = `select 0::bigint, null::bigint, pg_is_in_recovery()::int::
 //
 // The CTE has one row per stream, and each row is joined to the tables by an index
 // lookup. The query avoids joining two intermediate results, because the planner does not
-// know the number of requests and would choose a join that takes quadratic time. OFFSET 0
+// know the number of requests and would choose a join that takes quadratic time. LIMIT
 // forces one lookup per request even if the statistics show an empty streams table.
 //
 // $1 to $7 have one element per request: channel, scope, exclusive starting sequence,
@@ -53,7 +53,7 @@ with stream as materialized (
                  from (select ($8::bigint[])[i] as sequence from generate_series(r.lookup_first, r.lookup_last) i) v) as lookup_origins
     from unnest($1::text[], $2::text[], $3::bigint[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[]) with ordinality
            as r(channel, scope, after, max_frames, max_bytes, lookup_first, lookup_last, ord)
-    cross join lateral (select * from fanfare.stream_states s where s.channel = r.channel and s.scope = r.scope offset 0) s)
+    cross join lateral (select * from fanfare.stream_states s where s.channel = r.channel and s.scope = r.scope order by s.generation desc limit 1) s)
 ` + serverRowSQL + `, null::bigint[]
 union all
 select 1, s.ord, s.start_after,
@@ -308,8 +308,8 @@ const pageSQL = `
 with stream as materialized (
   select s.channel, s.scope, s.stream_id, s.epoch, s.head, s.head_origin, s.floor, s.floor_origin, s.closed, s.ever_closed, s.previous_epoch, s.ephemeral,
          s.stored_bytes, s.backlog, s.retention_age, s.base, s.base_origin, s.created, s.updated, s.sealed
-    from fanfare.stream_states s
-   where s.channel = $1::text and s.scope = $2::text and ($3::bigint = 0 or s.epoch = $3::bigint)
+    from (select * from fanfare.stream_states s where s.channel = $1::text and s.scope = $2::text order by s.generation desc limit 1) s
+   where $3::bigint = 0 or s.epoch = $3::bigint
   union all
   select r.channel, r.scope, r.stream_id, r.epoch, r.head, r.head_origin, r.floor, r.floor_origin, true, true, null, false,
          null, 0, null, r.floor, r.floor_origin, r.created, r.retired, false
@@ -407,7 +407,7 @@ select 0::bigint, null::bigint, pg_is_in_recovery()::int::bigint, fanfare._origi
 union all
 select 1, k.ord, null, null
   from known k cross join bound b
-  left join lateral (select * from fanfare.streams s where s.channel = k.channel and s.scope = k.scope offset 0) s on true
+  left join lateral (select * from fanfare.streams s where s.channel = k.channel and s.scope = k.scope order by s.generation desc limit 1) s on true
  where case when s.channel is null then k.epoch <> 0
        else k.epoch <> s.epoch or k.head <> s.head or k.head_epoch <> (s.epoch # s.head_origin)
          or k.flags <> s.closed::int + 2 * s.ever_closed::int + 4 * s.ephemeral::int + 8 * s.sealed::int

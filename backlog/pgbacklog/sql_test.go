@@ -25,7 +25,7 @@ func dialAsApp(t *testing.T, s *testStore) *pgx.Conn {
 	execute(t, s.url, fmt.Sprintf(`
 		create role %[1]s login password 'x';
 		grant usage on schema fanfare to %[1]s;
-		grant execute on function fanfare.publish, fanfare.publish_batch, fanfare.close_stream to %[1]s;
+		grant execute on function fanfare.publish, fanfare.publish_batch, fanfare.close_stream, fanfare.seal_stream to %[1]s;
 		create table orders (id bigint primary key, state text);
 		grant all on orders to %[1]s`, role))
 	t.Cleanup(func() { execute(t, s.url, "drop owned by "+role+"; drop role "+role) })
@@ -141,6 +141,36 @@ func TestSQLPublish_FailsIfHeadNotUpdated(t *testing.T) {
 	requirePayloads(t, s, "missed", "before", "after")
 }
 
+// While an old snapshot exists, the cost of a call must not depend on the number of earlier
+// versions of the stream's row.
+func TestSQL_SkipsOldRowVersions(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	// One transaction keeps all its own row versions, as an old snapshot would. Interleaving the
+	// streams spreads each stream's versions over many pages.
+	pgtest.Exec(t, conn, "begin")
+	pages := func(rounds int) int {
+		pgtest.Exec(t, conn, "select fanfare.publish('c', (i % 20)::text, '') from generate_series(1, 20 * $1::int) i", rounds)
+		const fetched = "select pg_stat_get_xact_blocks_fetched('fanfare.streams'::regclass)"
+		before := pgtest.Query[int](t, conn, fetched)
+		pgtest.Exec(t, conn, `select fanfare.publish('c', (i % 20)::text, ''), fanfare.publish_batch('{c}', array[(i % 20)::text], '{""}'),
+			fanfare.head('c', (i % 20)::text) from generate_series(1, 20 * 32) i`)
+		return pgtest.Query[int](t, conn, fetched) - before
+	}
+	early := pages(64)
+	require.Less(t, pages(256), early*3/2)
+}
+
+func TestSQLPublish_AfterStreamsTruncated(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	mustPublish(t, s.Store, publication("a", "before"))
+	s.execute(t, "truncate fanfare.streams, fanfare.channel_frames")
+	require.EqualValues(t, 1, mustPublish(t, s.Store, publication("a", "after")).Position.Sequence)
+	s.execute(t, "delete from fanfare.streams")
+	require.Zero(t, query[int](t, s.url, "select count(*) from fanfare.stream_names"))
+}
+
 // A stale snapshot must cause a serialization failure, never a wrong sequence number.
 func TestSQLPublish_RepeatableRead(t *testing.T) {
 	t.Parallel()
@@ -149,7 +179,7 @@ func TestSQLPublish_RepeatableRead(t *testing.T) {
 			t.Parallel()
 			s := openStore(t)
 			appConn := dialAsApp(t, s)
-			for _, channel := range []string{"old", "new"} {
+			for _, channel := range []string{"old", "new", "busy"} {
 				publish := func(payload string) {
 					t.Helper()
 					_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: backlog.StreamName{Channel: channel}, Payload: []byte(payload)})
@@ -162,10 +192,20 @@ func TestSQLPublish_RepeatableRead(t *testing.T) {
 				}
 				pgtest.Exec(t, appConn, "begin isolation level "+isolation)
 				pgtest.Exec(t, appConn, "select count(*) from orders") // takes the snapshot
-				publish("between")
-				want = append(want, "between")
-				_, err := appConn.Exec(t.Context(), "select fanfare.publish($1, '', 'stale')", channel)
-				requireCode(t, err, "40001") // serialization_failure
+				between := 1
+				if channel == "busy" {
+					between = 64 // changes streams.generation, which is part of the primary key
+				}
+				for range between {
+					publish("between")
+					want = append(want, "between")
+				}
+				pgtest.Exec(t, appConn, "savepoint stale")
+				for _, call := range []string{"publish($1, '', 'stale')", "seal_stream($1, '')", "close_stream($1, '')"} {
+					_, err := appConn.Exec(t.Context(), "select fanfare."+call, channel)
+					requireCode(t, err, "40001") // serialization_failure
+					pgtest.Exec(t, appConn, "rollback to stale")
+				}
 				pgtest.Exec(t, appConn, "rollback")
 				pgtest.Exec(t, appConn, "begin isolation level "+isolation)
 				pgtest.Exec(t, appConn, "select fanfare.publish($1, '', 'retried')", channel)

@@ -105,7 +105,8 @@ declare
   v_origin       bigint;
   v_bytes        bigint;
 begin
-  select * into s from streams where channel = p_channel and scope = p_scope for no key update;
+  select * into s from streams where channel = p_channel and scope = p_scope
+   order by generation desc limit 1 for no key update;
   if not found or s.floor >= s.head then return 0; end if;
   select * into strict p from _policy(p_channel);
   select * into v_settings from settings;
@@ -162,7 +163,7 @@ begin
   select coalesce(sum(size), 0) into v_bytes from deleted;
   update streams set floor = v_new_floor, floor_origin = coalesce(v_origin, s.floor_origin),
                      stored_bytes = stored_bytes - v_bytes
-   where channel = p_channel and scope = p_scope;
+   where channel = p_channel and scope = p_scope and generation = s.generation;
   return v_new_floor - s.floor;
 end $$;
 
@@ -221,7 +222,7 @@ select s.channel, s.scope, s.stream_id, s.epoch, s.head, s.head_origin, s.floor,
             when b.base = s.floor then s.floor_origin
             else (select f.origin from channel_frames f
                    where f.stream_id = s.stream_id and f.sequence = b.base) end as base_origin,
-       s.sealed
+       s.sealed, s.generation
   from streams s
   cross join lateral _policy(s.channel) p
   cross join lateral (

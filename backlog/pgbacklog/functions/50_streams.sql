@@ -36,8 +36,8 @@ end $$;
 -- row_tid is valid until this transaction updates the row. Updating by ctid avoids a second
 -- search through the dead row versions that a long-running transaction retains.
 --
--- For a new stream, the uncommitted primary key entry acts as the lock, because other inserts
--- of that key must wait. Unlike an advisory lock, it needs no slot in the cluster's lock table,
+-- For a new stream, the uncommitted row in stream_names acts as the lock, because other inserts
+-- of that name must wait. Unlike an advisory lock, it needs no slot in the cluster's lock table,
 -- so a transaction can create any number of streams.
 create or replace function _lock_stream(p_channel text, p_scope text, p_origin bigint, out r streams, out row_tid tid)
 language plpgsql volatile as $$
@@ -46,29 +46,40 @@ declare
 begin
   loop
     select t as r, t.ctid as row_tid into v from streams t
-     where t.channel = p_channel and t.scope = p_scope for no key update;
+     where t.channel = p_channel and t.scope = p_scope order by t.generation desc limit 1 for no key update;
     exit when found;
+    -- Under REPEATABLE READ, ON CONFLICT makes a concurrent insert raise 40001 instead of 23505.
+    with name as (insert into stream_names values (p_channel, p_scope) on conflict do nothing returning true)
     insert into streams as t (channel, scope, stream_id, epoch, head_origin, floor_origin, created, updated)
     select p_channel, p_scope, _random(), _random() | 4611686018427387904, p_origin, p_origin,
            clock_timestamp(), clock_timestamp()
-     where not exists (select from streams t where t.channel = p_channel and t.scope = p_scope)
-    on conflict do nothing -- under REPEATABLE READ, a concurrent insert then raises 40001 instead of 23505
+      from name where not exists (select from streams t where t.channel = p_channel and t.scope = p_scope)
     returning t as r, t.ctid as row_tid into v;
     exit when found;
+    -- A name has no stream if the streams table was truncated or restored on its own.
+    delete from stream_names n where n.channel = p_channel and n.scope = p_scope
+       and not exists (select from streams t where t.channel = p_channel and t.scope = p_scope);
   end loop;
   r := v.r;
   row_tid := v.row_tid;
+end $$;
+
+create or replace function _delete_stream_name() returns trigger
+language plpgsql security definer set search_path from current set enable_seqscan = off as $$
+begin
+  delete from stream_names n where n.channel = old.channel and n.scope = old.scope;
+  return null;
+end $$;
+do $$ begin
+  if not exists (select from pg_trigger where tgrelid = 'streams'::regclass and tgname = 'delete_name') then
+    create trigger delete_name after delete on streams for each row execute function _delete_stream_name();
+  end if;
 end $$;
 
 -- Locks the streams of a batch, creating them as needed, and returns their rows and ctids.
 -- frame_stream[i] is the index in "rows" of the stream that frame i belongs to. Unless
 -- p_wait is true, a stream that another transaction has locked is skipped, and its frames
 -- have a null index.
---
--- While an old snapshot exists, every update of a stream's row leaves a version that VACUUM
--- cannot remove. The current version is usually the last one in the index, so the lookup scans
--- the index backward and stops at the first visible row. It uses BETWEEN because the planner
--- ignores ORDER BY on a column that is compared with "=".
 create or replace function _lock_streams(p_channel text[], p_scope text[], p_wait boolean, p_origin bigint,
   out rows streams[], out tids tid[], out frame_stream int[])
 language plpgsql volatile as $$
@@ -91,8 +102,8 @@ begin
                 from unnest(p_channel, p_scope, frame_stream) with ordinality f(channel, scope, stream, i)
                where f.stream is null group by 1, 2) s
        cross join lateral (select t as r, t.ctid from streams t
-                            where t.channel = s.channel and t.scope between s.scope and s.scope
-                            order by t.scope desc limit 1 for no key update skip locked) l
+                            where t.channel = s.channel and t.scope = s.scope
+                            order by t.generation desc limit 1 for no key update skip locked) l
     loop
       n := n + 1;
       rows[n] := v_locked.r;
@@ -118,7 +129,8 @@ begin
   update streams t
      set stream_id = s.stream_id, epoch = s.epoch, previous_epoch = s.previous_epoch, head = s.head,
          head_origin = s.head_origin, floor = s.floor, floor_origin = s.floor_origin, stored_bytes = s.stored_bytes,
-         ephemeral = s.ephemeral, updated = p_now, sealed = s.sealed, closed = false, closed_at = null
+         ephemeral = s.ephemeral, updated = p_now, sealed = s.sealed, closed = false, closed_at = null,
+         generation = t.generation + (t.closed or _trim_is_due(t.head, s.head))::int
     from unnest(p_new) with ordinality s
    where p_changed[s.ordinality] and t.ctid = p_tids[s.ordinality];
   get diagnostics v_updated = row_count;
@@ -177,7 +189,8 @@ language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
 begin
   for i in 1 .. cardinality(p_channel) loop
-    perform from streams t where t.channel = p_channel[i] and t.scope = p_scope[i] for share skip locked;
+    perform from streams t where t.channel = p_channel[i] and t.scope = p_scope[i]
+      order by t.generation desc limit 1 for share skip locked;
     continue when found;
     begin
       if (_create_streams(p_channel[i : i], p_scope[i : i], 0)).new_rows is null then return i; end if;
@@ -208,9 +221,11 @@ declare
 begin
   select array_agg(n.channel), array_agg(n.scope), count(*) into p_channel, p_scope, v_count
     from (select distinct u.channel, u.scope from unnest(p_channel, p_scope) u(channel, scope)) n
-   where (select true from streams t where t.channel = n.channel and t.scope = n.scope) is null;
+   where (select true from streams t where t.channel = n.channel and t.scope = n.scope
+           order by t.generation desc limit 1) is null;
   while cardinality(p_channel) > 0 and v_conflicts < 32 loop
     begin
+      insert into stream_names select * from unnest(p_channel[1 : v_count], p_scope[1 : v_count]);
       with n as (
         insert into streams (channel, scope, stream_id, epoch, head_origin, floor_origin, created, updated)
         -- _random is slow, so each subquery calls it once for the whole statement. XOR with the
@@ -324,14 +339,16 @@ create or replace function _close(p_channel text, p_scope text, p_expected_epoch
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
 declare
-  s     streams;
-  v_now timestamptz;
+  v_locked record;
+  s        streams;
+  v_now    timestamptz;
 begin
   perform _pin_settings(p_lock_timeout_ms);
-  s := (_lock_and_flush(p_channel, p_scope, p_lock_timeout_ms)).r;
+  v_locked := _lock_and_flush(p_channel, p_scope, p_lock_timeout_ms);
+  s := v_locked.r;
   if _is_unused(s) then
     -- The row was inserted only to wait for any transaction that is creating the stream.
-    delete from streams t where t.channel = p_channel and t.scope = p_scope;
+    delete from streams t where t.ctid = v_locked.row_tid;
     outcome := 'already_closed';
     epoch := 0;
     sequence := 0;
@@ -347,7 +364,7 @@ begin
     outcome := 'closed';
     v_now := clock_timestamp();
     update streams t set closed = true, sealed = false, ever_closed = true, closed_at = v_now, updated = v_now
-     where t.channel = p_channel and t.scope = p_scope;
+     where t.ctid = v_locked.row_tid;
     perform _announce(array[concat_ws(E'\t', 'C', p_channel, p_scope, s.epoch, s.head, s.head_origin)],
                       _server_origin());
   end if;

@@ -219,7 +219,7 @@ declare
 begin
   if p_mode = 'batch' then
     select t as r, t.ctid as row_tid into v_locked from streams t
-     where t.channel = p_channel and t.scope = p_scope for no key update skip locked;
+     where t.channel = p_channel and t.scope = p_scope order by t.generation desc limit 1 for no key update skip locked;
   else
     v_locked := _lock_stream(p_channel, p_scope, _lock_origin());
   end if;
@@ -257,7 +257,7 @@ begin
             p_event_type, p_headers::jsonb, v_origin, v_now);
     update streams t
        set head = sequence, head_origin = v_origin, stored_bytes = t.stored_bytes + octet_length(p_payload),
-           updated = v_now,
+           updated = v_now, generation = t.generation + _trim_is_due(t.head, sequence)::int,
            closed = false -- unchanged, but assigning to this column fires the fanfare_late_commit trigger
      where t.ctid = v_locked.row_tid;
     if not found then perform _raise_row_not_updated(); end if;

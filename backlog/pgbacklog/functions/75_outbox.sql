@@ -334,8 +334,8 @@ begin
                 order by id limit _outbox_batch_rows());
   if cardinality(ids) < _outbox_batch_rows() then return; end if;
 
-  -- The sequencer is behind. A batch updates one row of the streams table per stream, and those
-  -- updates keep getting slower while an old snapshot exists. If the batch has many streams,
+  -- The sequencer is behind. A batch updates one row of the streams table per stream, which
+  -- costs as much as storing a frame. If the batch has many streams,
   -- choose more rows from fewer streams instead: read 8 batches ahead, and take the rows stream
   -- by stream, starting with the stream that has waited longest. Each stream keeps its order.
   -- OFFSET 0 keeps the planner from scanning all of outbox_stream to find the distinct streams.

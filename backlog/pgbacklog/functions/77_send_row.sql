@@ -234,5 +234,6 @@ begin
   return coalesce((select case when s.closed then format('%s-0', s.epoch # (1::bigint << 62))
                                else format('%s-%s', s.epoch # s.head_origin, s.head) end
                      from streams s
-                    where s.channel = head.channel collate "C" and s.scope = head.scope collate "C"), '0-0');
+                    where s.channel = head.channel collate "C" and s.scope = head.scope collate "C"
+                    order by s.generation desc limit 1), '0-0');
 end $$;

@@ -46,13 +46,20 @@ create table announcement_keys (
   created   timestamptz not null default now()
 );
 
--- A stream's row serves as its lock and its sequence counter. Columns that change are not
--- indexed, and pages are kept half full, so that PostgreSQL can use heap-only tuple (HOT)
+-- A stream's row serves as its lock and its sequence counter. Most updates change no indexed
+-- column, and pages are kept half full, so that PostgreSQL can use heap-only tuple (HOT)
 -- updates. Names are validated by callers, because a CHECK constraint would be planned
 -- and evaluated on every update.
+--
+-- While an old snapshot exists, VACUUM cannot remove the row's earlier versions, and a unique
+-- index checks each new version against all those with the same key. The key therefore
+-- includes "generation", which increases once per 64 frames. A stream still has only one row;
+-- see stream_names. Look it up with ORDER BY generation DESC LIMIT 1, which stops before
+-- reaching the earlier versions.
 create table streams (
   channel      text   collate "C" not null,
   scope        text   collate "C" not null,
+  generation   bigint not null default 0,
   stream_id    bigint not null,            -- random; changes when the stream is reopened
   epoch        bigint not null,            -- stream epoch: random, with bit 62 set
   previous_epoch bigint,                   -- stream epoch before the last reopening
@@ -69,8 +76,15 @@ create table streams (
   closed_at    timestamptz,
   -- Never true together with closed; "updated" is then the time of the seal.
   sealed       boolean not null default false,
-  primary key (channel, scope)
+  primary key (channel, scope, generation)
 ) with (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 500);
+
+-- Keeps the names in "streams" unique. A row is inserted and deleted with its stream.
+create table stream_names (
+  channel text collate "C" not null,
+  scope   text collate "C" not null,
+  primary key (channel, scope)
+);
 
 -- Rows are never updated. They are deleted in ranges, oldest first.
 create table channel_frames (
