@@ -122,7 +122,6 @@ func newFixtureWithHub(t *testing.T, hubConfig hub.Config, configure func(*Confi
 	}
 	fx := &fixture{t: t, bus: &fakeBus{}, store: &payloadStore{size: 10, sizes: map[uint64]int{}}}
 	hubConfig.ListenTimeout, hubConfig.ReadTimeout, hubConfig.PageFrames = time.Hour, time.Hour, 8
-	hubConfig.MaxLoadDelay = -1 // no delay, because synctest.Wait does not advance the clock
 	fx.hub = hub.New(fx.bus, fx.store, EncodeFrame, hubConfig)
 	fx.server = New(fx.store, fx.hub, fx.bus, work.New(&fx.taskStore, work.Config{}), cfg)
 	fx.server.sendPool.Spawn = func(worker func()) {

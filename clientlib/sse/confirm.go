@@ -8,17 +8,6 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-// A relay (a stream's shared upstream subscription) can lag behind the stream. Before a new
-// request uses a relay, the handler asks a server for the stream's head and waits until the
-// relay has reached it. This check is called a confirmation, and each one costs the server
-// a read. Concurrent requests share one confirmation. The more requests shared it, the
-// longer the handler waits before the next confirmation, so that a reconnect storm causes
-// few reads.
-const (
-	confirmDelayPerRequest = time.Millisecond
-	maxConfirmDelay        = 250 * time.Millisecond
-)
-
 // confirmUpToDate reports whether the request that owns cursor c may read from the relay.
 // It returns true if the relay has received everything committed before the request
 // arrived. It also returns true if the relay has failed, so that the request can report the
@@ -57,14 +46,22 @@ func (r *relay) stopConfirmations() {
 }
 
 // runConfirmations performs one confirmation after another until no cursor is waiting.
+//
+// A relay (a stream's shared upstream subscription) can lag behind the stream. Before a new
+// request uses a relay, the handler asks a server for the stream's head and waits until the
+// relay has reached it. This check is called a confirmation, and each one costs the server
+// a read. Requests that arrive during a confirmation share the next one, which is delayed
+// only after a failure.
 func (r *relay) runConfirmations(ctx context.Context) {
-	for r.continueConfirming() {
+	for ctx.Err() == nil && r.continueConfirming() {
 		lastRequest, epoch, start := r.handler.requests.Load(), r.epoch(), time.Now()
-		var delay time.Duration
 		switch state, err := r.fetchState(ctx); {
 		case err != nil:
 			r.handler.logError(ctx, slog.LevelWarn, "SSE stream state check failed", err, "stream", r.stream.String())
-			delay = min(relayLagTimeout, r.handler.config.SubscribeTimeout) - time.Since(start)
+			select {
+			case <-time.After(min(relayLagTimeout, r.handler.config.SubscribeTimeout) - time.Since(start)):
+			case <-ctx.Done():
+			}
 		case r.expireIfUnsealed(state):
 			// The relay held a sealed stream that has since been closed or removed. The
 			// waiting cursors move to a new relay.
@@ -73,12 +70,7 @@ func (r *relay) runConfirmations(ctx context.Context) {
 			// The relay's epoch changed during the fetch, so the fetched head may be
 			// stale. Fetch it again instead of waiting.
 		case r.awaitState(ctx, state):
-			delay = min(time.Duration(r.markConfirmed(lastRequest, state)-1)*confirmDelayPerRequest, maxConfirmDelay)
-		}
-		select {
-		case <-time.After(delay):
-		case <-ctx.Done():
-			return
+			r.markConfirmed(lastRequest, state)
 		}
 	}
 }
@@ -94,9 +86,8 @@ func (r *relay) continueConfirming() bool {
 	return r.unconfirmed != nil
 }
 
-// markConfirmed wakes the cursors whose requestNumber is at most lastRequest, and
-// returns how many it woke.
-func (r *relay) markConfirmed(lastRequest uint64, state *clientlib.Subscribed) (woken int) {
+// markConfirmed wakes the cursors whose requestNumber is at most lastRequest.
+func (r *relay) markConfirmed(lastRequest uint64, state *clientlib.Subscribed) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.confirmedThrough, r.confirmedState = lastRequest, state
@@ -104,10 +95,8 @@ func (r *relay) markConfirmed(lastRequest uint64, state *clientlib.Subscribed) (
 		if c.requestNumber <= lastRequest {
 			delete(r.unconfirmed, c)
 			c.wake()
-			woken++
 		}
 	}
-	return woken
 }
 
 // fetchState opens a temporary live subscription and returns its Subscribed event. It

@@ -204,9 +204,6 @@ func TestCursor_CancelsPageReadWhenLastClientDisconnects(t *testing.T) {
 		for i := range 40 { // the requests alternate between two start positions, so they need two reads
 			conns = append(conns, f.rawGet(fmt.Sprint(streamPath, "?last=", 2+i%2), "HTTP/1.1"))
 		}
-		// Before it reads a page, the handler checks the stream's head. Wait for that
-		// check, which is delayed after a burst of requests.
-		time.Sleep(time.Second)
 		requireReads(1, 1)
 		for _, conn := range conns[1:] {
 			require.NoError(t, conn.Close())

@@ -129,6 +129,6 @@
 //
 // A relay can lag behind the stream. Before a request uses an existing relay, the handler
 // asks a server for the stream's newest position and waits until the relay has caught up
-// to that position. This check is called a confirmation. Concurrent requests share a
-// single confirmation.
+// to that position. This check is called a confirmation. Requests that arrive during a
+// confirmation share the next one.
 package sse

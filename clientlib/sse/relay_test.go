@@ -1,6 +1,7 @@
 package sse_test
 
 import (
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -8,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/clientlib/sse"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
 // subscriptions returns the number of open Subscribe RPCs once the synctest bubble is idle.
@@ -40,6 +42,31 @@ func TestRelay_SharesOneSubscription(t *testing.T) {
 		require.Equal(t, clients, stats.Connections)
 		require.EqualValues(t, clients, stats.Requests)
 		require.EqualValues(t, 2*clients, stats.Frames)
+	})
+}
+
+// Requests that arrive during a confirmation share the next one, which begins at once.
+func TestRelay_SharesConfirmationsWithoutDelay(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{})
+		u.publish(1)
+		f.openCaughtUp(streamPath) // keeps the relay running
+		u.holdSubscribes(true)
+		for range 20 {
+			f.rawGet(streamPath, "HTTP/1.1")
+			require.Equal(t, 2, u.subscriptions(), "the relay and one confirmation")
+		}
+		var confirmations atomic.Int64
+		u.holdSubscribesMatching(func(*fanfarev1.SubscribeRequest) bool {
+			confirmations.Add(1)
+			return false
+		})
+		synctest.Wait()
+		require.EqualValues(t, 2, confirmations.Load(), "one for the first request and one for the others")
+
+		f.rawGet(streamPath, "HTTP/1.1")
+		synctest.Wait() // does not advance the clock
+		require.EqualValues(t, 3, confirmations.Load(), "a confirmation must not wait for a timer")
 	})
 }
 

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -176,8 +177,7 @@ func TestDatabaseConnections_PoolsDoNotListen(t *testing.T) {
 // when the clients reconnect and when the server's LISTEN connection reconnects. The test
 // counts queries with pg_stat_statements.
 func TestDatabaseQueries_SharedDuringReconnectStorm(t *testing.T) {
-	// Not parallel: under CPU contention, the subscriptions would arrive further apart, so
-	// fewer of them would share each query.
+	parallel(t)
 	db := servicetest.NewPostgreSQL(t, "shared_preload_libraries=pg_stat_statements")
 	fx := newFixture(t, db, noJanitor, noPeriodicResync)
 	proxy, conn := fx.startWithListenerProxy(), fx.dialSQL()
@@ -203,8 +203,21 @@ func TestDatabaseQueries_SharedDuringReconnectStorm(t *testing.T) {
 				sub.cancel()
 			}
 			fx.awaitSubscribers(0)
-			requireAtMostQueries(fmt.Sprintf("%d streams, %s", n, state), 40, func() {
-				subs = fx.subscribeN(fx.replicaB.Client, streams, requests...)
+			requireAtMostQueries(fmt.Sprintf("%d streams, %s", n, state), 15, func() {
+				// The lock blocks the first query until all subscriptions have arrived, so the
+				// number of queries does not depend on how fast they arrive.
+				pgtest.Exec(t, conn, "begin; lock table fanfare.channel_frames")
+				subs = make([]*subscription, streams)
+				var subscribing errgroup.Group
+				for i := range subs {
+					subscribing.Go(func() (err error) {
+						subs[i], err = fx.trySubscribe(fx.ctx, fx.replicaB.Client, requests[i%n])
+						return err
+					})
+				}
+				fx.awaitSubscribers(streams)
+				pgtest.Exec(t, conn, "rollback")
+				require.NoError(t, subscribing.Wait())
 				for _, sub := range subs {
 					sub.requirePayloads("second")
 				}

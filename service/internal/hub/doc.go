@@ -62,8 +62,8 @@
 //	check    finds changes whose announcement was lost, once per ResyncInterval
 //	page     fetches frames older than the window
 //
-// While subscriptions arrive in a burst, the next load waits up to [Config.MaxLoadDelay]
-// so that one query serves the whole burst.
+// One load runs at a time. Subscriptions that arrive during a load share the next one,
+// which begins as soon as that load ends.
 //
 // # Ephemeral frames
 //

@@ -64,9 +64,6 @@ type Config struct {
 	// once. BatchStreams defaults to its maximum, [backlog.MaxLoadRequests]. BatchBytes
 	// defaults to 64 MiB.
 	BatchStreams, BatchBytes int
-	// MaxLoadDelay limits how long a load is delayed so that a burst of new subscriptions
-	// can share it. A negative value disables the delay. Default: 250ms.
-	MaxLoadDelay time.Duration
 	// Linger is how long a stream stays resident (held in memory) after its last
 	// subscription closes. Only the 10,000 most recently used such streams stay. Default: 10s.
 	Linger time.Duration
@@ -98,7 +95,6 @@ func (c *Config) setDefaults() {
 	setDefault(&c.PageReaders, 4)
 	setDefault(&c.BatchStreams, backlog.MaxLoadRequests)
 	setDefault(&c.BatchBytes, 64<<20)
-	setDefault(&c.MaxLoadDelay, 250*time.Millisecond)
 	setDefault(&c.Linger, 10*time.Second)
 	setDefault(&c.ResyncInterval, 30*time.Second)
 	setDefault(&c.ListenTimeout, 5*time.Second)
@@ -149,9 +145,6 @@ type Hub struct {
 	// loads queues the streams that must be read from the store so that a subscription can
 	// start. refreshes queues the streams whose tails may be out of date.
 	loads, refreshes *streamQueue
-	// newSubscriptions counts the subscriptions queued since runLoader last began a
-	// batch.
-	newSubscriptions atomic.Int64
 	// checks passes one batch of streams at a time from runScheduler to runChecker, which
 	// compares their cached state with the store.
 	checks chan []*stream
@@ -274,7 +267,6 @@ func (s *stream) queueStart(p *pendingStart) {
 		return // closed while waiting for a listen session
 	}
 	s.lastUsed = time.Now()
-	s.hub.newSubscriptions.Add(1)
 	s.pending = append(s.pending, p)
 	s.queueLoadLocked()
 }

@@ -29,7 +29,8 @@ type streamLoad struct {
 }
 
 // runLoader loads streams for pending subscriptions, one batch at a time. Requests that
-// arrive during a batch go into the next batch.
+// arrive during a batch go into the next batch, which begins at once. As in group commit,
+// batches therefore grow with the load, and no timer is needed.
 func (h *Hub) runLoader(ctx context.Context) error {
 	retry, size := newBackoff(), h.newBatchSize()
 	for {
@@ -37,50 +38,12 @@ func (h *Hub) runLoader(ctx context.Context) error {
 		if len(streams) == 0 {
 			return nil
 		}
-		subscriptions := h.newSubscriptions.Swap(0)
 		if !h.loadBatch(ctx, streams, size) {
 			retry.Reset()
-			h.awaitBurstEnd(ctx, subscriptions, size.streams)
 			continue
 		}
 		if !sleep(ctx, retry.NextBackOff()) {
 			return nil
-		}
-	}
-}
-
-// A burst of n subscriptions has ended once no new subscription arrives for
-// burstQuietTime + n*burstQuietTimeStep.
-const (
-	burstQuietTime     = 4 * time.Millisecond
-	burstQuietTimeStep = 200 * time.Microsecond
-)
-
-// A batch of n subscriptions is delayed by at most burstDelay + n*burstDelayStep, and never
-// by more than Config.MaxLoadDelay. Each new subscription extends the wait by only 1 ms, so
-// the wait stays short unless about 1,000 or more subscriptions arrive per second.
-const (
-	burstDelay     = 20 * time.Millisecond
-	burstDelayStep = time.Millisecond
-)
-
-// awaitBurstEnd delays the next batch until subscriptions stop arriving, the batch is
-// full, or the delay reaches its limit. Without the delay, a reconnect storm would keep
-// the store busy with small queries. previousCount is the number of new subscriptions in
-// the previous batch. Subscriptions that arrive one at a time are not delayed.
-func (h *Hub) awaitBurstEnd(ctx context.Context, previousCount int64, batchStreams int) {
-	if previousCount <= 1 {
-		return
-	}
-	start := time.Now()
-	waitingCount, lastArrival := h.newSubscriptions.Load(), start
-	for time.Since(start) < h.cfg.MaxLoadDelay && h.loads.len() < batchStreams && sleep(ctx, burstQuietTime/2) {
-		if n := h.newSubscriptions.Load(); n != waitingCount {
-			waitingCount, lastArrival = n, time.Now()
-		}
-		n := time.Duration(max(previousCount, waitingCount))
-		if time.Since(lastArrival) >= burstQuietTime+n*burstQuietTimeStep || time.Since(start) >= burstDelay+n*burstDelayStep {
-			return
 		}
 	}
 }
@@ -470,12 +433,6 @@ func (q *streamQueue) take(ctx context.Context, n int) []*stream {
 		case <-q.ready:
 		}
 	}
-}
-
-func (q *streamQueue) len() int {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	return len(q.streams)
 }
 
 func (q *streamQueue) poll(n int) []*stream {

@@ -559,19 +559,32 @@ func TestStart_IgnoresLoadAlreadyInProgress(t *testing.T) {
 	})
 }
 
+// One load runs at a time. The next one begins as soon as it ends, and serves every
+// subscription that arrived in the meantime. The clock does not advance in this test, so a
+// load that waited for a timer would not begin.
 func TestStart_ReconnectStormSharesLoads(t *testing.T) {
-	for _, streams := range []int{1, 10_000} {
+	for _, streams := range []int{1, 500} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			fx.store.setBeforeRead(func(string) { time.Sleep(time.Millisecond) })
-			for _, state := range []string{"not in memory", "in memory"} {
-				loads := fx.store.loadCount()
-				for i := range 10_000 { // spread over five seconds
-					t.Cleanup(fx.hub.Subscribe(streamName(i%streams), Oldest()).Close)
-					time.Sleep(500 * time.Microsecond)
-				}
-				time.Sleep(time.Second)
-				require.LessOrEqual(t, fx.store.loadCount()-loads, 40, "%d streams, %s", streams, state)
+			finishLoad := make(chan struct{})
+			defer close(finishLoad)
+			fx.store.setBeforeRead(func(string) { <-finishLoad })
+			requireLoadsBegun := func(want uint64, msg string) {
+				t.Helper()
+				synctest.Wait()
+				require.Equal(t, want, fx.hub.Stats().Loads, "%d streams: %s", streams, msg)
 			}
+			t.Cleanup(fx.hub.Subscribe(ordersStream, Oldest()).Close)
+			requireLoadsBegun(1, "an idle hub must load at once")
+			for loads := uint64(1); loads <= 3; loads++ {
+				for i := range 1000 {
+					t.Cleanup(fx.hub.Subscribe(streamName(i%streams), Oldest()).Close)
+				}
+				requireLoadsBegun(loads, "loads must not overlap")
+				finishLoad <- struct{}{}
+				requireLoadsBegun(loads+1, "the next load must begin at once")
+			}
+			finishLoad <- struct{}{}
+			requireLoadsBegun(4, "one load must serve all waiting subscriptions")
 		})
 	}
 }
@@ -618,21 +631,5 @@ func TestStart_StopsWaitingForLostAnnouncements(t *testing.T) {
 		head := fx.bus.publish(ordersStream, "reopened")
 		require.Equal(t, head, fx.subscribe(ordersStream, Live()).subscribed.Head)
 		s.expectGap(GapEpochChanged)
-	})
-}
-
-// The hub delays a load briefly so that a burst of subscriptions can share it. The delay
-// must stay short even if subscriptions never stop arriving.
-func TestStart_SteadyArrivalsDoNotStallLoads(t *testing.T) {
-	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.store.setBeforeRead(func(string) { time.Sleep(5 * time.Millisecond) })
-		for i := range 1000 {
-			defer time.AfterFunc(time.Duration(i)*3*time.Millisecond, func() { fx.hub.Subscribe(ordersStream, Live()).Close() }).Stop()
-		}
-		for range 10 {
-			start := time.Now()
-			fx.subscribe(ordersStream, Live())
-			require.Less(t, time.Since(start), 50*time.Millisecond)
-		}
 	})
 }
