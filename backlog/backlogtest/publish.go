@@ -403,6 +403,17 @@ func testKeysPerStream(h *harness) {
 	h.publish(keyed(a, "key", "x"))
 	equal(h, "sequence on another stream", h.publish(keyed(b, "key", "x")).Sequence, 1)
 	equal(h, "sequence under another key", h.publish(keyed(a, "KEY", "x")).Sequence, 2)
+
+	// Stores hash the channel, the scope and the key together, and must keep their boundaries.
+	for _, separator := range []string{"", "/", ":"} {
+		for _, p := range []backlog.Publication{
+			keyed(streamName("a"+separator+"b", "c"), "d", "1"),
+			keyed(streamName("a", "b"+separator+"c"), "d", "2"),
+			keyed(streamName("a", "b"), "c"+separator+"d", "3"),
+		} {
+			h.publish(p) // a collision would be a key conflict
+		}
+	}
 }
 
 // A retry returns the original position without reopening a closed stream. The key also

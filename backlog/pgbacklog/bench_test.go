@@ -277,7 +277,7 @@ func BenchmarkSweepKeys(b *testing.B) {
 	for b.Loop() {
 		url := newMigratedDatabase(b)
 		pgtest.Exec(b, pgtest.Dial(b, url), `insert into fanfare.idempotency_keys
-			select 'bench', i % 1000, upper(md5(i::text)), sha256(''), 1, i, clock_timestamp() + interval '1 day' - (i <= $2::int)::int * interval '2 days'
+			select fanfare._key_hash('bench', (i % 1000)::text, i::text), substr(sha256(''), 1, 15), 1, i, clock_timestamp() + interval '1 day' - (i <= $2::int)::int * interval '2 days'
 			  from generate_series(1, $1::int) i`, keys, expiredKeys)
 		s := startStore(b, url)
 		sweepDuration := make(chan time.Duration, 1)
@@ -298,5 +298,31 @@ func BenchmarkSweepKeys(b *testing.B) {
 		}
 		b.ReportMetric(expiredKeys/(<-sweepDuration).Seconds(), "deleted/s")
 		b.ReportMetric(median(rates), "added/s")
+	}
+}
+
+// BenchmarkKeyedPublish publishes 24-byte frames with generated idempotency keys to 50
+// streams. It reports the rate and the storage per key, including indexes. Run it with
+// about -benchtime 20x, because partly filled pages dominate the size of a small table.
+func BenchmarkKeyedPublish(b *testing.B) {
+	for _, callers := range []int{1, 512} {
+		b.Run(fmt.Sprint("callers=", callers), func(b *testing.B) {
+			url := newMigratedDatabase(b)
+			s := startStore(b, url)
+			var next atomic.Int64
+			var rates []float64
+			for b.Loop() {
+				rates = append(rates, measureRate(b, callers, time.Second/2, func(ctx context.Context) error {
+					_, err := backlog.Publish(ctx, s, backlog.Publication{
+						Stream:  backlog.StreamName{Channel: "bench", Scope: fmt.Sprint("response-", next.Add(1)%50)},
+						Payload: make([]byte, 24), IdempotencyKey: rand.Text(), GeneratedKey: true,
+					})
+					return err
+				}))
+			}
+			b.ReportMetric(median(rates), "publishes/s")
+			b.ReportMetric(pgtest.Query[float64](b, pgtest.Dial(b, url), bytesPerKeySQL), "bytes/key")
+			b.ReportMetric(0, "ns/op")
+		})
 	}
 }

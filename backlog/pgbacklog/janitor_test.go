@@ -54,8 +54,8 @@ func TestJanitor_SweepsInBatches(t *testing.T) {
 	const streams = sweepPageSize + 500
 	s.fillStreams(t, "many", streams, 2)
 	s.fillStreams(t, "long", 1, 5000) // more rows than one trim deletes
-	execute(t, s.url, `insert into fanfare.idempotency_keys select 'c', '', n::text, '', 1, n, now() - interval '2 days' from generate_series(1, $1::int) n`, 2*sweepDeleteBatch+5)
-	execute(t, s.url, `insert into fanfare.idempotency_keys values ('c', '', 'fresh', '', 1, 1, now() + interval '1 day')`)
+	execute(t, s.url, `insert into fanfare.idempotency_keys select gen_random_uuid(), '', 1, n, now() - interval '2 days' from generate_series(1, $1::int) n`, 2*sweepDeleteBatch+5)
+	execute(t, s.url, `insert into fanfare.idempotency_keys values (gen_random_uuid(), '', 1, 1, now() + interval '1 day')`)
 
 	// Closing and reopening a stream moves its previous epoch to retired_streams.
 	for _, name := range []backlog.StreamName{{Channel: "long", Scope: "0"}, {Channel: "many", Scope: "7"}} {
@@ -107,7 +107,7 @@ func TestJanitor_SkipsLockedStreams(t *testing.T) {
 func TestJanitor_OnePerSchema(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	execute(t, s.url, `insert into fanfare.idempotency_keys values ('c', '', 'old', '', 1, 1, now() - interval '2 days')`)
+	execute(t, s.url, `insert into fanfare.idempotency_keys values (gen_random_uuid(), '', 1, 1, now() - interval '2 days')`)
 	otherJanitor := pgtest.Dial(t, s.url)
 	pgtest.Exec(t, otherJanitor, "begin")
 	require.True(t, pgtest.Query[bool](t, otherJanitor, janitorLockSQL, DefaultSchema))
@@ -115,7 +115,7 @@ func TestJanitor_OnePerSchema(t *testing.T) {
 	require.Equal(t, 1, s.countRows(t, "idempotency_keys"))
 	// The lock is per schema.
 	migrate(t, s.url, "second")
-	execute(t, s.url, `insert into second.idempotency_keys values ('c', '', 'old', '', 1, 1, now() - interval '2 days')`)
+	execute(t, s.url, `insert into second.idempotency_keys values (gen_random_uuid(), '', 1, 1, now() - interval '2 days')`)
 	assert.NoError(t, openStoreOn(t, Config{URL: s.url, Schema: "second"}).janitor.sweep(t.Context()))
 	require.Zero(t, query[int](t, s.url, "select count(*) from second.idempotency_keys"))
 	pgtest.Exec(t, otherJanitor, "rollback")
@@ -126,7 +126,7 @@ func TestJanitor_OnePerSchema(t *testing.T) {
 func TestJanitor_RunsPeriodically(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	execute(t, s.url, `insert into fanfare.idempotency_keys values ('c', '', 'old', '', 1, 1, now() - interval '2 days')`)
+	execute(t, s.url, `insert into fanfare.idempotency_keys values (gen_random_uuid(), '', 1, 1, now() - interval '2 days')`)
 	j := newJanitor(s.publishPool, s.sql, Config{JanitorInterval: 10 * time.Millisecond, Logger: discardLogger}.withDefaults())
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()

@@ -292,7 +292,8 @@ func (s *testStore) backdate(t *testing.T, stream backlog.StreamName, d time.Dur
 		with s as (update fanfare.streams set created = created - $3::interval, updated = updated - $3, closed_at = closed_at - $3
 		            where channel = $1 and scope = $2 returning stream_id),
 		l as (update fanfare.late_commits set started = started - $3, committed = committed - $3 where channel = $1 and scope = $2),
-		k as (update fanfare.idempotency_keys set expires = expires - $3 where channel = $1 and scope = $2)
+		k as (update fanfare.idempotency_keys set expires = expires - $3
+		       where left(key_hash::text, 4) = left(fanfare._key_hash($1, $2, '')::text, 4))
 		update fanfare.channel_frames f set created = f.created - $3 from s where f.stream_id = s.stream_id`,
 		stream.Channel, stream.Scope, d)
 }

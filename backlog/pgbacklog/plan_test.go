@@ -30,7 +30,7 @@ func TestRecurringQueries_AreCheap(t *testing.T) {
 			w as (insert into fanfare.tasks (channel, group_name, unique_key) select 'c', 'g', n from generate_series(1, $1) n),
 			c as (insert into fanfare.tasks (channel, group_name, state, finished) select 'c', 'g', 'completed', now() from generate_series(1, $1) n),
 			l as (insert into fanfare.late_commits select 'filler', n, now() + '1 day', now() from generate_series(1, $1) n)
-			insert into fanfare.idempotency_keys select 'filler', '', n, '', 1, n, now() + interval '1 day' from generate_series(1, $1) n`
+			insert into fanfare.idempotency_keys select gen_random_uuid(), '', 1, n, now() + interval '1 day' from generate_series(1, $1) n`
 		analyzeSQL = `analyze fanfare.streams, fanfare.channel_frames, fanfare.retired_streams, fanfare.late_commits, fanfare.idempotency_keys, fanfare.policies, fanfare.tasks`
 	)
 	for _, tt := range []struct{ name, beforeFill, afterFill string }{

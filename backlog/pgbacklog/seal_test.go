@@ -86,5 +86,5 @@ func TestDigest_FormatWithoutSeal(t *testing.T) {
 	pgtest.Exec(t, conn, `select fanfare.publish('c', '', 'x', 't', 'e', '{"a": "b"}', 'key')`)
 	payloadHash := sha256.Sum256([]byte("x"))
 	want := sha256.Sum256(append(payloadHash[:], "t\ne\n"+`{"a": "b"}`...))
-	require.Equal(t, want[:], pgtest.Query[[]byte](t, conn, "select digest from fanfare.idempotency_keys"))
+	require.Equal(t, want[:15], pgtest.Query[[]byte](t, conn, "select digest from fanfare.idempotency_keys"))
 }

@@ -508,3 +508,25 @@ func TestSQL_RestrictRoleToChannels(t *testing.T) {
 	require.Equal(t, []string{"billing/eu", "invoices"}, query[[]string](t, url, `select array_agg(channel order by channel) from fanfare.streams`))
 	require.Equal(t, []string{"invoices"}, query[[]string](t, url, `select array_agg(channel) from fanfare.tasks`))
 }
+
+// bytesPerKeySQL returns the storage per idempotency key, including indexes.
+const bytesPerKeySQL = `select (pg_relation_size('fanfare.idempotency_keys') + pg_indexes_size('fanfare.idempotency_keys'))::float8 / count(*)
+	from fanfare.idempotency_keys`
+
+// Each frame is published separately, which is the worst case for the index on the expiry
+// time. With fewer keys, partly filled pages would distort the result.
+func TestSQL_IdempotencyKeysAreSmall(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	pgtest.Exec(t, conn, `select count(fanfare._publish_one('lane', null, 'c', repeat('s', 100) || n % 50, '', '', '', null, repeat('k', 100) || n, true))
+		from generate_series(1, 5000) n`)
+	require.LessOrEqual(t, pgtest.Query[float64](t, conn, bytesPerKeySQL), 150.0)
+}
+
+// A retry must still find a key that was stored before an upgrade.
+func TestSQL_KeyHashFormat(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	pgtest.Exec(t, conn, `select fanfare.publish('c', 'é', '', idempotency_key => 'key')`)
+	require.Equal(t, "26fa6ad464d4bd2276af55ca86893fff", pgtest.Query[string](t, conn, "select encode(uuid_send(key_hash), 'hex') from fanfare.idempotency_keys"))
+}

@@ -241,7 +241,7 @@ func BenchmarkSweepKeys(b *testing.B) {
 		// hour from now for the rest.
 		_, err := s.writer.ExecContext(b.Context(), `insert into idempotency_keys
 			with recursive n(i) as (select 1 union all select i + 1 from n where i < ?1)
-			select 'bench', i % 1000, hex(randomblob(13)), zeroblob(32), 1, i, i + (i > ?2) * ?3 from n order by 2, 3`, keys, expiredKeys, time.Now().Add(time.Hour).UnixMicro())
+			select randomblob(16), zeroblob(15), 1, i, i + (i > ?2) * ?3 from n order by 1`, keys, expiredKeys, time.Now().Add(time.Hour).UnixMicro())
 		require.NoError(b, err)
 		sweepDuration := make(chan time.Duration, 1)
 		go func() {
@@ -261,5 +261,30 @@ func BenchmarkSweepKeys(b *testing.B) {
 		}
 		b.ReportMetric(expiredKeys/(<-sweepDuration).Seconds(), "deleted/s")
 		b.ReportMetric(median(rates), "added/s")
+	}
+}
+
+// BenchmarkKeyedPublish publishes 24-byte frames with generated idempotency keys to 50
+// streams. It reports the rate and the storage per key, including indexes. Run it with
+// about -benchtime 20x, because partly filled pages dominate the size of a small table.
+func BenchmarkKeyedPublish(b *testing.B) {
+	for _, callers := range []int{1, 512} {
+		b.Run(fmt.Sprint("callers=", callers), func(b *testing.B) {
+			s := startStore(b, Config{Path: filepath.Join(b.TempDir(), "fanfare.db")})
+			var next atomic.Int64
+			var rates []float64
+			for b.Loop() {
+				rates = append(rates, measureRate(b, callers, func(ctx context.Context, _ int) error {
+					_, err := backlog.Publish(ctx, s, backlog.Publication{
+						Stream:  backlog.StreamName{Channel: "bench", Scope: fmt.Sprint("response-", next.Add(1)%50)},
+						Payload: make([]byte, 24), IdempotencyKey: rand.Text(), GeneratedKey: true,
+					})
+					return err
+				}))
+			}
+			b.ReportMetric(median(rates), "publishes/s")
+			b.ReportMetric(bytesPerKey(b, s.reader), "bytes/key")
+			b.ReportMetric(0, "ns/op")
+		})
 	}
 }

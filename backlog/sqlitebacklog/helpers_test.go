@@ -188,7 +188,8 @@ func (s *runningStore) backdate(t *testing.T, stream backlog.StreamName, d time.
 		micros, stream.Channel, stream.Scope)
 	s.execute(t, `update streams set created = created - ?1, updated = updated - ?1, closed_at = closed_at - ?1 where channel = ?2 and scope = ?3`,
 		micros, stream.Channel, stream.Scope)
-	s.execute(t, `update idempotency_keys set expires = expires - ? where channel = ? and scope = ?`, micros, stream.Channel, stream.Scope)
+	hash := hashKey(stream, "")
+	s.execute(t, `update idempotency_keys set expires = expires - ? where substr(key_hash, 1, 2) = ?`, micros, hash[:2])
 }
 
 // setHead deletes a stream's frames and sets its newest sequence number. It implements

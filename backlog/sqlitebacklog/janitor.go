@@ -30,8 +30,8 @@ const throttleFactor = 20
 const (
 	// sweepKeysSQL deletes the oldest expired keys, using the idempotency_keys_expires
 	// index.
-	sweepKeysSQL = `delete from idempotency_keys where (channel, scope, key) in (
-		select k.channel, k.scope, k.key from idempotency_keys k where k.expires < ?1 order by k.expires limit ?2)`
+	sweepKeysSQL = `delete from idempotency_keys where key_hash in (
+		select k.key_hash from idempotency_keys k where k.expires < ?1 order by k.expires limit ?2)`
 	selectGraceSQL         = `select grace from settings`
 	selectTaskRetentionSQL = `select task_retention, dead_task_retention from settings`
 

@@ -52,8 +52,8 @@ func TestJanitor_MultipleBatches(t *testing.T) {
 	s.publishToStreams(t, "long", 1, 2*int(sweepBudget.frames)+5)
 	now := time.Now().UnixMicro()
 	s.execute(t, `insert into idempotency_keys with recursive n(i) as (select 1 union all select i + 1 from n where i < ?1)
-		select 'c', '', i, x'', 1, i, ?2 from n`, 2*minKeyBatchSize+5, now-(48*time.Hour).Microseconds())
-	s.execute(t, `insert into idempotency_keys values ('c', '', 'fresh', x'', 1, 1, ?)`, now+time.Hour.Microseconds())
+		select randomblob(16), x'', 1, i, ?2 from n`, 2*minKeyBatchSize+5, now-(48*time.Hour).Microseconds())
+	s.execute(t, `insert into idempotency_keys values (randomblob(16), x'', 1, 1, ?)`, now+time.Hour.Microseconds())
 
 	// Closing and reopening a stream adds its old epoch to retired_streams. The old epoch of
 	// "long" has so many frames that deleting them takes several transactions.
@@ -173,7 +173,7 @@ func TestJanitor_RetriesAndLogsOnce(t *testing.T) {
 	cfg.Logger = log.Logger()
 	s := openRunning(t, cfg)
 	s.execute(t, "alter table idempotency_keys rename to hidden")
-	s.execute(t, "insert into hidden values ('c', '', 'old', x'', 1, 1, 0)")
+	s.execute(t, "insert into hidden values (randomblob(16), x'', 1, 1, 0)")
 	const message = "remove idempotency keys"
 	testenv.Eventually(t, "the failure is logged", func() bool { return strings.Contains(log.String(), message) })
 	s.execute(t, "alter table hidden rename to idempotency_keys")

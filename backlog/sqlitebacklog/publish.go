@@ -111,6 +111,7 @@ type publication struct {
 	// digest is a hash of the content, used to detect an idempotency key that is reused with
 	// different content. It is nil if the publication has no idempotency key.
 	digest  []byte
+	keyHash keyHash // set only if digest is
 	outcome backlog.Outcome
 }
 
@@ -141,9 +142,20 @@ func newPublication(p backlog.Publication) publication {
 		clone.Headers = nil
 	}
 	if p.IdempotencyKey != "" {
-		clone.digest = clone.computeDigest()
+		clone.keyHash, clone.digest = hashKey(p.Stream, p.IdempotencyKey), clone.computeDigest()
 	}
 	return clone
+}
+
+// keyHash is stored in place of a stream's name and an idempotency key.
+type keyHash [16]byte
+
+// hashKey mirrors pgbacklog's SQL function _key_hash, which explains the format. Hashes are
+// stored, so the format must not change.
+func hashKey(stream backlog.StreamName, key string) keyHash {
+	name := stream.Channel + "\n" + stream.Scope
+	prefix, rest := sha256.Sum256([]byte(name)), sha256.Sum256([]byte(name+"\n"+key))
+	return keyHash(append(prefix[:2], rest[:14]...))
 }
 
 // computeDigest hashes the frame's content. The separators are unambiguous because content
@@ -165,7 +177,7 @@ func (p *publication) computeDigest() []byte {
 		content = append(content, "\nseal"...)
 	}
 	digest := sha256.Sum256(content)
-	return digest[:]
+	return digest[:15] // the same length as in pgbacklog
 }
 
 // encodeHeaders returns a JSON object with sorted keys, or "" if there are no headers.

@@ -21,11 +21,11 @@ const (
 	advanceStreamSQL = `update streams set head = ?, head_origin = ?, stored_bytes = ?, updated = ? where channel = ? and scope = ?`
 	insertFrameSQL   = `insert into channel_frames (stream_id, sequence, size, origin, created, content_type, event_type, headers, payload)
 		values (?, ?, ?, ?, ?, ?, ?, ?, ?)`
-	selectKeySQL = `select digest, epoch, sequence from idempotency_keys where channel = ? and scope = ? and key = ?`
-	// insertKeySQL stores an idempotency key at time ?7. Its lifetime is ?8, or
-	// idempotency_window if ?8 is null.
-	insertKeySQL = `insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, expires)
-		values (?1, ?2, ?3, ?4, ?5, ?6, ?7 + coalesce(?8, (select idempotency_window from settings)))`
+	selectKeySQL = `select digest, epoch, sequence from idempotency_keys where key_hash = ?`
+	// insertKeySQL stores an idempotency key at time ?5. Its lifetime is ?6, or
+	// idempotency_window if ?6 is null.
+	insertKeySQL = `insert into idempotency_keys (key_hash, digest, epoch, sequence, expires)
+		values (?1, ?2, ?3, ?4, ?5 + coalesce(?6, (select idempotency_window from settings)))`
 	// insertRetiredSQL records the previous epoch of a reopened stream, whose frames are kept
 	// until the grace period ends.
 	insertRetiredSQL = `insert into retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired)

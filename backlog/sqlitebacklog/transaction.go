@@ -24,10 +24,10 @@ type transaction struct {
 	rows map[backlog.StreamName]*streamRow
 	// orderedRows holds the values of the rows map in order of first use.
 	orderedRows []*streamRow
-	keys        map[keyName]keyRow
+	keys        map[keyHash]keyRow
 
 	frames        []pendingFrame
-	newKeys       []keyName
+	newKeys       []keyHash
 	retired       []streamRow // the last state of each closed stream that was reopened
 	announcements []backlog.Announcement
 	changedTasks  bool
@@ -42,11 +42,6 @@ type transaction struct {
 type pendingFrame struct {
 	*publication
 	streamID, sequence, created int64
-}
-
-type keyName struct {
-	backlog.StreamName
-	key string
 }
 
 // keyRow is a row of idempotency_keys.
@@ -64,7 +59,7 @@ const trimEvery = 64
 func (t *transaction) begin(s *Store, conn *sql.Conn) {
 	t.store, t.conn, t.now = s, conn, s.clock.now().UnixMicro()
 	if t.rows == nil {
-		t.rows, t.keys = map[backlog.StreamName]*streamRow{}, map[keyName]keyRow{}
+		t.rows, t.keys = map[backlog.StreamName]*streamRow{}, map[keyHash]keyRow{}
 	}
 	clear(t.rows)
 	clear(t.keys)
@@ -113,7 +108,7 @@ func (t *transaction) applyPublication(ctx context.Context, p *publication) (rej
 	// Check the idempotency key first: a retry gets its original result even if the stream has
 	// advanced or ended.
 	if p.digest != nil {
-		keyRecord, err := t.lookupKey(ctx, keyName{p.Stream, p.IdempotencyKey})
+		keyRecord, err := t.lookupKey(ctx, p.keyHash)
 		switch {
 		case err != nil:
 			return nil, err
@@ -153,9 +148,8 @@ func (t *transaction) appendFrame(row *streamRow, p *publication) {
 	p.outcome = backlog.Outcome{Position: row.position()}
 	t.frames = append(t.frames, pendingFrame{publication: p, streamID: row.streamID, sequence: row.head, created: created})
 	if p.digest != nil {
-		name := keyName{p.Stream, p.IdempotencyKey}
-		t.keys[name] = keyRow{p.digest, p.outcome.Position, p.GeneratedKey}
-		t.newKeys = append(t.newKeys, name)
+		t.keys[p.keyHash] = keyRow{p.digest, p.outcome.Position, p.GeneratedKey}
+		t.newKeys = append(t.newKeys, p.keyHash)
 	}
 	t.announce(backlog.AnnounceFrame, row, p, created)
 	if p.Seal {
@@ -252,8 +246,8 @@ func (t *transaction) rollbackTo(to savepoint) {
 	for i := len(t.undo) - 1; i >= 0; i-- {
 		*t.rows[t.undo[i].name] = t.undo[i]
 	}
-	for _, name := range t.newKeys[to.newKeys:] {
-		t.keys[name] = keyRow{}
+	for _, hash := range t.newKeys[to.newKeys:] {
+		t.keys[hash] = keyRow{}
 	}
 	t.frames, t.newKeys = t.frames[:to.frames], t.newKeys[:to.newKeys]
 	t.retired, t.announcements = t.retired[:to.retired], t.announcements[:to.announcements]
@@ -330,16 +324,16 @@ func (t *transaction) loadRow(ctx context.Context, name backlog.StreamName) (*st
 }
 
 // lookupKey looks up an idempotency key. The digest is nil if the key is unused.
-func (t *transaction) lookupKey(ctx context.Context, name keyName) (keyRow, error) {
-	if keyRecord, ok := t.keys[name]; ok {
+func (t *transaction) lookupKey(ctx context.Context, hash keyHash) (keyRow, error) {
+	if keyRecord, ok := t.keys[hash]; ok {
 		return keyRecord, nil
 	}
 	var keyRecord keyRow
-	row := t.conn.QueryRowContext(ctx, selectKeySQL, name.Channel, name.Scope, name.key)
+	row := t.conn.QueryRowContext(ctx, selectKeySQL, hash[:])
 	if found, err := scanOptional(row, &keyRecord.digest, &keyRecord.position.Epoch, &keyRecord.position.Sequence); !found {
 		return keyRow{}, err
 	}
-	t.keys[name] = keyRecord
+	t.keys[hash] = keyRecord
 	return keyRecord, nil
 }
 
@@ -368,7 +362,7 @@ func (t *transaction) write(ctx context.Context) error {
 		if keyRecord.generated {
 			lifetime = backlog.GeneratedKeyWindow.Microseconds()
 		}
-		if _, err := t.conn.ExecContext(ctx, insertKeySQL, k.Channel, k.Scope, k.key, keyRecord.digest,
+		if _, err := t.conn.ExecContext(ctx, insertKeySQL, k[:], keyRecord.digest,
 			int64(keyRecord.position.Epoch), int64(keyRecord.position.Sequence), t.now, lifetime); err != nil {
 			return err
 		}

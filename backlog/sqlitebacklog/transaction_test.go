@@ -2,6 +2,7 @@ package sqlitebacklog
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -109,7 +110,7 @@ func dumpRows(t *testing.T, s *runningStore) (rows []string) {
 		`select 'frame ' || coalesce(s.channel, r.channel || ' retired') || ' ' || f.sequence || ' ' || f.size || ' ' || hex(f.payload) from channel_frames f
 			left join streams s on s.stream_id = f.stream_id left join retired_streams r on r.stream_id = f.stream_id order by f.id`,
 		`select 'retired ' || channel || ' ' || head from retired_streams order by channel, head`,
-		`select 'key ' || channel || ' ' || key || ' ' || sequence from idempotency_keys order by channel, key`,
+		`select 'key ' || hex(key_hash) || ' ' || sequence from idempotency_keys order by key_hash`,
 	} {
 		result, err := s.reader.QueryContext(t.Context(), statement)
 		require.NoError(t, err)
@@ -421,4 +422,30 @@ func TestEphemeral_OnlyFirstFrameWritesToDisk(t *testing.T) {
 	}
 	require.Equal(t, before, s.walBytes(t))
 	require.Equal(t, rows, dumpRows(t, s))
+}
+
+// bytesPerKey returns the storage per idempotency key, including indexes.
+func bytesPerKey(t testing.TB, db *sql.DB) (size float64) {
+	t.Helper()
+	require.NoError(t, db.QueryRowContext(t.Context(), `select total(pgsize) / (select count(*) from idempotency_keys)
+		from dbstat where name like 'idempotency_keys%'`).Scan(&size))
+	return size
+}
+
+func TestTransaction_IdempotencyKeysAreSmall(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, Config{Path: tempPath(t)})
+	batch := make([]backlog.Publication, 1000)
+	for i := range batch {
+		batch[i] = backlog.Publication{Stream: backlog.StreamName{Channel: "c"}, IdempotencyKey: fmt.Sprintf("%0100d", i)}
+	}
+	_, err := s.PublishBatch(t.Context(), batch)
+	require.NoError(t, err)
+	require.LessOrEqual(t, bytesPerKey(t, s.reader), 150.0)
+}
+
+// A retry must still find a key that was stored before an upgrade.
+func TestHashKey_Format(t *testing.T) {
+	t.Parallel()
+	require.Equal(t, "26fa6ad464d4bd2276af55ca86893fff", fmt.Sprintf("%x", hashKey(backlog.StreamName{Channel: "c", Scope: "é"}, "key")))
 }

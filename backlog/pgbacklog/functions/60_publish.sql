@@ -44,6 +44,7 @@ declare
   v_stream   int[] := v_locked.frame_stream;
   v_now      timestamptz := clock_timestamp(); -- read after locking, so that timestamps follow sequence order
   v_micros   bigint := _micros(v_now);
+  v_key_hash uuid[];
   v_digest   bytea[];
   v_known    idempotency_keys[];
   v_last_use int[];
@@ -59,11 +60,11 @@ begin
     v_micros := _micros(v_now);
   end if;
   if array_remove(p_key, null) <> '{}' then
-    select k.known, k.last_use,
+    select k.key_hash, k.known, k.last_use,
            array(select case when p_key[i] is not null
                           then _digest(p_payload[i], p_content_type[i], p_event_type[i], p_headers[i], p_seal[i]) end
                    from generate_subscripts(p_key, 1) i)
-      into v_known, v_last_use, v_digest from _find_keys(p_channel, p_scope, p_key, v_stream) k;
+      into v_key_hash, v_known, v_last_use, v_digest from _find_keys(p_channel, p_scope, p_key) k;
   end if;
   r := _number_frames(v_locked.rows, v_stream, p_payload, p_ephemeral, p_seal, p_expected, p_expected_epoch, v_digest,
                       v_known, v_last_use, v_origin, v_now);
@@ -95,8 +96,8 @@ begin
          p_headers[i]::jsonb, v_origin, v_now
     from generate_subscripts(status, 1) i where status[i] = 'stored';
   if v_digest is not null then
-    insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, expires)
-    select p_channel[i], p_scope[i], p_key[i], v_digest[i], epoch[i], sequence[i],
+    insert into idempotency_keys (key_hash, digest, epoch, sequence, expires)
+    select v_key_hash[i], v_digest[i], epoch[i], sequence[i],
            _key_expiry(p_generated_key[i], v_now, (select idempotency_window from settings where only_row))
       from generate_subscripts(status, 1) i where status[i] = 'stored' and p_key[i] is not null;
   end if;
@@ -199,7 +200,8 @@ end $$;
 -- Like _publish for one frame, in 'batch' or 'lane' mode. The multi-row statements in
 -- _publish have a startup cost that exceeds the cost of storing one frame, so this function
 -- handles the common case with single-row statements. It leaves all other cases to
--- _publish.
+-- _publish. Generic plans are forced because a custom plan for a generated key omits the
+-- settings lookup. It looks cheaper, so PostgreSQL would plan the insert on every call.
 create or replace function _publish_one(
   p_mode text, p_lock_timeout_ms int,
   p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text,
@@ -208,7 +210,7 @@ create or replace function _publish_one(
   p_ephemeral boolean default false, p_seal boolean default false,
   out status publish_status, out epoch bigint, out sequence bigint)
 language plpgsql volatile security definer set search_path from current
-  set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
+  set random_page_cost = 0 set enable_seqscan = off set jit = off set plan_cache_mode = force_generic_plan as $$
 declare
   v_ignored text := _begin_publish(p_mode, p_lock_timeout_ms);
   v_locked  record;
@@ -245,8 +247,8 @@ begin
     epoch := s.epoch # v_origin;
     sequence := s.head + 1;
     if p_key is not null then
-      insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, expires)
-      values (p_channel, p_scope, p_key, _digest(p_payload, p_content_type, p_event_type, p_headers, false),
+      insert into idempotency_keys (key_hash, digest, epoch, sequence, expires)
+      values (_key_hash(p_channel, p_scope, p_key), _digest(p_payload, p_content_type, p_event_type, p_headers, false),
               epoch, sequence, _key_expiry(p_generated_key, v_now, (select idempotency_window from settings)))
       on conflict do nothing;
       exit fast_path when not found;

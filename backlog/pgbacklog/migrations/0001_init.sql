@@ -139,17 +139,14 @@ create table late_commits (
 -- say that the table is empty.
 create index late_commits_committed on late_commits (committed) where started <> committed;
 
--- Rows refer to a stream by name rather than by stream_id, so that idempotency keys survive
--- closing, reopening and trimming.
+-- key_hash covers the key and the stream's name. It does not depend on stream_id, so that
+-- idempotency keys survive closing, reopening and trimming.
 create table idempotency_keys (
-  channel  text   collate "C" not null,
-  scope    text   collate "C" not null,
-  key      text   collate "C" not null,
+  key_hash uuid   primary key,
   digest   bytea  not null,
   epoch    bigint not null,
   sequence bigint not null,
-  expires  timestamptz not null,
-  primary key (channel, scope, key)
+  expires  timestamptz not null
 );
 create index idempotency_keys_expires on idempotency_keys (expires);
 

@@ -86,17 +86,14 @@ create table retired_streams (
 create index retired_streams_name on retired_streams (channel, scope);
 create index retired_streams_retired on retired_streams (retired);
 
--- Rows refer to a stream by name rather than by stream_id, so that idempotency keys survive
--- closing, reopening and trimming.
+-- key_hash covers the key and the stream's name. It does not depend on stream_id, so that
+-- idempotency keys survive closing, reopening and trimming.
 create table idempotency_keys (
-  channel  text    not null,
-  scope    text    not null,
-  key      text    not null,
+  key_hash blob    primary key,
   digest   blob    not null,
   epoch    integer not null,
   sequence integer not null,
-  expires  integer not null,
-  primary key (channel, scope, key)
+  expires  integer not null
 ) strict, without rowid;
 create index idempotency_keys_expires on idempotency_keys (expires);
 
