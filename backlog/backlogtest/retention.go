@@ -19,6 +19,8 @@ var retentionLimitTests = []test{
 	{"RetentionAge", testRetentionAge},
 	{"TrimmedAfterGracePeriod", testTrim},
 	{"TrimmingWhilePaging", testTrimWhilePaging},
+	{"ChangesAdvanceTheCleanup", testCleanupSchedule},
+	{"RetentionLag", testRetentionLag},
 }
 
 // The base (the position before the oldest replayable frame) advances with every publish
@@ -163,6 +165,85 @@ func testTrimWhilePaging(h *harness) {
 			after = f.Position
 		}
 	}
+}
+
+// A store may skip a stream until its next cleanup is due. Every change that makes something
+// expire earlier must then advance that cleanup. Each case starts from an idle stream whose
+// cleanup has been scheduled. The grace period stays unchanged, because a change to it makes
+// the store check every stream.
+func testCleanupSchedule(h *harness) {
+	const removed = -1
+	publish := func(s backlog.StreamName) { h.publish(durable(s, "x")) }
+	limit := func(frames uint64) backlog.Policy { return backlog.Policy{Backlog: &frames} }
+	maxAge, shortLived := backlog.Policy{RetentionAge: new(time.Minute)}, backlog.Policy{StreamRetention: new(time.Minute)}
+	setPolicy := func(p backlog.Policy) func(backlog.StreamName) {
+		return func(s backlog.StreamName) {
+			p.Channel = s.Channel
+			h.setPolicy(p)
+		}
+	}
+	closeStream := func(s backlog.StreamName) { h.close(s) }
+	settle := func(s backlog.StreamName) {
+		h.hooks.Age(h.T, h.Store, s, time.Hour)
+		h.hooks.SweepDue(h.T, h.Store)
+	}
+	type steps = []func(backlog.StreamName)
+	for _, tt := range []struct {
+		name       string
+		policy     backlog.Policy
+		steps      steps
+		wantFrames int
+	}{
+		{"publish beyond the backlog", limit(3), steps{publish}, 3},
+		{"batch beyond the backlog", limit(4), steps{func(s backlog.StreamName) { h.publishMany(s, 5) }}, 4},
+		{"publish after a trim", limit(2), steps{publish}, 2},
+		{"publish to an emptied stream", maxAge, steps{publish}, 0},
+		{"close", limit(10), steps{closeStream}, 0},
+		{"reopen", limit(1), steps{closeStream, settle, publish, publish}, 1},
+		{"seal", shortLived, steps{func(s backlog.StreamName) {
+			_, err := h.SealStream(h.context(), s)
+			require.NoError(h, err)
+		}}, removed},
+		{"smaller backlog", limit(10), steps{setPolicy(limit(1))}, 1},
+		{"publish beyond a smaller backlog", limit(10), steps{setPolicy(limit(3)), settle, publish}, 3},
+		{"new age limit", limit(10), steps{setPolicy(maxAge)}, 0},
+		{"shorter stream retention", limit(0), steps{setPolicy(shortLived)}, removed},
+		{"prefix policy", limit(10), steps{func(backlog.StreamName) {
+			h.setPolicy(backlog.Policy{Channel: "prefix", Prefix: true, RetentionAge: new(time.Minute)})
+		}}, 0},
+	} {
+		stream := streamName(tt.name, "s")
+		setPolicy(tt.policy)(stream)
+		h.publishMany(stream, 3)
+		settle(stream)
+		settle(stream)
+		for _, step := range tt.steps {
+			step(stream)
+		}
+		settle(stream)
+		loaded := h.load(allFramesRequest(stream))
+		equal(h, tt.name+": exists", loaded.State.Exists, tt.wantFrames != removed)
+		equal(h, tt.name+": frames", len(loaded.Frames), max(0, tt.wantFrames))
+	}
+}
+
+func testRetentionLag(h *harness) {
+	lag := func() time.Duration {
+		lag, err := h.Store.(interface {
+			RetentionLag(context.Context) (time.Duration, error)
+		}).RetentionLag(h.context())
+		require.NoError(h, err)
+		return lag
+	}
+	stream := streamName("lag")
+	h.setBounds(backlog.Bounds{Backlog: 10, RetentionAge: time.Hour})
+	h.publish(durable(stream, "x"))
+	h.hooks.SweepDue(h.T, h.Store)
+	equal(h, "lag before the frame expires", lag(), 0)
+	h.hooks.Age(h.T, h.Store, stream, 3*time.Hour)
+	equal(h, "lag after the frame has expired", lag().Round(time.Hour), 2*time.Hour)
+	h.hooks.SweepDue(h.T, h.Store)
+	equal(h, "lag after the sweep", lag(), 0)
 }
 
 var closingTests = []test{

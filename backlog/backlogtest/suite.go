@@ -25,6 +25,8 @@ type Hooks struct {
 	// period. Normally the store keeps such data a little longer so that running
 	// subscriptions can finish reading it.
 	Sweep func(t *testing.T, s backlog.Store)
+	// SweepDue is like Sweep, but respects the grace period.
+	SweepDue func(t *testing.T, s backlog.Store)
 	// Age makes a stream, its frames and its idempotency keys older by d.
 	Age func(t *testing.T, s backlog.Store, stream backlog.StreamName, d time.Duration)
 	// AgeTasks moves the timestamps of all tasks back by d.

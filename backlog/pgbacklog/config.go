@@ -81,7 +81,7 @@ type Config struct {
 	// ConnectTimeout bounds one attempt to connect when the URL has no
 	// connect_timeout; default 5 s.
 	ConnectTimeout time.Duration
-	// JanitorInterval is the minimum time between cleanup sweeps; default 5 s.
+	// JanitorInterval is the pause after a cleanup sweep that left no work; default 5 s.
 	JanitorInterval time.Duration
 
 	// TaskRetention is how long completed and canceled tasks are kept, and

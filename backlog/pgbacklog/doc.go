@@ -28,7 +28,8 @@
 // Each read uses the retention policies to decide which frames can be replayed. Older frames
 // are kept for a grace period so that replays in progress can finish. Busy streams are
 // trimmed as part of publishing. Other streams are trimmed by the janitor, a background job
-// that runs on one replica at a time.
+// that runs on one replica at a time. Each stream has an indexed time of its next cleanup, so
+// the janitor reads only the streams that are due; see functions/45_cleanup.sql.
 //
 // # Lifecycle
 //

@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
-	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -19,18 +19,12 @@ import (
 const (
 	sweepDeleteBatch  = 2000
 	sweepRetiredBatch = 16
-	sweepPageSize     = 1000 // streams scanned per statement
-	sweepTrimBatch    = 16   // streams trimmed by one transaction
-	sweepRemoveBatch  = 256
+	sweepStreamBatch  = 32
+	rescanBatch       = 250
 )
 
-// idleRatio is the minimum ratio of idle time to sweep time. It keeps the janitor busy less
-// than 5% of the time, regardless of the number of streams. The limit does not apply to
-// deleting idempotency keys, which must keep pace with publishers.
-const idleRatio = 20
-
 type janitorStatements struct {
-	lock, keys, lateCommits, retired, candidates, trim, removeStreams, tasks, deadLetters string
+	lock, keys, lateCommits, retired, rescan, streams, lag, tasks, deadLetters string
 }
 
 // janitorLockSQL allows one janitor per schema at a time.
@@ -86,62 +80,35 @@ removed as (
   delete from fanfare.retired_streams t using retired r where t.stream_id = r.stream_id and r.floor + 1000 >= r.head)
 select count(*) from retired`
 
-// streamExpiredSQL is a condition that is true if stream s is sealed or empty, and has
-// been idle for the stream retention of policy p.
-const streamExpiredSQL = `(s.sealed or s.floor = s.head) and coalesce(s.closed_at, s.updated) < clock_timestamp() - p.stream_retention
-  - case when s.ephemeral and not s.sealed then fanfare._last_used_update_interval() else '0' end`
+const (
+	rescanSQL       = `select fanfare._rescan_streams($1::int)`
+	sweepStreamsSQL = `select resume_at, more from fanfare._clean_streams($1::int, $2::timestamptz)`
+)
 
-// sweepCandidatesSQL scans a page of streams in primary key order and labels each:
-//   - 'remove' if it has expired
-//   - 'trim' if its oldest frame is past the grace period and is outside the backlog,
-//     too old or in a closed stream
-//   - 'none' otherwise
-//
-// A cheap condition guards the subquery that looks up the oldest frame. That condition can
-// evaluate to null, because closed_at is null for an open stream. IS TRUE turns the null
-// into false, so that PostgreSQL skips the subquery.
-const sweepCandidatesSQL = `
-with page as materialized (
-  select s.* from fanfare.streams s
-   where (s.channel, s.scope) > ($1::text, $2::text)
-   order by s.channel, s.scope limit $3::int)
-select s.channel, s.scope,
-       case when ` + streamExpiredSQL + ` then 'remove'
-            when s.floor < s.head
-             and (s.head - p.backlog > s.floor or s.closed_at < t.now - (select grace from fanfare.settings) or p.retention_age is not null) is true
-             and (select f.created < t.now - (select grace from fanfare.settings)
-                         and (s.head - p.backlog > s.floor or s.closed_at < t.now - (select grace from fanfare.settings) or f.created < t.now - p.retention_age)
-                    from fanfare.channel_frames f
-                   where f.stream_id = s.stream_id and f.sequence > s.floor order by f.sequence limit 1)
-            then 'trim'
-            else 'none' end
-  from page s cross join (select clock_timestamp() as now) t
-  cross join lateral fanfare._policy(s.channel) p
- order by s.channel, s.scope`
+// retentionLagSQL ignores streams that are being published to. Such a stream can be locked
+// whenever the janitor reaches it, and its publishers trim it instead.
+const retentionLagSQL = `
+select greatest('0', now() - least(
+  (select cleanup_at from fanfare.streams
+    where cleanup_at < now() and updated < now() - interval '5 seconds' order by cleanup_at limit 1),
+  (select min(not_before) from fanfare.retention_rescans),
+  (select min(retired) from fanfare.retired_streams) + (select grace from fanfare.settings)))`
 
-// trimSQL trims the given streams, skipping locked ones, and returns the number of deleted
-// frames. It looks up each stream with a LATERAL subquery, because the planner might
-// implement an ordinary join as a full table scan.
-const trimSQL = `
-select coalesce(sum(fanfare._trim(c.channel, c.scope)), 0)::bigint
-  from unnest($1::text[], $2::text[]) c(channel, scope)
- cross join lateral (select from fanfare.streams s where s.channel = c.channel and s.scope = c.scope for no key update skip locked) l`
-
-// removeStreamsSQL deletes the given streams if they are unlocked and still expired. It leaves
-// the frames of sealed streams to sweepRetired, so that readers never see a partly deleted stream.
-const removeStreamsSQL = `
-with removed as (
- delete from fanfare.streams
-  where ctid = any (array(
-   select l.ctid from unnest($1::text[], $2::text[]) c(channel, scope)
-    cross join lateral fanfare._policy(c.channel) p
-    cross join lateral (
-      select s.ctid from fanfare.streams s
-       where s.channel = c.channel and s.scope = c.scope and ` + streamExpiredSQL + `
-         for update skip locked) l))
- returning *)
-insert into fanfare.retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired)
-select stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, now() from removed where floor < head`
+// RetentionLag returns how long the oldest pending cleanup of a stream has been due, or 0
+// if none is due. The value covers the whole schema.
+func (s *Store) RetentionLag(ctx context.Context) (time.Duration, error) {
+	var lag time.Duration
+	err := retryRead(func() error {
+		var batch pgx.Batch
+		batch.Queue(plannerSettingsSQL)
+		batch.Queue(s.sql.janitor.lag).QueryRow(func(row pgx.Row) error { return row.Scan(&lag) })
+		return s.pagePool.SendBatch(ctx, &batch).Close()
+	})
+	if err != nil {
+		return 0, readError(ctx, "read retention lag", err)
+	}
+	return lag, nil
+}
 
 // sweepTasksSQL deletes up to $1 tasks that have been in state $2 for longer than their
 // retention. The redundant IN condition lets the planner use a partial index.
@@ -171,6 +138,8 @@ type janitor struct {
 	schema   string
 	interval time.Duration
 	logger   *slog.Logger
+	// unfinished is set when a step of a sweep runs out of time; see repeatInTx.
+	unfinished atomic.Bool
 }
 
 func newJanitor(pool *pgxpool.Pool, sql statements, cfg Config) *janitor {
@@ -182,15 +151,8 @@ func (j *janitor) run(ctx context.Context) error {
 	// Jitter keeps replicas that start together from sweeping together.
 	delay := rand.N(j.interval)
 	lastSweepFailed := false
-	var idleUntil time.Time
-	for ; sleep(ctx, delay); delay = j.interval {
-		err := j.sweepKeys(ctx)
-		if start := time.Now(); start.After(idleUntil) {
-			err = j.sweep(ctx)
-			idleUntil = time.Now().Add(idleRatio * time.Since(start))
-		} else if err == nil || errors.Is(err, errJanitorLockHeld) {
-			continue // only a successful full sweep may reset lastSweepFailed
-		}
+	for sleep(ctx, delay) {
+		err := j.sweep(ctx)
 		if ctx.Err() != nil {
 			return nil
 		}
@@ -199,6 +161,10 @@ func (j *janitor) run(ctx context.Context) error {
 			j.logger.Warn("failed to remove expired frames and keys; will retry", "schema", j.schema, "error", err)
 		}
 		lastSweepFailed = err != nil
+		delay = j.interval
+		if j.unfinished.Swap(false) && err == nil {
+			delay = 0
+		}
 	}
 	return nil
 }
@@ -217,8 +183,8 @@ func sleep(ctx context.Context, d time.Duration) bool {
 
 var errJanitorLockHeld = errors.New("another replica holds the janitor lock")
 
-// sweep performs all pending cleanup in small transactions. It returns early if another
-// replica is sweeping.
+// sweep performs pending cleanup in small transactions. It returns early if another replica
+// is sweeping.
 func (j *janitor) sweep(ctx context.Context) error {
 	for _, step := range []struct {
 		label string
@@ -227,6 +193,7 @@ func (j *janitor) sweep(ctx context.Context) error {
 		{"remove idempotency keys", j.sweepKeys},
 		{"remove expired records of long transactions", func(ctx context.Context) error { return j.deleteInBatches(ctx, j.sql.lateCommits) }},
 		{"remove retired epochs", j.sweepRetired},
+		{"apply changed retention limits", j.rescanStreams},
 		{"trim and remove streams", j.sweepStreams},
 		{"remove finished tasks", j.sweepTasks},
 		{"remove dead letters", func(ctx context.Context) error { return j.deleteInBatches(ctx, j.sql.deadLetters) }},
@@ -275,90 +242,29 @@ func (j *janitor) sweepRetired(ctx context.Context) error {
 	})
 }
 
-func (j *janitor) sweepStreams(ctx context.Context) error {
-	var page streamPage
-	for more := true; more; more = page.count == sweepPageSize {
-		err := j.repeatInTx(ctx, func(tx pgx.Tx) (_ bool, err error) {
-			page, err = j.findCandidates(ctx, tx, page.last)
-			return false, err
-		})
-		if err != nil {
-			return err
-		}
-		if err := j.cleanPage(ctx, page); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// streamPage is one page of sweepCandidatesSQL results.
-type streamPage struct {
-	count            int
-	last             backlog.StreamName
-	toTrim, toRemove []backlog.StreamName
-}
-
-func (j *janitor) findCandidates(ctx context.Context, tx pgx.Tx, after backlog.StreamName) (streamPage, error) {
-	var page streamPage
-	var name backlog.StreamName
-	var action string
-	// ForEachRow also returns any error from Query.
-	rows, _ := tx.Query(ctx, j.sql.candidates, after.Channel, after.Scope, sweepPageSize)
-	_, err := pgx.ForEachRow(rows, []any{&name.Channel, &name.Scope, &action}, func() error {
-		page.count++
-		page.last = name
-		switch action {
-		case "trim":
-			page.toTrim = append(page.toTrim, name)
-		case "remove":
-			page.toRemove = append(page.toRemove, name)
-		}
-		return nil
+func (j *janitor) rescanStreams(ctx context.Context) error {
+	return j.repeatInTx(ctx, func(tx pgx.Tx) (more bool, err error) {
+		err = tx.QueryRow(ctx, j.sql.rescan, rescanBatch).Scan(&more)
+		return more, err
 	})
-	return page, err
 }
 
-func (j *janitor) cleanPage(ctx context.Context, page streamPage) error {
-	for names := range slices.Chunk(page.toTrim, sweepTrimBatch) {
-		channels, scopes := nameArrays(names)
-		err := j.repeatInTx(ctx, func(tx pgx.Tx) (bool, error) {
-			var deleted int64
-			err := tx.QueryRow(ctx, j.sql.trim, channels, scopes).Scan(&deleted)
-			return deleted > 0, err
-		})
-		if err != nil {
-			return err
-		}
-	}
-	for names := range slices.Chunk(page.toRemove, sweepRemoveBatch) {
-		channels, scopes := nameArrays(names)
-		err := j.repeatInTx(ctx, func(tx pgx.Tx) (bool, error) {
-			_, err := tx.Exec(ctx, j.sql.removeStreams, channels, scopes)
-			return false, err
-		})
-		if err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// nameArrays turns names into two arrays for unnest.
-func nameArrays(names []backlog.StreamName) (channels, scopes []string) {
-	for _, n := range names {
-		channels = append(channels, n.Channel)
-		scopes = append(scopes, n.Scope)
-	}
-	return channels, scopes
+func (j *janitor) sweepStreams(ctx context.Context) error {
+	var resumeAt time.Time
+	return j.repeatInTx(ctx, func(tx pgx.Tx) (more bool, err error) {
+		err = tx.QueryRow(ctx, j.sql.streams, sweepStreamBatch, resumeAt).Scan(&resumeAt, &more)
+		return more, err
+	})
 }
 
 // repeatInTx calls fn until it returns false, each time in a new transaction under the
-// janitor lock.
+// janitor lock. It stops after j.interval, so that one kind of cleanup cannot starve the
+// others. The next sweep then starts without a pause.
 func (j *janitor) repeatInTx(ctx context.Context, fn func(pgx.Tx) (more bool, err error)) error {
 	// Under READ COMMITTED a concurrently updated row is rechecked instead of causing a
 	// serialization failure.
 	options := pgx.TxOptions{BeginQuery: "begin isolation level read committed read write; " + plannerSettingsSQL}
+	start := time.Now()
 	for more := true; more; {
 		err := pgx.BeginTxFunc(ctx, j.pool, options, func(tx pgx.Tx) error {
 			var acquired bool
@@ -374,6 +280,10 @@ func (j *janitor) repeatInTx(ctx context.Context, fn func(pgx.Tx) (more bool, er
 		})
 		if err != nil {
 			return err
+		}
+		if more && time.Since(start) > j.interval {
+			j.unfinished.Store(true)
+			break
 		}
 	}
 	return nil

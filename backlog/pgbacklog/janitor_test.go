@@ -51,7 +51,7 @@ func (s *testStore) countRows(t *testing.T, table string) int {
 func TestJanitor_SweepsInBatches(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	const streams = sweepPageSize + 500
+	const streams = 2*rescanBatch + 20
 	s.fillStreams(t, "many", streams, 2)
 	s.fillStreams(t, "long", 1, 5000) // more rows than one trim deletes
 	execute(t, s.url, `insert into fanfare.idempotency_keys select gen_random_uuid(), '', 1, n, now() - interval '2 days' from generate_series(1, $1::int) n`, 2*sweepDeleteBatch+5)
@@ -102,6 +102,48 @@ func TestJanitor_SkipsLockedStreams(t *testing.T) {
 	s.sweepWithoutGrace(t)
 	s.sweepWithoutGrace(t)
 	require.Zero(t, s.countRows(t, "streams"))
+}
+
+// A stream that is locked while the janitor applies a policy change must not miss the change.
+func TestJanitor_RescansLockedStreamLater(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	s.fillStreams(t, "c", 2, 10)
+	s.execute(t, `update fanfare.settings set grace = '0'`)
+	require.NoError(t, s.janitor.sweep(t.Context()))
+	lockHolder := pgtest.Dial(t, s.url)
+	lockStreams(t, lockHolder, "0")
+	s.execute(t, `select fanfare.set_policy('c', backlog => 1)`)
+	require.NoError(t, s.janitor.sweep(t.Context()))
+	require.Equal(t, 10+1, s.countRows(t, "channel_frames"))
+	pgtest.Exec(t, lockHolder, "commit")
+	testenv.Eventually(t, "both streams to be trimmed", func() bool {
+		require.NoError(t, s.janitor.sweep(t.Context()))
+		return s.countRows(t, "channel_frames") == 2
+	})
+}
+
+// A change to the indexed column cleanup_at would prevent a heap-only tuple (HOT) update.
+func TestPublish_LeavesCleanupScheduleAlone(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	s.execute(t, `select fanfare.set_policy('c', retention_age => '1 hour')`)
+	s.fillStreams(t, "c", 2, 1)
+	require.NoError(t, s.janitor.sweep(t.Context()))
+	s.fillStreams(t, "c", 2, 100)
+	mustPublish(t, s.Store, publication("0", "x"))
+	require.Equal(t, 2, s.countRows(t, "streams where cleanup_at > now()"))
+}
+
+// A sweep that runs out of time must continue without waiting for the next interval.
+func TestJanitor_LimitsTimePerStep(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	s.fillStreams(t, "c", 2*sweepStreamBatch, 1)
+	j := newJanitor(s.publishPool, s.sql, Config{JanitorInterval: time.Nanosecond}.withDefaults())
+	require.NoError(t, j.sweep(t.Context()))
+	require.Equal(t, sweepStreamBatch, s.countRows(t, "streams where cleanup_at is not null"))
+	require.True(t, j.unfinished.Load())
 }
 
 func TestJanitor_OnePerSchema(t *testing.T) {
@@ -161,7 +203,7 @@ func TestTrim_GraceLimits(t *testing.T) {
 	}
 }
 
-// If a stream is published to after the janitor has found it expired, the janitor must not
+// If a stream is published to after the janitor has scheduled its removal, the janitor must not
 // delete it.
 func TestJanitor_RechecksBeforeRemoving(t *testing.T) {
 	t.Parallel()
@@ -171,16 +213,11 @@ func TestJanitor_RechecksBeforeRemoving(t *testing.T) {
 	used, idle := ephemeral(publication("used", "x")), ephemeral(publication("idle", "x"))
 	for _, p := range []backlog.Publication{used, idle} {
 		mustPublish(t, s.Store, p)
+		require.NoError(t, s.janitor.sweep(t.Context()))
 		s.backdate(t, p.Stream, time.Hour+backlog.LastUsedUpdateInterval)
 	}
-	tx, err := s.publishPool.Begin(t.Context())
-	require.NoError(t, err)
-	page, err := s.janitor.findCandidates(t.Context(), tx, backlog.StreamName{})
-	require.NoError(t, tx.Rollback(t.Context()))
-	require.NoError(t, err)
-	require.Len(t, page.toRemove, 2)
 	mustPublish(t, s.Store, used)
-	require.NoError(t, s.janitor.cleanPage(t.Context(), page))
+	require.NoError(t, s.janitor.sweep(t.Context()))
 	require.Equal(t, "used", query[string](t, s.url, `select string_agg(scope, ',') from fanfare.streams`))
 }
 
@@ -215,7 +252,7 @@ func TestTrim_KeepsFramesOfLongTransaction(t *testing.T) {
 			// Make the transaction appear to have started an hour ago.
 			s.execute(t, `update fanfare.settings set grace = '10 minutes';
 				update fanfare.channel_frames set created = created - interval '1 hour';
-				update fanfare.streams set closed_at = closed_at - interval '1 hour';
+				update fanfare.streams set closed_at = closed_at - interval '1 hour', cleanup_at = now();
 				update fanfare.retired_streams set retired = retired - interval '1 hour';
 				update fanfare.late_commits set started = started - interval '1 hour'`)
 			require.NoError(t, s.janitor.sweep(t.Context()))

@@ -289,7 +289,7 @@ func (s *testStore) sweepWithoutGrace(t *testing.T) {
 func (s *testStore) backdate(t *testing.T, stream backlog.StreamName, d time.Duration) {
 	t.Helper()
 	s.execute(t, `
-		with s as (update fanfare.streams set created = created - $3::interval, updated = updated - $3, closed_at = closed_at - $3
+		with s as (update fanfare.streams set created = created - $3::interval, updated = updated - $3, closed_at = closed_at - $3, cleanup_at = cleanup_at - $3
 		            where channel = $1 and scope = $2 returning stream_id),
 		l as (update fanfare.late_commits set started = started - $3, committed = committed - $3 where channel = $1 and scope = $2),
 		k as (update fanfare.idempotency_keys set expires = expires - $3

@@ -23,8 +23,8 @@ func TestRecurringQueries_AreCheap(t *testing.T) {
 	const (
 		rows    = 5000
 		fillSQL = `
-			with s as (insert into fanfare.streams (channel, scope, stream_id, epoch, head, head_origin, floor_origin, created, updated)
-			           select 'filler', n, n, n, 1, 0, 0, now(), now() from generate_series(1, $1::int) n),
+			with s as (insert into fanfare.streams (channel, scope, stream_id, epoch, head, head_origin, floor_origin, created, updated, cleanup_at)
+			           select 'filler', n, n, n, 1, 0, 0, now(), now(), now() + '1 day' from generate_series(1, $1::int) n),
 			f as (insert into fanfare.channel_frames select n, 1, gen_random_uuid(), '', 0, '', '', null, 0, now() from generate_series(1, $1) n),
 			r as (insert into fanfare.retired_streams select -n, 'filler', n, n, 0, 0, 0, 0, now(), now() + '1 day' from generate_series(1, $1) n),
 			w as (insert into fanfare.tasks (channel, group_name, unique_key) select 'c', 'g', n from generate_series(1, $1) n),
@@ -57,12 +57,10 @@ func TestRecurringQueries_AreCheap(t *testing.T) {
 			testenv.Eventually(t, "the backends to exit", func() bool {
 				return query[int](t, s.url, `select count(*) from pg_stat_activity where datname = current_database()`) == 1
 			})
-			// Fewer rows must have been read from each table than one full scan would read. However,
-			// the janitor (background cleanup) reads every stream once and looks up each stream's
-			// policy. The check therefore doubles the limit for the streams table and skips the
-			// policies table.
+			// Fewer rows must have been read from each table than one full scan would read. The
+			// check skips the policies table, in which each listed stream's policy is looked up.
 			assert.Empty(t, query[[]string](t, s.url, `select array(select concat_ws(' ', relname, seq_tup_read, idx_tup_fetch) from pg_stat_user_tables
-				where relname <> 'policies' and seq_tup_read + idx_tup_fetch >= $1 * case relname when 'streams' then 2 else 1 end)`, rows), "too many rows were read from these tables")
+				where relname <> 'policies' and seq_tup_read + idx_tup_fetch >= $1)`, rows), "too many rows were read from these tables")
 		})
 	}
 }
@@ -91,6 +89,8 @@ func (s *testStore) runRecurringQueries(t *testing.T) {
 	}
 	s.runTaskQueries(t)
 	_, err = s.TaskSummary(ctx)
+	require.NoError(t, err)
+	_, err = s.RetentionLag(ctx)
 	require.NoError(t, err)
 	require.NoError(t, s.Ping(ctx))
 	require.NoError(t, closeStream(ctx, s.Store, "a"))

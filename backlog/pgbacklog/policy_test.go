@@ -430,9 +430,9 @@ func TestPolicy_LookupUsesIndex(t *testing.T) {
 		sql  string
 		args []any
 	}{
-		"load":               {s.sql.load, loadArguments(requests)},
-		"list":               {s.sql.listAll, []any{"", "", 1000}},
-		"cleanup candidates": {s.sql.janitor.candidates, []any{"", "", sweepPageSize}},
+		"load":             {s.sql.load, loadArguments(requests)},
+		"list":             {s.sql.listAll, []any{"", "", 1000}},
+		"cleanup schedule": {`select c.* from fanfare.streams s, fanfare._cleanup_schedule(s, '0') c`, nil},
 	} {
 		rows := countPolicyRowsRead(t, s.url, statement.sql, statement.args)
 		// The limit allows for a few rows per stream, plus one full scan in which the
@@ -447,6 +447,7 @@ func countPolicyRowsRead(t *testing.T, url, sql string, args []any) int {
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
 	conn := pgtest.Dial(t, url)
+	pgtest.Exec(t, conn, "set search_path = fanfare")
 	rows, _ := conn.Query(ctx, "explain (analyze, format json) "+sql, args...)
 	plans, err := pgx.CollectRows(rows, pgx.RowTo[[]struct{ Plan planNode }])
 	require.NoError(t, err)

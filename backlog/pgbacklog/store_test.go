@@ -526,7 +526,8 @@ func TestStore_Conformance(t *testing.T) {
 		return openStoreOn(t, Config{URL: url, Schema: schema})
 	}
 	hooks := backlogtest.Hooks{
-		Sweep: func(t *testing.T, s backlog.Store) { s.(*testStore).sweepWithoutGrace(t) },
+		Sweep:    func(t *testing.T, s backlog.Store) { s.(*testStore).sweepWithoutGrace(t) },
+		SweepDue: func(t *testing.T, s backlog.Store) { require.NoError(t, s.(*testStore).janitor.sweep(t.Context())) },
 		Age: func(t *testing.T, s backlog.Store, stream backlog.StreamName, d time.Duration) {
 			s.(*testStore).backdate(t, stream, d)
 		},

@@ -28,7 +28,8 @@ func runSuite(t *testing.T, config func(t *testing.T) Config) {
 }
 
 var suiteHooks = backlogtest.Hooks{
-	Sweep: func(t *testing.T, s backlog.Store) { s.(*runningStore).sweepAfterGrace(t) },
+	Sweep:    func(t *testing.T, s backlog.Store) { s.(*runningStore).sweepAfterGrace(t) },
+	SweepDue: func(t *testing.T, s backlog.Store) { s.(*runningStore).sweep(t) },
 	Age: func(t *testing.T, s backlog.Store, stream backlog.StreamName, d time.Duration) {
 		s.(*runningStore).backdate(t, stream, d)
 	},

@@ -166,8 +166,9 @@ func query[T any](t *testing.T, s *runningStore, statement string, args ...any) 
 func (s *runningStore) sweep(t *testing.T) {
 	t.Helper()
 	j := &janitor{store: s.Store, sleep: func(ctx context.Context, _ time.Duration) bool { return ctx.Err() == nil }}
-	require.NoError(t, j.sweepKeys(t.Context()))
-	require.NoError(t, j.sweep(t.Context()))
+	for _, step := range sweepSteps {
+		require.NoError(t, step.run(j, t.Context()), step.name)
+	}
 }
 
 // sweepAfterGrace is like sweep, but also deletes the expired frames that are normally
@@ -186,7 +187,7 @@ func (s *runningStore) backdate(t *testing.T, stream backlog.StreamName, d time.
 	micros := d.Microseconds()
 	s.execute(t, `update channel_frames set created = created - ? where stream_id = (select stream_id from streams where channel = ? and scope = ?)`,
 		micros, stream.Channel, stream.Scope)
-	s.execute(t, `update streams set created = created - ?1, updated = updated - ?1, closed_at = closed_at - ?1 where channel = ?2 and scope = ?3`,
+	s.execute(t, `update streams set created = created - ?1, updated = updated - ?1, closed_at = closed_at - ?1, cleanup_at = cleanup_at - ?1 where channel = ?2 and scope = ?3`,
 		micros, stream.Channel, stream.Scope)
 	hash := hashKey(stream, "")
 	s.execute(t, `update idempotency_keys set expires = expires - ? where substr(key_hash, 1, 2) = ?`, micros, hash[:2])

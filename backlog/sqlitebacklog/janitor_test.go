@@ -46,7 +46,7 @@ func TestJanitor_MultipleBatches(t *testing.T) {
 	t.Parallel()
 	testenv.Integration(t)
 	s := openRunning(t, Config{Path: MemoryPath})
-	const streams = scanPageSize + 20
+	const streams = 2*rescanBatchSize + 20
 	s.publishToStreams(t, "many", streams, 1)
 	s.publishToStreams(t, "many", 3*trimBatchSize, 1)
 	s.publishToStreams(t, "long", 1, 2*int(sweepBudget.frames)+5)
@@ -276,8 +276,8 @@ func TestJanitor_ExpiryTimes(t *testing.T) {
 	}
 }
 
-// A stream that is used between the janitor's scan and its delete must be kept.
-func TestJanitor_KeepsStreamUsedDuringSweep(t *testing.T) {
+// A stream that is used after its removal was scheduled must be kept.
+func TestJanitor_RechecksBeforeRemoving(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, fileConfig(t))
 	s.setPolicy(t, backlog.Policy{Prefix: true, StreamRetention: new(time.Hour)})
@@ -290,13 +290,10 @@ func TestJanitor_KeepsStreamUsedDuringSweep(t *testing.T) {
 	}
 	for _, p := range []backlog.Publication{used, idle} {
 		publish(p)
+		s.sweep(t)
 		s.backdate(t, p.Stream, time.Hour+backlog.LastUsedUpdateInterval)
 	}
-	j := &janitor{store: s.Store, sleep: func(context.Context, time.Duration) bool { return true }}
-	page, err := j.scanCandidates(t.Context(), backlog.StreamName{})
-	require.NoError(t, err)
-	require.Len(t, page.toRemove, 2)
 	publish(used)
-	require.NoError(t, j.remove(t.Context(), page.toRemove))
+	s.sweep(t)
 	require.Equal(t, "used", query[string](t, s, "select group_concat(scope) from streams"))
 }

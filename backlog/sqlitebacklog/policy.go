@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"reflect"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -117,6 +118,9 @@ func (s *Store) SetPolicy(ctx context.Context, p backlog.Policy, reset ...string
 		p = oldPolicies[i].Without(reset...).Merge(p)
 	}
 	newPolicies := withPolicy(oldPolicies, p)
+	if reflect.DeepEqual(newPolicies, oldPolicies) {
+		return nil // avoids a rescan of the streams
+	}
 	if len(newPolicies) > max(len(oldPolicies), backlog.MaxPolicies) {
 		return backlog.ErrTooManyPolicies
 	}
@@ -179,10 +183,15 @@ const (
 	policiesSQL     = `select channel, prefix, backlog, retention_age, stream_retention from policies order by channel, prefix`
 	deletePolicySQL = `delete from policies where channel = ?1 and prefix = ?2`
 	setPolicySQL    = `replace into policies (channel, prefix, backlog, retention_age, stream_retention) values (?1, ?2, ?3, ?4, ?5)`
+	// requestRescanSQL covers the streams of a channel or prefix. Names contain no control characters.
+	requestRescanSQL = `insert or ignore into retention_rescans (from_channel, to_channel) values (?1, ?1 || iif(?2, x'ff', x'01'))`
 )
 
 // writePolicy stores or removes a policy in the caller's transaction.
 func writePolicy(ctx context.Context, conn *sql.Conn, p backlog.Policy) error {
+	if _, err := conn.ExecContext(ctx, requestRescanSQL, p.Channel, p.Prefix); err != nil {
+		return err
+	}
 	if !p.HasBounds() {
 		_, err := conn.ExecContext(ctx, deletePolicySQL, p.Channel, p.Prefix)
 		return err

@@ -91,7 +91,8 @@ func TestQueries_AvoidScansAndSorts(t *testing.T) {
 		"framesSQL":              framesSQL,
 		"listAllSQL":             listAllSQL,
 		"listChannelSQL":         listChannelSQL,
-		"sweepCandidatesSQL":     sweepCandidatesSQL,
+		"dueStreamsSQL":          dueStreamsSQL,
+		"rescanPageSQL":          rescanPageSQL,
 		"sweepKeysSQL":           sweepKeysSQL,
 		"firstUnexpiredSQL":      firstUnexpiredSQL,
 		"deleteFramesSQL":        deleteFramesSQL,
@@ -107,7 +108,8 @@ func TestQueries_AvoidScansAndSorts(t *testing.T) {
 			var step string
 			require.NoError(t, rows.Scan(&id, &parent, &unused, &step))
 			// Scanning j is allowed: it is the json_each table that holds the query arguments.
-			if strings.HasPrefix(step, "SCAN") && !strings.HasPrefix(step, "SCAN j VIRTUAL TABLE") || strings.Contains(step, "TEMP B-TREE") {
+			// The settings table has one row.
+			if strings.HasPrefix(step, "SCAN") && step != "SCAN settings" && !strings.HasPrefix(step, "SCAN j VIRTUAL TABLE") || strings.Contains(step, "TEMP B-TREE") {
 				t.Errorf("query %q scans or sorts: %s", name, step)
 			}
 		}

@@ -20,11 +20,11 @@ type readState struct {
 
 // readStatements are prepared once per read connection.
 type readStatements struct {
-	streams, retired, oldestUnexpired, origins         *sql.Stmt
-	newestSizes, oldestSizes, frames                   *sql.Stmt
-	listAll, listChannel, sweepCandidates, grace, ping *sql.Stmt
-	taskGroup, listTasks, listGroupTasks, listGroups   *sql.Stmt
-	nextGroupDue, lastDeadTaskTime                     *sql.Stmt
+	streams, retired, oldestUnexpired, origins       *sql.Stmt
+	newestSizes, oldestSizes, frames                 *sql.Stmt
+	listAll, listChannel, retentionLag, ping         *sql.Stmt
+	taskGroup, listTasks, listGroupTasks, listGroups *sql.Stmt
+	nextGroupDue, lastDeadTaskTime                   *sql.Stmt
 }
 
 // initReads prepares the read statements and loads policies. The schema must be migrated
@@ -37,8 +37,7 @@ func (s *Store) initReads(ctx context.Context) error {
 	}{
 		{&r.streams, streamsSQL}, {&r.retired, retiredSQL}, {&r.oldestUnexpired, oldestUnexpiredSQL}, {&r.origins, originsSQL},
 		{&r.newestSizes, newestSizesSQL}, {&r.oldestSizes, oldestSizesSQL}, {&r.frames, framesSQL},
-		{&r.listAll, listAllSQL}, {&r.listChannel, listChannelSQL}, {&r.sweepCandidates, sweepCandidatesSQL},
-		{&r.grace, selectGraceSQL}, {&r.ping, pingSQL},
+		{&r.listAll, listAllSQL}, {&r.listChannel, listChannelSQL}, {&r.retentionLag, oldestCleanupSQL}, {&r.ping, pingSQL},
 		{&r.taskGroup, taskGroupSQL}, {&r.listTasks, listTasksSQL}, {&r.listGroupTasks, listGroupTasksSQL}, {&r.listGroups, listGroupsSQL},
 		{&r.nextGroupDue, nextGroupDueSQL}, {&r.lastDeadTaskTime, lastDeadTaskTimeSQL},
 	} {

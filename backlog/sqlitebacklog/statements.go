@@ -11,11 +11,13 @@ import (
 
 const (
 	selectStreamSQL = `select stream_id, epoch, previous_epoch, head, head_origin, floor, floor_origin, closed, ever_closed, ephemeral,
-		stored_bytes, created, updated, closed_at, sealed from streams where channel = ? and scope = ?`
+		stored_bytes, created, updated, closed_at, sealed, cleanup_head from streams where channel = ? and scope = ?`
 	insertStreamSQL = `insert into streams (stream_id, epoch, previous_epoch, head, head_origin, floor, floor_origin, closed, ever_closed, ephemeral,
-		stored_bytes, created, updated, closed_at, sealed, channel, scope) values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)`
+		stored_bytes, created, updated, closed_at, sealed, cleanup_at, channel, scope) values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)`
+	// updateStreamSQL also makes the stream due for cleanup.
 	updateStreamSQL = `update streams set stream_id = ?, epoch = ?, previous_epoch = ?, head = ?, head_origin = ?, floor = ?, floor_origin = ?,
-		closed = ?, ever_closed = ?, ephemeral = ?, stored_bytes = ?, created = ?, updated = ?, closed_at = ?, sealed = ? where channel = ? and scope = ?`
+		closed = ?, ever_closed = ?, ephemeral = ?, stored_bytes = ?, created = ?, updated = ?, closed_at = ?, sealed = ?,
+		cleanup_at = min(coalesce(cleanup_at, ?16), ?16), cleanup_head = 9223372036854775807 where channel = ? and scope = ?`
 	// advanceStreamSQL replaces updateStreamSQL in the common case where a transaction only
 	// appends frames.
 	advanceStreamSQL = `update streams set head = ?, head_origin = ?, stored_bytes = ?, updated = ? where channel = ? and scope = ?`

@@ -78,8 +78,9 @@ func (s *Store) Run(ctx context.Context) error {
 	}
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.runCommitter(ctx) })
-	g.Go(func() error { return s.runJanitor(ctx, (*janitor).sweep) })
-	g.Go(func() error { return s.runJanitor(ctx, (*janitor).sweepKeys) })
+	for _, step := range sweepSteps {
+		g.Go(func() error { return s.runJanitor(ctx, step) })
+	}
 	return g.Wait()
 }
 
@@ -139,7 +140,7 @@ type Config struct {
 	// ReadConns limits concurrent ReadPage calls. Other reads use separate connections.
 	// It is ignored for an in-memory database, which has one connection. Default 4.
 	ReadConns int
-	// JanitorInterval is the delay between retention sweeps. Default 30 s.
+	// JanitorInterval is the delay between retention sweeps. Default 10 s.
 	JanitorInterval time.Duration
 	// TaskRetention is how long completed and canceled tasks are kept, and
 	// DeadTaskRetention is how long dead tasks are kept. They are saved in the settings table.
@@ -160,7 +161,7 @@ func (c Config) withDefaults() Config {
 	setDefault(&c.MaxQueuedBytes, 64<<20)
 	setDefault(&c.MaxBusQueueBytes, 16<<20)
 	setDefault(&c.ReadConns, 4)
-	setDefault(&c.JanitorInterval, 30*time.Second)
+	setDefault(&c.JanitorInterval, 10*time.Second)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}

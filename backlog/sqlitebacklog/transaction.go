@@ -376,7 +376,7 @@ func (t *transaction) write(ctx context.Context) error {
 	}
 	for _, row := range t.orderedRows {
 		if row.changed {
-			if err := row.write(ctx, t.conn); err != nil {
+			if err := row.write(ctx, t.conn, t.now); err != nil {
 				return err
 			}
 		}
@@ -412,6 +412,7 @@ type streamRow struct {
 	sealed, hasPreviousEpoch       bool
 	storedBytes                    int64
 	created, updated, closedAt     int64 // closedAt is null unless closed
+	cleanupHead                    int64 // see schedule.maxHead
 
 	stored     bool // the row is already in the table
 	changed    bool // the row must be written back
@@ -427,14 +428,14 @@ func readRow(ctx context.Context, conn *sql.Conn, name backlog.StreamName) (*str
 	var previousEpoch, closedAt sql.NullInt64
 	found, err := scanOptional(conn.QueryRowContext(ctx, selectStreamSQL, name.Channel, name.Scope),
 		&r.streamID, &r.epoch, &previousEpoch, &r.head, &r.headOrigin, &r.floor, &r.floorOrigin,
-		&r.closed, &r.everClosed, &r.ephemeral, &r.storedBytes, &r.created, &r.updated, &closedAt, &r.sealed)
+		&r.closed, &r.everClosed, &r.ephemeral, &r.storedBytes, &r.created, &r.updated, &closedAt, &r.sealed, &r.cleanupHead)
 	r.exists, r.stored, r.initialHead = found, found, r.head
 	r.previousEpoch, r.hasPreviousEpoch, r.closedAt = previousEpoch.Int64, previousEpoch.Valid, closedAt.Int64
 	return r, err
 }
 
-func (r *streamRow) write(ctx context.Context, conn *sql.Conn) error {
-	if r.stored && !r.fullUpdate {
+func (r *streamRow) write(ctx context.Context, conn *sql.Conn, now int64) error {
+	if r.stored && !r.fullUpdate && r.head <= r.cleanupHead {
 		_, err := conn.ExecContext(ctx, advanceStreamSQL, r.head, r.headOrigin, r.storedBytes, r.updated, r.name.Channel, r.name.Scope)
 		return err
 	}
@@ -450,7 +451,7 @@ func (r *streamRow) write(ctx context.Context, conn *sql.Conn) error {
 		closedAt = r.closedAt
 	}
 	_, err := conn.ExecContext(ctx, statement, r.streamID, r.epoch, previous, r.head, r.headOrigin, r.floor, r.floorOrigin,
-		r.closed, r.everClosed, r.ephemeral, r.storedBytes, r.created, r.updated, closedAt, r.sealed, r.name.Channel, r.name.Scope)
+		r.closed, r.everClosed, r.ephemeral, r.storedBytes, r.created, r.updated, closedAt, r.sealed, now, r.name.Channel, r.name.Scope)
 	return err
 }
 

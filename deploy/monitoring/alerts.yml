@@ -143,3 +143,11 @@ groups:
         annotations:
           summary: Frames sent from SQL could not be published.
           runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfaredeadletters
+
+      - alert: FanfareRetentionDelayed
+        expr: max by (job) (fanfare_retention_lag_seconds) > 300
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Expired frames and streams wait over 5 minutes to be deleted.
+          runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfareretentiondelayed

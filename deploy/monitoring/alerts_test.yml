@@ -48,6 +48,8 @@ tests:
       - {series: 'fanfare_outbox_lag_seconds{job="fanfare-good",instance="15"}', values: 5+0x30}
       - {series: 'fanfare_outbox_dead_letters{job="fanfare-bad",instance="15"}', values: 1+0x30}
       - {series: 'fanfare_outbox_dead_letters{job="fanfare-good",instance="15"}', values: 0+0x30}
+      - {series: 'fanfare_retention_lag_seconds{job="fanfare-bad",instance="16"}', values: 0+60x30}
+      - {series: 'fanfare_retention_lag_seconds{job="fanfare-good",instance="16"}', values: 10+0x30}
     promql_expr_test:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 25m
@@ -70,3 +72,4 @@ tests:
           - {labels: '{alertname="FanfareTasksDead",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareOutboxDelayed",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareDeadLetters",job="fanfare-bad"}', value: 1}
+          - {labels: '{alertname="FanfareRetentionDelayed",job="fanfare-bad"}', value: 1}

@@ -183,6 +183,7 @@ func (s *server) start(ctx context.Context) error {
 	s.service.Store(s.replica.Server)
 	s.metrics.AddReplica(s.replica)
 	s.lifecycle.Start("task metrics", s.metrics.AddTaskSummary(store, s.cfg.Logger).Run)
+	s.lifecycle.Start("retention metrics", s.metrics.AddRetention(store, s.cfg.Logger).Run)
 	if hasOutbox {
 		s.lifecycle.Start("outbox metrics", s.metrics.AddOutbox(postgres, s.cfg.Logger).Run)
 	}

@@ -200,7 +200,7 @@ func (db Database) TryStepClock(ctx context.Context, d time.Duration) error {
 func clockShiftStatements(expr string) (statements []string) {
 	for table, columns := range map[string][]string{
 		"channel_frames":   {"created"},
-		"streams":          {"created", "updated", "closed_at"},
+		"streams":          {"created", "updated", "closed_at", "cleanup_at"},
 		"retired_streams":  {"created", "retired"},
 		"idempotency_keys": {"expires"},
 	} {

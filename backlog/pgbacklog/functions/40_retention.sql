@@ -208,6 +208,7 @@ begin
         message = format('fanfare: too many policies: the limit is %s; remove one first', c_max_policies);
     end if;
   end if;
+  perform _request_rescan(p_channel, p_prefix);
   perform _announce(array['H'], _server_origin()); -- 'H' tells replicas to reread their streams
   return true;
 end $$;

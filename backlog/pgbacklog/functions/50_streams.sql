@@ -130,7 +130,8 @@ begin
      set stream_id = s.stream_id, epoch = s.epoch, previous_epoch = s.previous_epoch, head = s.head,
          head_origin = s.head_origin, floor = s.floor, floor_origin = s.floor_origin, stored_bytes = s.stored_bytes,
          ephemeral = s.ephemeral, updated = p_now, sealed = s.sealed, closed = false, closed_at = null,
-         generation = t.generation + (t.closed or _trim_is_due(t.head, s.head))::int
+         generation = t.generation + (t.closed or _trim_is_due(t.head, s.head))::int,
+         cleanup_at = least(t.cleanup_at, case when s.head > t.cleanup_head or s.sealed or t.closed then p_now end)
     from unnest(p_new) with ordinality s
    where p_changed[s.ordinality] and t.ctid = p_tids[s.ordinality];
   get diagnostics v_updated = row_count;
@@ -144,7 +145,7 @@ begin
         from unnest(array[p_old[n]]) s;
     elsif _trim_is_due(p_old[n].head, p_new[n].head) then
       perform _trim(p_new[n].channel, p_new[n].scope) from _policy(p_new[n].channel) p
-        where p_new[n].head - p.backlog > p_new[n].floor;
+        where p_new[n].head - p.backlog > p_new[n].floor or p.retention_age is not null;
     end if;
   end loop;
 end $$;
@@ -363,7 +364,8 @@ begin
   else
     outcome := 'closed';
     v_now := clock_timestamp();
-    update streams t set closed = true, sealed = false, ever_closed = true, closed_at = v_now, updated = v_now
+    update streams t set closed = true, sealed = false, ever_closed = true, closed_at = v_now, updated = v_now,
+                         cleanup_at = least(t.cleanup_at, v_now)
      where t.ctid = v_locked.row_tid;
     perform _announce(array[concat_ws(E'\t', 'C', p_channel, p_scope, s.epoch, s.head, s.head_origin)],
                       _server_origin());

@@ -260,6 +260,7 @@ begin
     update streams t
        set head = sequence, head_origin = v_origin, stored_bytes = t.stored_bytes + octet_length(p_payload),
            updated = v_now, generation = t.generation + _trim_is_due(t.head, sequence)::int,
+           cleanup_at = least(t.cleanup_at, case when sequence > t.cleanup_head then v_now end),
            closed = false -- unchanged, but assigning to this column fires the fanfare_late_commit trigger
      where t.ctid = v_locked.row_tid;
     if not found then perform _raise_row_not_updated(); end if;

@@ -76,8 +76,24 @@ create table streams (
   closed_at    timestamptz,
   -- Never true together with closed; "updated" is then the time of the seal.
   sealed       boolean not null default false,
+  -- The cleanup schedule; see 45_cleanup.sql.
+  cleanup_at   timestamptz default now(),  -- null if nothing will expire
+  cleanup_head bigint not null default 0,  -- a publish beyond this sequence makes the stream due
   primary key (channel, scope, generation)
 ) with (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 500);
+create index streams_cleanup_at on streams (cleanup_at) where cleanup_at is not null;
+
+-- Ranges of streams whose cleanup schedules may be too late, because a policy or the grace
+-- period has changed. A range includes its start and excludes its end.
+create table retention_rescans (
+  id           uuid primary key default gen_random_uuid(),
+  from_channel text collate "C" not null,
+  from_scope   text collate "C" not null,
+  to_channel   text collate "C" not null,
+  to_scope     text collate "C" not null,
+  not_before   timestamptz not null default now()
+);
+create index retention_rescans_not_before on retention_rescans (not_before);
 
 -- Keeps the names in "streams" unique. A row is inserted and deleted with its stream.
 create table stream_names (

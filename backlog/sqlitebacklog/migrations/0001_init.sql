@@ -51,8 +51,27 @@ create table streams (
   updated        integer not null,
   closed_at      integer,
   sealed         integer not null default 0, -- never 1 together with closed; "updated" is then the time of the seal
+  cleanup_at     integer,                    -- time of the janitor's next visit; null if nothing will expire
+  cleanup_head   integer not null default 9223372036854775807, -- a publish beyond this sequence makes the stream due
   primary key (channel, scope)
 ) strict, without rowid;
+create index streams_cleanup_at on streams (cleanup_at) where cleanup_at is not null;
+
+-- Ranges of streams whose cleanup schedules may be too late, because a policy or the grace
+-- period has changed. A range includes its start and excludes to_channel. The byte FF sorts
+-- after all UTF-8 text.
+create table retention_rescans (
+  id           integer primary key,
+  from_channel text    not null,
+  from_scope   text    not null default '',
+  to_channel   text    not null,
+  requested    integer not null default (unixepoch() * 1000000),
+  unique (from_channel, from_scope, to_channel)
+) strict;
+
+create trigger grace_change after update of grace on settings when new.grace < old.grace begin
+  insert or ignore into retention_rescans (from_channel, to_channel) values ('', cast(x'ff' as text));
+end;
 
 -- Rows are never updated; id follows commit order across all streams. The payload is
 -- last so that the other columns can be read without loading the payload's overflow pages.

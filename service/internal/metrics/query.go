@@ -9,6 +9,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 	"github.com/fanfare-io/fanfare/service/internal/logsample"
+	"github.com/fanfare-io/fanfare/service/internal/replica"
 )
 
 const (
@@ -35,6 +36,16 @@ func (r *Registry) AddTaskSummary(store backlog.TaskStore, logger *slog.Logger) 
 		return func(s sampleWriter) {
 			s.gauge("fanfare_task_oldest_due_age_seconds", "Longest time that a task has been due without being claimed, as of the previous scrape.", summary.OldestDueAge.Seconds())
 			s.gauge("fanfare_task_last_dead_timestamp_seconds", "Unix time at which the newest dead task finished, or 0, as of the previous scrape.", float64(max(0, summary.LastDead.Unix())))
+		}, err
+	})
+}
+
+// AddRetention exports the store's retention lag. The caller must call Run on the result.
+func (r *Registry) AddRetention(store replica.Backend, logger *slog.Logger) *Query {
+	return r.addQuery(logger, func(ctx context.Context) (collector, error) {
+		lag, err := store.RetentionLag(ctx)
+		return func(s sampleWriter) {
+			s.gauge("fanfare_retention_lag_seconds", "Time for which the oldest pending cleanup of a stream has been due, as of the previous scrape.", lag.Seconds())
 		}, err
 	})
 }

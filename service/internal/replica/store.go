@@ -20,6 +20,8 @@ type Backend interface {
 	Run(ctx context.Context) error
 	// MaxFrameBytes returns the maximum payload size.
 	MaxFrameBytes() int
+	// RetentionLag returns how long the oldest pending cleanup of a stream has been due.
+	RetentionLag(ctx context.Context) (time.Duration, error)
 }
 
 // Bus reports a backend's commits to the hub, which fans frames out to subscribers.
