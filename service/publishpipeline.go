@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -62,6 +63,8 @@ type publishPipeline struct {
 	slots      chan struct{}
 	byteBudget *semaphore.Weighted
 	acks       chan ack
+	// combineAcks is set once the client has sent more_frames, and so understands more_responses.
+	combineAcks atomic.Bool
 
 	mu sync.Mutex // guards the fields below
 	// admitted counts the requests accepted for processing. Each of them must get an ack.
@@ -94,12 +97,19 @@ func (p *publishPipeline) sendAcks(ctx context.Context, w *responseSender, close
 	for acksTotal < 0 || acksSent < acksTotal {
 		select {
 		case a := <-p.acks:
+			for p.combineAcks.Load() && len(p.acks) > 0 {
+				next := <-p.acks
+				a.response.MoreResponses = append(a.response.MoreResponses, next.response)
+				a.weight += next.weight
+			}
 			if err := w.send(a.response); err != nil {
 				return toRPCError(err)
 			}
 			p.byteBudget.Release(a.weight)
-			<-p.slots
-			acksSent++
+			for range 1 + len(a.response.GetMoreResponses()) {
+				<-p.slots
+				acksSent++
+			}
 		case err := <-receiveResult:
 			receiveResult = nil
 			if acksTotal >= 0 {
@@ -141,17 +151,23 @@ func (p *publishPipeline) receive(ctx context.Context) error {
 		if err != nil {
 			return toRPCError(err)
 		}
-		if err := p.submit(ctx, publishCtx, request); err != nil {
-			return toRPCError(err)
+		if len(request.GetMoreFrames()) > 0 {
+			p.combineAcks.Store(true)
+		}
+		var rejected atomic.Bool
+		for i, frame := range append([]*fanfarev1.FrameInput{request.GetFrame()}, request.GetMoreFrames()...) {
+			if err := p.submit(ctx, publishCtx, request.GetRequestId()+uint64(i), frame, &rejected); err != nil {
+				return toRPCError(err)
+			}
 		}
 	}
 }
 
-// submit waits for capacity, or for ctx to be canceled, and passes one request to the
-// store. The store may discard the frame if publishCtx is canceled.
-func (p *publishPipeline) submit(ctx, publishCtx context.Context, request *fanfarev1.PublishPipelineRequest) error {
-	id := request.GetRequestId()
-	publication, rejectErr := p.server.parseFrame("frame", request.GetFrame())
+// submit waits for capacity, or for ctx to be canceled, and passes one frame to the
+// store. The store may discard the frame if publishCtx is canceled. The frames of a message
+// share rejected, so that they do not overtake a frame that is known to have failed.
+func (p *publishPipeline) submit(ctx, publishCtx context.Context, id uint64, frame *fanfarev1.FrameInput, rejected *atomic.Bool) error {
+	publication, rejectErr := p.server.parseFrame("frame", frame)
 	caller := p.server.caller(p.stream.Context())
 	switch {
 	case caller.Expired(time.Now()):
@@ -169,7 +185,7 @@ func (p *publishPipeline) submit(ctx, publishCtx context.Context, request *fanfa
 		return ctx.Err()
 	}
 	// A quota error ends the call. Rejecting only this frame would let later ones overtake it.
-	releaseQuota, err := p.quota.waitToPublish(ctx, request)
+	releaseQuota, err := p.quota.waitToPublish(ctx, frame)
 	if err != nil {
 		return err
 	}
@@ -177,7 +193,11 @@ func (p *publishPipeline) submit(ctx, publishCtx context.Context, request *fanfa
 		releaseQuota()
 		return context.Canceled
 	}
+	if rejected.Load() {
+		rejectErr = &rpcError{code: codes.Aborted, message: "frame not published because an earlier frame of its message failed"}
+	}
 	if rejectErr != nil {
+		rejected.Store(true)
 		releaseQuota()
 		p.acks <- p.reject(id, weight, rejectErr)
 		return nil
@@ -185,6 +205,7 @@ func (p *publishPipeline) submit(ctx, publishCtx context.Context, request *fanfa
 	p.server.store.Submit(publishCtx, publication, func(o backlog.Outcome, err error) {
 		releaseQuota()
 		if err != nil {
+			rejected.Store(true)
 			p.acks <- p.reject(id, weight, p.server.recordPublishError(err, publication))
 			return
 		}

@@ -126,6 +126,33 @@ func TestPublishPipeline_AcksOutOfOrder(t *testing.T) {
 	require.ErrorIs(t, err, io.EOF)
 }
 
+func TestPublishPipeline_MoreFrames(t *testing.T) {
+	t.Parallel()
+	const valid = 2 * maxPipelinedFrames // combined acks must free all of their slots
+	stream := openPublishPipeline(t, &fakeStore{})
+	request := publishRequest(1, "a")
+	for range valid - 1 {
+		request.MoreFrames = append(request.MoreFrames, request.GetFrame())
+	}
+	request.MoreFrames = append(request.MoreFrames, &fanfarev1.FrameInput{}, request.GetFrame())
+	mustSend(t, stream, request)
+	mustSend(t, stream, publishRequest(0, "a"))
+	responses := map[uint64]*fanfarev1.PublishPipelineResponse{}
+	for len(responses) < valid+3 {
+		response, err := stream.Recv()
+		require.NoError(t, err)
+		for _, r := range append(response.GetMoreResponses(), response) {
+			responses[r.GetRequestId()] = r
+		}
+	}
+	for id := uint64(1); id <= valid; id++ {
+		require.Equal(t, id, responses[id].GetPublished().GetPosition().GetSequence())
+	}
+	require.Equal(t, "frame.channel", responses[valid+1].GetError().GetField())
+	require.EqualValues(t, codes.Aborted, responses[valid+2].GetError().GetCode())
+	require.EqualValues(t, valid+1, responses[0].GetPublished().GetPosition().GetSequence(), "the next message is unaffected")
+}
+
 func TestPublishPipeline_Backpressure(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -178,6 +178,8 @@ type pipelineStep struct {
 	// KillAfter, if not zero, is the number of frames after which the runner kills the
 	// replica that clients prefer for publishing.
 	KillAfter int `json:"kill_after"`
+	// DrainAfter is like KillAfter, but the replica shuts down gracefully.
+	DrainAfter int `json:"drain_after"`
 }
 
 // callStep makes the agent seal, close, inspect or read a stream.

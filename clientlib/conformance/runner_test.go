@@ -184,12 +184,16 @@ func (r *runner) pipeline(p pipelineStep) {
 	var waitFuncs []func()
 	for n := 1; n <= p.Frames; n++ {
 		waitFuncs = append(waitFuncs, r.sendPipelined(publishStep{Scope: p.Scope, Payload: payload(strconv.Itoa(n)), Seal: n == p.Frames}))
-		if n == p.KillAfter {
+		if n == p.KillAfter || n == p.DrainAfter {
 			waitFuncs[0]() // wait for the first result, so that the publisher is connected before the kill
 			waitFuncs = waitFuncs[1:]
 			// Clients publish to the replica whose address sorts first.
 			preferred := slices.MinFunc(r.cluster.running(), func(a, b *replica) int { return strings.Compare(a.address, b.address) })
-			r.cluster.kill([]*replica{preferred})
+			if n == p.KillAfter {
+				r.cluster.kill([]*replica{preferred})
+			} else {
+				r.cluster.drain(r.t, []*replica{preferred})
+			}
 		}
 	}
 	for _, wait := range waitFuncs {

@@ -5,6 +5,8 @@
 # Usage: run.sh [sqlite] [postgresql] [postgresql-slow-disk]   (default: all three)
 #
 #   BENCH_TIME    duration of each measurement (default 5s)
+#   BENCH_CASES   cases to run (default: those of "fanfare bench"); "publishers" measures
+#                 the Python and TypeScript clients
 #   BENCH_FLAGS   extra flags for "fanfare bench", such as --json
 #   BENCH_REPORT  output file, relative to the repository (default bin/bench-report.txt)
 #   TMPDIR        location of the databases; use a real disk, not tmpfs
@@ -26,13 +28,20 @@ measure() (
 		kill -0 "$pid" 2>/dev/null || exit 1
 		sleep 0.1
 	done
-	bin/fanfare bench "$1" --server "${BASH_REMATCH[1]}" --pid "$pid" "${flags[@]}"
+	server=${BASH_REMATCH[1]}
+	if [ "$1" = publishers ]; then
+		clientlib/python/python.sh clientlib/python/bench.py "$server" &&
+			clientlib/python/python.sh clientlib/python/bench.py "$server" asyncio &&
+			clientlib/typescript/setup.sh && node clientlib/typescript/bench.mjs "$server"
+	else
+		bin/fanfare bench "$1" --server "$server" --pid "$pid" "${flags[@]}"
+	fi
 )
 
 # measure_all runs each case and continues after a failure.
 measure_all() {
 	local name
-	for name in publish latency fanout subscribe storm; do
+	for name in ${BENCH_CASES:-publish latency fanout subscribe storm}; do
 		printf '\n## %s\n\n' "$name"
 		measure "$name" || status=1
 	done

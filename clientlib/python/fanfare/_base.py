@@ -57,9 +57,11 @@ Connection = TypeVar("Connection")
 class Stub(FanfareServiceStub, TaskServiceStub):
     """The FanfareService and TaskService RPCs, plus a health check used to open the connection."""
 
-    def __init__(self, channel: Any) -> None:
+    def __init__(self, channel: Any, pipeline: Callable[[Any], object]) -> None:
         FanfareServiceStub.__init__(self, channel)
         TaskServiceStub.__init__(self, channel)
+        # Makes one attempt to publish an ordered publisher's batch. It is called like a unary RPC.
+        self.send_batch = pipeline(self.PublishPipeline)
         self.check_health = channel.unary_unary("/grpc.health.v1.Health/Check")
         # The blocking client calls Subscribe as a bidirectional RPC with one request, which is
         # the same on the wire. OpenTelemetry's gRPC instrumentation would wrap a blocking

@@ -3,33 +3,18 @@
 from __future__ import annotations
 
 import abc
-import itertools
 import threading
 from collections import deque
 from concurrent.futures import Future
 from typing import NamedTuple, Optional
 
-import grpc
-
-from ._requests import batch_from_proto, publish_request
-from .errors import FanfareError
+from ._pipeline import MAX_CALL_BYTES, MAX_CALL_FRAMES, Batch
+from ._requests import publish_request
 from .frames import FrameInput, Published
 from .v1 import fanfare_pb2 as pb
 
-MAX_BATCH_FRAMES = 1000
-MAX_BATCH_BYTES = 1 << 20
 MAX_QUEUED_FRAMES = 10_000
 MAX_QUEUED_BYTES = 16 << 20
-
-# If a batch fails with one of these codes, none of its frames were stored, and the cause
-# may be just one of the frames.
-_FRAME_ERROR_CODES = (
-    grpc.StatusCode.INVALID_ARGUMENT,
-    grpc.StatusCode.ALREADY_EXISTS,
-    grpc.StatusCode.ABORTED,
-    grpc.StatusCode.FAILED_PRECONDITION,
-    grpc.StatusCode.PERMISSION_DENIED,
-)
 
 
 class _QueuedFrame(NamedTuple):
@@ -43,7 +28,6 @@ class PublisherBase(abc.ABC):
     """Keeps one batch in flight at a time, so that retries cannot reorder frames."""
 
     def __init__(self) -> None:
-        self._batch_limit = MAX_BATCH_FRAMES  # used only by the background sender, so it needs no lock
         self._lock = threading.Lock()  # guards the fields below
         # The unacknowledged frames, starting with the batch in flight.
         self._queue: deque[_QueuedFrame] = deque()
@@ -78,45 +62,40 @@ class PublisherBase(abc.ABC):
             self._start_sender()
         return queued.result
 
-    def _next_batch(self) -> Optional[tuple[pb.PublishBatchRequest, bool]]:
-        """Returns the next request and whether it is idempotent.
+    def _next_batch(self) -> Optional[Batch]:
+        """Returns the frames at the front of the queue that can be sent together.
 
-        Frames with and without idempotency keys go in separate batches, for two reasons.
-        A durable frame without a key would make the whole batch unsafe to retry. And if a
-        batch's durable frames were already published, the server skips its ephemeral frames.
+        A batch is not atomic. A sealing frame therefore waits for the results of earlier frames,
+        and a conditional frame ends its batch. Frames with and without idempotency keys go in
+        separate batches, because a frame without a key makes its batch unsafe to retry.
         """
         with self._lock:
             if not self._queue:
                 self._sending = False
                 return None
-            request, idempotent, size = pb.PublishBatchRequest(), self._queue[0].idempotent, 0
-            for queued in itertools.islice(self._queue, self._batch_limit):
-                size += queued.size
-                if request.frames and (size > MAX_BATCH_BYTES or queued.idempotent != idempotent):
+            frames: list[pb.FrameInput] = []
+            idempotent, size = self._queue[0].idempotent, 0
+            for queued in self._queue:
+                full = len(frames) == MAX_CALL_FRAMES or size + queued.size > MAX_CALL_BYTES
+                if frames and (full or queued.frame.seal or queued.idempotent != idempotent):
                     break
-                request.frames.append(queued.frame)
-            return request, idempotent
+                frames.append(queued.frame)
+                size += queued.size
+                if queued.frame.HasField("expected_sequence"):
+                    break
+            return Batch(frames, size, idempotent)
 
-    def _handle_response(self, response: pb.PublishBatchResponse) -> None:
-        self._batch_limit = min(2 * self._batch_limit, MAX_BATCH_FRAMES)
-        for published in batch_from_proto(response):
-            with self._lock:
-                queued = self._queue.popleft()
-                self._bytes -= queued.size
-            queued.result.set_result(published)
-
-    def _handle_error(self, request: pb.PublishBatchRequest, error: Exception) -> None:
-        sent = len(request.frames)
-        if sent > 1 and isinstance(error, FanfareError) and error.code in _FRAME_ERROR_CODES:
-            # Retry with half as many frames, until the rejected frame is sent alone. The
-            # server also rejects a batch that contains both duplicates and new frames, and
-            # halving the batch separates them.
-            self._batch_limit = sent // 2
-            return
+    def _finish(self, batch: Batch, error: Optional[Exception]) -> None:
+        """Reports the results of a batch. If a frame failed, stops the publisher."""
         with self._lock:
-            self._failure = error
-            failed, self._queue, self._bytes = self._queue, deque(), 0
-        message = f"frame not published because an earlier frame failed: {error}"
-        unsent_error = FanfareError(grpc.StatusCode.ABORTED, message)
-        for index, queued in enumerate(failed):
-            queued.result.set_exception(error if index < sent else unsent_error)
+            count = len(self._queue) if batch.unpublished else len(batch.frames)
+            finished = [self._queue.popleft() for _ in range(count)]
+            self._bytes -= sum(queued.size for queued in finished)
+            results = batch.results(count, error)
+            if batch.unpublished:
+                self._failure = next(result for result in results if isinstance(result, Exception))
+        for queued, result in zip(finished, results):
+            if isinstance(result, Exception):
+                queued.result.set_exception(result)
+            else:
+                queued.result.set_result(result)

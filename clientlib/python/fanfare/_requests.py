@@ -43,7 +43,7 @@ def frames_in_request(request: object) -> Sequence[pb.FrameInput]:
     """Returns the frames that a request publishes, if any."""
     if isinstance(request, pb.PublishRequest):
         return [request.frame]
-    return request.frames if isinstance(request, pb.PublishBatchRequest) else []
+    return getattr(request, "frames", [])
 
 
 def _frame_to_proto(path: str, frame: FrameInput) -> pb.FrameInput:

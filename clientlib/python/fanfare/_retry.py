@@ -47,7 +47,7 @@ class Backoff:
 
 # With these codes the call may have taken effect, because a server can fail after the
 # commit. The exception is an UNAVAILABLE error that carries a Fanfare error reason; see
-# _retryable_without_effect.
+# retryable_without_effect.
 _AMBIGUOUS_CODES = frozenset(
     (
         grpc.StatusCode.UNAVAILABLE,
@@ -133,7 +133,7 @@ class RetryState:
 
     def record_failure(self, error: FanfareError) -> float:
         """Returns the seconds to wait before retrying, or raises the call's final error."""
-        if _retryable_without_effect(error):
+        if retryable_without_effect(error):
             retry = True
         elif error.code in _AMBIGUOUS_CODES:
             self._maybe_executed = not self._read_only
@@ -148,14 +148,24 @@ class RetryState:
 
     def final_error(self, error: FanfareError) -> FanfareError:
         """Returns the error to raise when no further attempt will be made."""
-        if not self._maybe_executed or error.code in _DEFINITIVE_CODES or isinstance(error, OutcomeUnknown):
-            return error
-        unknown = outcome_unknown(error)
-        unknown.__cause__ = error
-        return unknown
+        return after_ambiguous_attempt(error) if self._maybe_executed else error
 
 
-def _retryable_without_effect(error: FanfareError) -> bool:
+def after_ambiguous_attempt(error: FanfareError) -> FanfareError:
+    """Returns the final error of a request that an attempt may have carried out."""
+    if error.code in _DEFINITIVE_CODES or isinstance(error, OutcomeUnknown):
+        return error
+    unknown = outcome_unknown(error)
+    unknown.__cause__ = error
+    return unknown
+
+
+def is_ambiguous(error: FanfareError) -> bool:
+    """Reports whether the request may have taken effect despite the error."""
+    return error.code in _AMBIGUOUS_CODES and not retryable_without_effect(error)
+
+
+def retryable_without_effect(error: FanfareError) -> bool:
     """Reports whether the error is transient and the call definitely had no effect."""
     if error.code is grpc.StatusCode.UNAVAILABLE:
         return bool(error.reason) or never_sent(error)

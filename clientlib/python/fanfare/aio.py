@@ -30,6 +30,7 @@ import grpc.aio
 
 from ._auth import AuthState, Metadata, expires_soon, token_error
 from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_non_connection_errors
+from ._pipeline import Batch, Call, PipelineBase
 from ._publisher import PublisherBase
 from ._requests import (
     batch_from_proto,
@@ -50,7 +51,7 @@ from ._requests import (
 )
 from ._resumption import Resumption
 from ._worker import Lease, WorkerBase
-from .errors import FanfareError, from_rpc_error, should_fail_over
+from .errors import AttemptFailed, FanfareError, from_rpc_error, should_fail_over
 from .events import Event
 from .frames import Frame, FrameInput, Payload, Position, Published, Start, position_from_proto
 from .streams import Page, StreamState, page_from_proto, state_from_proto
@@ -90,7 +91,7 @@ class Client(ClientBase[_Connection]):
                 channel = grpc.aio.insecure_channel(target, all_options)
             else:
                 channel = grpc.aio.secure_channel(target, credentials, all_options)
-            return _Connection(channel, Stub(channel))
+            return _Connection(channel, Stub(channel, _Pipeline))
 
         super().__init__(
             targets, connect, timeout, attempt_timeout, idle_timeout, backoff, token is not None, publish_affinity
@@ -302,7 +303,7 @@ class Client(ClientBase[_Connection]):
                 return await _await_response(call)
             except FanfareError as error_before_send:
                 raise retries.final_error(error_before_send)
-            except grpc.RpcError as rpc_error:
+            except (grpc.RpcError, AttemptFailed) as rpc_error:
                 error = from_rpc_error(rpc_error)
                 if error.code is grpc.StatusCode.DEADLINE_EXCEEDED:
                     error = self._targets.explain_timeout(error)
@@ -402,11 +403,61 @@ class Publisher(PublisherBase):
 
     async def _send(self) -> None:
         while batch := self._next_batch():
-            request, idempotent = batch
             try:
-                self._handle_response(await self._client._call("PublishBatch", request, idempotent, None))
+                await self._client._call("send_batch", batch, batch.idempotent, None)
             except Exception as error:
-                self._handle_error(request, error)
+                self._finish(batch, error)
+            else:
+                self._finish(batch, None)
+
+
+class _Pipeline(PipelineBase):
+    _new_queue = asyncio.Queue
+
+    def __init__(self, rpc: Any) -> None:
+        super().__init__(rpc)
+        self._readers: set[asyncio.Task[None]] = set()  # the event loop holds only weak references
+
+    async def __call__(self, batch: Batch, timeout: float, metadata: Metadata) -> None:
+        done = asyncio.Event()
+        self._submit(batch, timeout, metadata, done.set)
+        await done.wait()
+        batch.finish_attempt()
+
+    def _start(self, call: Call, timeout: float, metadata: Metadata) -> None:
+        reader = asyncio.create_task(self._run(call, timeout, metadata))
+        self._readers.add(reader)
+        reader.add_done_callback(self._readers.discard)
+
+    async def _run(self, call: Call, timeout: float, metadata: Metadata) -> None:
+        async def next_request() -> Any:
+            return call.take_request(await call.requests.get())
+
+        error = None
+        try:
+            rpc = self._rpc(timeout=timeout, metadata=metadata)
+            writer = asyncio.create_task(_write_requests(rpc, next_request))
+            timer = asyncio.get_running_loop().call_later(call.close_at - time.monotonic(), call.close)
+            try:
+                async for response in rpc:  # unlike read, this drains the responses after a failed write
+                    call.handle_response(response)
+            except grpc.RpcError as rpc_error:
+                if rpc_error.code() is grpc.StatusCode.INTERNAL:
+                    # If a write races with the end of the call, grpc reports INTERNAL until it has
+                    # processed the server's status, which may prove that nothing else was stored.
+                    call.close()
+                    await asyncio.sleep(0.1)
+                    await rpc.wait_for_connection()  # raises the current status
+                raise
+            finally:
+                for pending in (rpc, writer, timer):
+                    pending.cancel()
+        except grpc.RpcError as rpc_error:
+            error = from_rpc_error(rpc_error)
+        except grpc.aio.UsageError:
+            pass  # the client was closed concurrently
+        finally:
+            call.handle_end(error)
 
 
 def _wrap_result(result: Future[Published]) -> asyncio.Future[Published]:
@@ -659,7 +710,7 @@ class Worker(WorkerBase):
         call = connection.stub.Work(metadata=metadata)
         requests: asyncio.Queue[Optional[WorkRequest]] = asyncio.Queue()
         requests.put_nowait(self._start_request)
-        writer = asyncio.create_task(_write_requests(call, requests))
+        writer = asyncio.create_task(_write_requests(call, requests.get))
         read = asyncio.create_task(call.read())
         try:
             # For a Work call, the idle timeout applies only to the first response.
@@ -679,9 +730,9 @@ class Worker(WorkerBase):
                 pending.cancel()
 
 
-async def _write_requests(call: Any, requests: asyncio.Queue[Optional[WorkRequest]]) -> None:
+async def _write_requests(call: Any, next_request: Callable[[], Awaitable[Any]]) -> None:
     # A write fails only if the call has ended, and the reader reports the call's status.
     with contextlib.suppress(grpc.RpcError, grpc.aio.InternalError, asyncio.InvalidStateError):
-        while (request := await requests.get()) is not None:
+        while (request := await next_request()) is not None:
             await call.write(request)
         await call.done_writing()

@@ -17,6 +17,7 @@ import grpc
 
 from ._auth import AuthState, Metadata, expires_soon, token_error
 from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_non_connection_errors
+from ._pipeline import Batch, Call, PipelineBase
 from ._publisher import PublisherBase
 from ._requests import (
     batch_from_proto,
@@ -37,7 +38,7 @@ from ._requests import (
 )
 from ._resumption import Resumption
 from ._worker import Lease, WorkerBase
-from .errors import FanfareError, from_rpc_error, should_fail_over
+from .errors import AttemptFailed, FanfareError, from_rpc_error, should_fail_over
 from .events import Event
 from .frames import Frame, FrameInput, Payload, Position, Published, Start, position_from_proto
 from .streams import Page, StreamState, page_from_proto, state_from_proto
@@ -115,7 +116,7 @@ class Client(ClientBase[_Connection]):
                 channel = grpc.insecure_channel(target, all_options)
             else:
                 channel = grpc.secure_channel(target, credentials, all_options)
-            return _Connection(channel, Stub(channel))
+            return _Connection(channel, Stub(channel, _Pipeline))
 
         super().__init__(
             targets, connect, timeout, attempt_timeout, idle_timeout, backoff, token is not None, publish_affinity
@@ -123,6 +124,7 @@ class Client(ClientBase[_Connection]):
         self._token = token
         self._token_lock = threading.Lock()  # serializes token callbacks
         self._watchdog = _IdleWatchdog(idle_timeout)
+        self._senders = _SenderThreads()
         self._closing = threading.Event()
         self._lock = threading.Lock()  # guards _consumers against a concurrent close
         self._consumers: weakref.WeakSet[Union[Subscription, Worker]] = weakref.WeakSet()
@@ -397,7 +399,7 @@ class Client(ClientBase[_Connection]):
                 return getattr(connection.stub, method)(request, timeout=retries.timeout(), metadata=metadata)
             except FanfareError as error_before_send:
                 raise retries.final_error(error_before_send)
-            except grpc.RpcError as rpc_error:
+            except (grpc.RpcError, AttemptFailed) as rpc_error:
                 error = from_rpc_error(rpc_error)
                 if error.code is grpc.StatusCode.DEADLINE_EXCEEDED:
                     error = self._targets.explain_timeout(error)
@@ -440,9 +442,12 @@ class Publisher(PublisherBase):
     """Publishes frames in call order without waiting for each one. It is thread-safe.
 
     Frames that are queued while a request is in flight form the next batch. Retries and
-    errors are as for `Client.publish`. The publisher stops at the first frame that fails,
-    so it never skips a frame or seals an incomplete stream; all later frames in the
-    queue fail with ABORTED. An idle publisher holds no resources.
+    errors are as for `Client.publish`, except that a timeout may take a second longer. A
+    client's publishers share PublishPipeline calls, and an idle publisher holds no resources.
+
+    The publisher stops at the first frame that fails, and never seals an incomplete stream.
+    Later frames fail with ABORTED. However, after `KeyConflict` or a database failure, later
+    frames of the same batch may have been stored, as their futures report.
 
     Call `flush`, or leave a ``with`` block, before closing the client.
     """
@@ -475,15 +480,72 @@ class Publisher(PublisherBase):
             self.flush()
 
     def _start_sender(self) -> None:
-        _start_thread("fanfare-publisher", self._send)
+        self._client._senders.run(self._send)
 
     def _send(self) -> None:
         while batch := self._next_batch():
-            request, idempotent = batch
             try:
-                self._handle_response(self._client._call("PublishBatch", request, idempotent, None))
+                self._client._call("send_batch", batch, batch.idempotent, None)
             except Exception as error:
-                self._handle_error(request, error)
+                self._finish(batch, error)
+            else:
+                self._finish(batch, None)
+
+
+class _SenderThreads:
+    """Reuses daemon threads, because starting one for each frame is slow. A thread exits after an idle second."""
+
+    def __init__(self) -> None:
+        self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._idle = threading.Semaphore(0)  # the number of waiting threads minus the number of queued jobs
+
+    def run(self, job: Callable[[], None]) -> None:
+        if not self._idle.acquire(blocking=False):
+            _start_thread("fanfare-publisher", self._work)
+        self._jobs.put(job)
+
+    def _work(self) -> None:
+        while True:
+            try:
+                job = self._jobs.get(timeout=1.0)
+            except queue.Empty:
+                if self._idle.acquire(blocking=False):
+                    return
+            else:
+                job()
+                self._idle.release()
+
+
+class _Pipeline(PipelineBase):
+    _new_queue = queue.SimpleQueue
+
+    def __call__(self, batch: Batch, timeout: float, metadata: Metadata) -> None:
+        done: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._submit(batch, timeout, metadata, partial(done.put, None))
+        done.get()
+        batch.finish_attempt()
+
+    def _start(self, call: Call, timeout: float, metadata: Metadata) -> None:
+        def next_request() -> Any:
+            try:
+                request = call.requests.get(timeout=max(0.0, call.close_at - time.monotonic()))
+            except queue.Empty:
+                call.close()
+                request = call.requests.get()
+            return call.take_request(request)
+
+        def read() -> None:
+            error = None
+            try:
+                for response in responses:
+                    call.handle_response(response)
+            except grpc.RpcError as rpc_error:
+                error = from_rpc_error(rpc_error)
+            finally:
+                call.handle_end(error)
+
+        responses = self._rpc(iter(next_request, None), timeout=timeout, metadata=metadata)
+        _start_thread("fanfare-pipeline", read)
 
 
 class Subscription(SubscriptionBase[_Connection]):

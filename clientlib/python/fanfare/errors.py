@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Optional
+from typing import Optional, Union
 
 import grpc
 
 from ._details import Details, parse_details
-from .frames import Position
+from .frames import Position, position_from_proto
+from .v1 import fanfare_pb2 as pb
 
 OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
 
@@ -101,8 +102,31 @@ _UNSENT_PREFIXES = (
 )
 
 
-def from_rpc_error(error: grpc.RpcError) -> FanfareError:
+class AttemptFailed(Exception):
+    """An attempt to publish a batch failed. The client handles it like a unary call's `grpc.RpcError`."""
+
+    def __init__(self, error: FanfareError) -> None:
+        self.error = error
+
+
+def from_proto_error(error: pb.Error) -> FanfareError:
+    """Converts an error that the server sent inside a response rather than as a gRPC status."""
+    known = error.reason and error.reason in pb.ErrorReason.values()
+    reason = pb.ErrorReason.Name(error.reason).removeprefix("ERROR_REASON_") if known else ""
+    return _CLASS_BY_REASON.get(reason, FanfareError)(
+        next((code for code in grpc.StatusCode if code.value[0] == error.code), grpc.StatusCode.UNKNOWN),
+        error.message,
+        reason=reason,
+        field=error.field,
+        position=position_from_proto(error.position) if error.HasField("position") else None,
+        retry_in=error.retry_in.ToNanoseconds() / 1e9 if error.HasField("retry_in") else None,
+    )
+
+
+def from_rpc_error(error: Union[grpc.RpcError, AttemptFailed]) -> FanfareError:
     """Converts a grpc error to a `FanfareError`."""
+    if isinstance(error, AttemptFailed):
+        return error.error
     code: grpc.StatusCode = error.code()
     message: str = error.details() or ""
     metadata = error.trailing_metadata() or ()

@@ -5,11 +5,87 @@ from __future__ import annotations
 import asyncio
 import threading
 import unittest
+from collections.abc import Iterator
+from typing import Any
 from unittest import mock
 
-from fanfare import Client, ExpectationFailed, FanfareError, FrameInput, StreamSealed, aio
+import grpc
 
-from .helpers import TIMEOUT, Server
+from fanfare import Client, ExpectationFailed, FanfareError, FrameInput, InvalidField, Published, StreamSealed, aio
+from fanfare.v1 import fanfare_pb2 as pb
+from fanfare.v1 import fanfare_pb2_grpc as rpc
+
+from .helpers import TIMEOUT, Server, reject, serve
+
+RESPONSES: dict[str, dict[str, Any]] = {
+    "ok": {"published": {}},
+    "down": {"error": {"code": 14, "reason": pb.ERROR_REASON_STORE_UNAVAILABLE}},
+    "unknown": {"error": {"code": 2, "reason": pb.ERROR_REASON_OUTCOME_UNKNOWN}},
+    "skipped": {"error": {"code": 10}},
+    "conflict": {"error": {"code": 6, "reason": pb.ERROR_REASON_KEY_CONFLICT}},
+}
+ENDINGS = {
+    "drain": (grpc.StatusCode.UNAVAILABLE, "DRAINING"),
+    "expire": (grpc.StatusCode.UNAUTHENTICATED, "TOKEN_EXPIRED"),
+    "cut": (grpc.StatusCode.UNAVAILABLE, ""),
+}
+
+
+class ScriptedService(rpc.FanfareServiceServicer):
+    """Takes one step of a script for each frame, and then accepts all frames."""
+
+    def __init__(self, script: str = "") -> None:
+        self.steps = iter(script.split())
+        self.requests: list[str] = []
+        self.calls = 0
+
+    def PublishPipeline(self, requests: Any, context: Any) -> Iterator[pb.PublishPipelineResponse]:
+        self.calls += 1
+        for request in requests:
+            frames = [request.frame, *request.more_frames]
+            self.requests.append("".join(frame.payload.decode() for frame in frames))
+            for index in range(len(frames)):
+                step = next(self.steps, "ok")
+                if step in ENDINGS:
+                    reject(context, *ENDINGS[step])
+                if step != "ignore":
+                    yield pb.PublishPipelineResponse(request_id=request.request_id + index, **RESPONSES[step])
+
+
+class RetryTest(unittest.IsolatedAsyncioTestCase):
+    async def test_retries_keep_the_order(self) -> None:
+        for key, script, requests, results in (
+            (None, "ok down down", "abc bc !", "ok ok ok ok"),
+            (None, "ok unknown unknown", "abc bc !", "ok ok ok ok"),
+            (None, "ok cut", "abc bc !", "ok ok ok ok"),
+            (None, "ok ignore ignore", "abc bc !", "ok ok ok ok"),
+            ("", "skipped skipped skipped", "abc abc !", "ok ok ok ok"),
+            ("", "ok drain", "abc bc !", "ok ok ok ok"),
+            ("", "ok expire", "abc bc !", "ok ok ok ok"),
+            ("", "ok cut", "abc", "ok UNKNOWN UNKNOWN ABORTED"),
+            ("", "ok down unknown", "abc", "ok UNKNOWN UNKNOWN ABORTED"),
+            (None, "ok down ok", "abc", "ok UNAVAILABLE ok ABORTED"),
+            (None, "ok down cut", "abc", "ok UNAVAILABLE UNKNOWN ABORTED"),
+            (None, "ok conflict ok", "abc", "ok ALREADY_EXISTS ok ABORTED"),
+        ):
+            with self.subTest(key=key, script=script):
+                service = ScriptedService(script)
+                timeout = 0.5 if "ignore" in script else TIMEOUT
+                async with aio.Client(serve(self, service), token=str, attempt_timeout=timeout) as client:
+                    publisher = client.publisher()
+                    frames = [FrameInput("c", payload=text, idempotency_key=key, seal=text == "!") for text in "abc!"]
+                    futures = [await publisher.publish(frame) for frame in frames]
+                    outcomes = await asyncio.gather(*futures, return_exceptions=True)
+                self.assertEqual(service.requests, requests.split())
+                names = [outcome.code.name if isinstance(outcome, FanfareError) else "ok" for outcome in outcomes]
+                self.assertEqual(names, results.split())
+
+    def test_publishers_share_a_call(self) -> None:
+        service = ScriptedService()
+        with mock.patch("fanfare._pipeline.CALL_SECONDS", TIMEOUT), Client(serve(self, service)) as client:
+            for future in [client.publisher().publish(FrameInput("c")) for _ in range(300)]:
+                future.result()
+        self.assertEqual(service.calls, 1)
 
 
 class PublisherTest(unittest.TestCase):
@@ -28,7 +104,7 @@ class PublisherTest(unittest.TestCase):
             for text in "aéc":
                 publisher.publish(FrameInput("rejected", payload=text))
             rejected_future = publisher.publish(FrameInput("rejected", expected_sequence=9))
-            unsent_future = publisher.publish(FrameInput("rejected", seal=True))
+            unsent_future = publisher.publish(FrameInput("rejected"))
             all_frames_queued.set()
             self.assertRaises(ExpectationFailed, publisher.flush)
             self.assertRaises(ExpectationFailed, rejected_future.result)
@@ -37,6 +113,15 @@ class PublisherTest(unittest.TestCase):
             page = client.read_frames("rejected")
             self.assertEqual([frame.payload.decode() for frame in page.frames], list("aéc"))
             self.assertFalse(page.sealed)
+
+    def test_invalid_frame_does_not_affect_other_publishers(self) -> None:
+        async def run() -> None:
+            async with aio.Client(self.server.target) as client:
+                futures = [await client.publisher().publish(FrameInput(channel)) for channel in ("a", "", "b")]
+                results = await asyncio.gather(*futures, return_exceptions=True)
+                self.assertEqual([type(result) for result in results], [Published, InvalidField, Published])
+
+        asyncio.run(run())
 
     def test_splits_batches_and_applies_backpressure(self) -> None:
         frame_bytes = 512 * 1024

@@ -5,7 +5,7 @@ import { AuthState, TokenCache, type TokenSource } from './auth.js';
 import { callBidiStreaming, callServerStreaming, callUnary, encode, http2StreamLimitHint, type CallOptions } from './calls.js';
 import { toFanfareError, FanfareError } from './errors.js';
 import { positionFromProto } from './events.js';
-import { FanfareService, SubscribeRequestSchema, type FrameInput as WireFrameInput } from './gen/fanfare/v1/fanfare_pb.js';
+import { FanfareService, SubscribeRequestSchema } from './gen/fanfare/v1/fanfare_pb.js';
 import { TaskService } from './gen/fanfare/v1/task_pb.js';
 import { Position } from './position.js';
 import { isIdempotent, frameToProto, publishedFromProto, type FrameInput, type Published, type PublishOptions } from './publish.js';
@@ -148,13 +148,19 @@ export class Client {
    * `PARTLY_DUPLICATE` if only some of the frames were already published.
    */
   async publishBatch(frames: readonly FrameInput[], options: PublishOptions = {}): Promise<Published[]> {
-    return this.#sendBatch(frames.map((frame, i) => frameToProto(frame, `frames[${i}]`)), options);
+    const wireFrames = frames.map((frame, i) => frameToProto(frame, `frames[${i}]`));
+    const response = await this.#callWithRetries(FanfareService.method.publishBatch, { frames: wireFrames }, isIdempotent(wireFrames), options, wireFrames);
+    return response.results.map(publishedFromProto);
   }
 
   /** Returns a publisher that keeps frames in order. The options apply to each of its requests. */
   publisher(options: PublishOptions = {}): Publisher {
     checkDurations({ timeout: options.timeout });
-    return new Publisher((frames) => this.#sendBatch(frames, options));
+    return new Publisher((frames, attempt) => {
+      const idempotent = isIdempotent(frames);
+      const timeout = idempotent ? this.#attemptTimeout : options.timeout ?? this.#timeout;
+      return this.#retry(({ pipeline }, call) => attempt((unpublished, bytes) => pipeline.send(unpublished, bytes, call, timeout)), idempotent, options, frames);
+    });
   }
 
   /** Returns a stream's state. Rejects with `STREAM_NOT_FOUND` if it does not exist. */
@@ -285,11 +291,6 @@ export class Client {
     this.#connectionGroups.forEach((group) => group.close());
   }
 
-  async #sendBatch(frames: WireFrameInput[], options: PublishOptions): Promise<Published[]> {
-    const response = await this.#callWithRetries(FanfareService.method.publishBatch, { frames }, isIdempotent(frames), options, frames);
-    return response.results.map(publishedFromProto);
-  }
-
   async #callWithRetries<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
     request: MessageInitShape<I>,
@@ -299,15 +300,25 @@ export class Client {
   ): Promise<MessageShape<O>> {
     const encoded = encode(method.input, create(method.input, request));
     checkDurations({ timeout: options.timeout });
-    const auth = new AuthState(this.#tokens);
     const timeout = idempotent ? this.#attemptTimeout : Infinity;
+    return this.#retry(({ client }, call) => callUnary(client, method, encoded, call, timeout), idempotent, options, frames);
+  }
+
+  /** Runs `send` with a token and a connected replica, until it succeeds or may not be retried. */
+  #retry<T>(
+    send: (replica: Replica, call: CallOptions) => Promise<T>,
+    idempotent: boolean,
+    options: PublishOptions & { readOnly?: boolean },
+    frames: readonly { generatedKey: boolean }[],
+  ): Promise<T> {
+    const auth = new AuthState(this.#tokens);
     const [group] = this.#connectionGroups;
     const affinity = this.#publishAffinity && frames.length > 0;
-    const attempt: Attempt<MessageShape<O>> = async (signal, markSent) => {
+    const attempt: Attempt<T> = async (signal, markSent) => {
       const metadata = await auth.metadata(signal);
       const replica = await group.pickReady(signal, affinity);
       markSent();
-      return callUnary(replica.client, method, encoded, { metadata, signal }, timeout).catch((thrown: unknown) => {
+      return send(replica, { metadata, signal }).catch((thrown: unknown) => {
         const error = this.#recordFailure(group, replica, thrown, affinity);
         const canceled = options.signal?.aborted || this.#closed.signal.aborted;
         const timedOut = error.code === 'DEADLINE_EXCEEDED' || (error.code === 'CANCELLED' && signal.aborted && !canceled);

@@ -111,8 +111,9 @@ export function toFanfareError(thrown: unknown): FanfareError {
 }
 
 /** Converts an error that the server sent inside a response message rather than as a gRPC status. */
-export function errorFromProto({ code, message, reason, field, retryIn }: WireError): FanfareError {
-  const details = { reason: reason ? ErrorReason[reason] : '', field: field || undefined, retryIn: retryIn && durationMs(retryIn) };
+export function errorFromProto({ code, message, reason, field, position, retryIn }: WireError): FanfareError {
+  const metadata = position && { [reason === ErrorReason.EXPECTATION_FAILED ? 'head' : 'position']: `${position.epoch}-${position.sequence}` };
+  const details = { reason: reason ? ErrorReason[reason] : '', field: field || undefined, retryIn: retryIn && durationMs(retryIn), metadata };
   return new FanfareError((status[code] ?? 'UNKNOWN') as Code, message, details);
 }
 

@@ -1,18 +1,21 @@
 import { encode } from './calls.js';
-import { toFanfareError, FanfareError, type Code } from './errors.js';
+import { toFanfareError, FanfareError } from './errors.js';
 import { FrameInputSchema, type FrameInput as WireFrameInput } from './gen/fanfare/v1/fanfare_pb.js';
+import { maxCallBytes, maxCallFrames, type BatchOutcome } from './pipeline.js';
 import { frameToProto, isIdempotent, type FrameInput, type Published } from './publish.js';
+import { afterAmbiguousAttempt, isAmbiguous, isTransientAndHadNoEffect, outcomeUnknown } from './retry.js';
 
-const maxBatchFrames = 1000;
-const maxBatchBytes = 1 << 20;
+type Send = (frames: WireFrameInput[], bytes: number) => Promise<BatchOutcome>;
 
-// Error codes that a single frame can cause. When a batch fails with one of these codes,
-// none of its frames were stored, so it is safe to split the batch and send it again.
-const frameErrorCodes: ReadonlySet<Code> = new Set(['INVALID_ARGUMENT', 'ALREADY_EXISTS', 'ABORTED', 'FAILED_PRECONDITION', 'PERMISSION_DENIED']);
+/** Runs `attempt` until it resolves, or until the retry policy for `frames` gives up. */
+type Retry = (frames: WireFrameInput[], attempt: (send: Send) => Promise<FanfareError | undefined>) => Promise<FanfareError | undefined>;
 
 interface QueuedFrame {
   wire: WireFrameInput;
   bytes: number;
+  published?: Published;
+  /** Whether an attempt that failed may have stored the frame. */
+  maybeStored?: boolean;
   resolve: (result: Published) => void;
   reject: (error: FanfareError) => void;
 }
@@ -22,12 +25,15 @@ interface QueuedFrame {
  * request is in flight at a time, so retries cannot reorder frames. Frames that are queued
  * in the meantime form the next batch.
  *
- * The publisher stops at the first frame that fails. It therefore never skips a frame or
- * seals an incomplete stream. Use separate publishers for streams that should fail
- * independently; an idle publisher holds no resources.
+ * The publisher stops at the first frame that fails, and never seals an incomplete stream.
+ * After `KEY_CONFLICT` or a database failure, later frames of the same batch may have been
+ * stored, as their promises report.
+ *
+ * Use separate publishers for streams that should fail independently. A client's publishers
+ * share PublishPipeline calls, and an idle publisher holds no resources.
  */
 export class Publisher {
-  readonly #send: (frames: WireFrameInput[]) => Promise<Published[]>;
+  readonly #retry: Retry;
   /** The unacknowledged frames, starting with the batch in flight. */
   readonly #queue: QueuedFrame[] = [];
   /** Resolves when the newest queued frame has succeeded or failed. */
@@ -35,8 +41,8 @@ export class Publisher {
   #failure: FanfareError | undefined;
 
   /** Use {@link Client.publisher}. @internal */
-  constructor(send: (frames: WireFrameInput[]) => Promise<Published[]>) {
-    this.#send = send;
+  constructor(retry: Retry) {
+    this.#retry = retry;
   }
 
   /** The number of unacknowledged frames. To limit memory, await {@link flush} when this number is high. */
@@ -85,47 +91,77 @@ export class Publisher {
   }
 
   async #drain(): Promise<void> {
-    let limit = maxBatchFrames;
     while (this.#queue.length > 0) {
-      const batch = this.#nextBatch(limit);
-      try {
-        const results = await this.#send(batch);
-        this.#queue.splice(0, batch.length).forEach(({ resolve }, i) => resolve(results[i]!));
-        limit = Math.min(2 * limit, maxBatchFrames);
-      } catch (thrown) {
-        const error = toFanfareError(thrown);
-        if (batch.length > 1 && frameErrorCodes.has(error.code)) {
-          // Retry with half of the batch to find the rejected frame. Splitting also helps
-          // if the batch was rejected because it mixed already published frames with new
-          // ones.
-          limit = Math.floor(batch.length / 2);
-          continue;
+      const batch = this.#nextBatch();
+      const error = await this.#retry(batch.map(({ wire }) => wire), (send) => attemptBatch(batch, send)).catch(toFanfareError);
+      const first = batch.find(({ published }) => !published);
+      const failure = error && first?.maybeStored ? afterAmbiguousAttempt(error) : error;
+      this.#failure = failure ?? this.#failure;
+      for (const frame of this.#queue.splice(0, failure ? Infinity : batch.length)) {
+        if (frame.published) {
+          frame.resolve(frame.published);
+        } else {
+          frame.reject(frame === first ? failure! : (frame.maybeStored ? outcomeUnknown : stoppedError)(failure!));
         }
-        this.#failure = error;
-        const unsentError = stoppedError(error);
-        this.#queue.splice(0).forEach(({ reject }, i) => reject(i < batch.length ? error : unsentError));
       }
     }
   }
 
   /**
-   * Returns up to `limit` frames from the front of the queue. Frames with and without
-   * idempotency keys go in separate batches, for two reasons. A durable frame without a key
-   * would make the whole batch unsafe to retry. An ephemeral frame, which has no key, would be
-   * skipped by the server if the durable frames in its batch were duplicates.
+   * Returns the frames at the front of the queue that can be sent together. A batch is not
+   * atomic. A sealing frame therefore waits for the results of earlier frames, and a
+   * conditional frame ends its batch. Frames with and without idempotency keys go in separate
+   * batches, because a frame without a key makes its batch unsafe to retry.
    */
-  #nextBatch(limit: number): WireFrameInput[] {
-    const batch: WireFrameInput[] = [];
+  #nextBatch(): QueuedFrame[] {
+    const batch: QueuedFrame[] = [];
     let total = 0;
-    for (const { wire, bytes } of this.#queue) {
-      total += bytes;
-      if (batch[0] && (batch.length === limit || total > maxBatchBytes || isIdempotent([wire]) !== isIdempotent([batch[0]]))) {
+    for (const frame of this.#queue) {
+      total += frame.bytes;
+      const full = batch.length === maxCallFrames || total > maxCallBytes;
+      if (batch[0] && (full || frame.wire.seal || isIdempotent([frame.wire]) !== isIdempotent([batch[0].wire]))) {
         break;
       }
-      batch.push(wire);
+      batch.push(frame);
+      if (frame.wire.expectedSequence !== undefined) {
+        break;
+      }
     }
     return batch;
   }
+}
+
+/**
+ * Sends a batch's unpublished frames and records the results. If a frame fails, rejects so
+ * that the retry policy takes over. However, if a retry could store a rejected frame after a
+ * later frame of its stream, resolves to the error instead.
+ */
+async function attemptBatch(batch: QueuedFrame[], send: Send): Promise<FanfareError | undefined> {
+  const frames = batch.filter(({ published }) => !published);
+  const { responses, callError } = await send(frames.map(({ wire }) => wire), frames.reduce((sum, { bytes }) => sum + bytes, 0));
+  const errors: FanfareError[] = [];
+  const rejectedStreams = new Set<string>();
+  const streamOf = ({ wire }: QueuedFrame) => JSON.stringify([wire.channel, wire.scope]);
+  let overtaken = false;
+  for (const [i, frame] of frames.entries()) {
+    const result = responses[i] ?? callError!;
+    if (result instanceof FanfareError) {
+      errors.push(result);
+      frame.maybeStored ||= isAmbiguous(result);
+    } else {
+      frame.published = result;
+    }
+    if (responses[i] instanceof FanfareError) {
+      rejectedStreams.add(streamOf(frame));
+    } else if (rejectedStreams.size > 0 && rejectedStreams.has(streamOf(frame))) {
+      overtaken ||= !(result instanceof FanfareError) || isAmbiguous(result);
+    }
+  }
+  const [error] = errors;
+  if (error && !overtaken) {
+    throw isTransientAndHadNoEffect(error, true) ? errors.find(isAmbiguous) ?? error : error;
+  }
+  return error;
 }
 
 function stoppedError(cause: FanfareError): FanfareError {

@@ -1,12 +1,14 @@
 import { Client, connectivityState, type ChannelCredentials, type ChannelOptions } from '@grpc/grpc-js';
 
 import { FanfareError } from './errors.js';
+import { Pipeline } from './pipeline.js';
 import { onAbort } from './signals.js';
 
 /** A server address (gRPC target) and the connection to it. */
 export interface Replica {
   readonly target: string;
   readonly client: Client;
+  readonly pipeline: Pipeline;
 }
 
 /** How long publish calls avoid a target after a failure. */
@@ -28,7 +30,10 @@ export class Replicas {
 
   /** Starts with a random target to spread load across replicas. */
   constructor(targets: readonly string[], credentials: ChannelCredentials, options: ChannelOptions, connectTimeout: number) {
-    this.#replicas = [...targets].sort().map((target) => ({ target, client: new Client(target, credentials, options) }));
+    this.#replicas = [...targets].sort().map((target) => {
+      const client = new Client(target, credentials, options);
+      return { target, client, pipeline: new Pipeline(client) };
+    });
     this.#connectTimeout = connectTimeout;
     this.#current = Math.floor(Math.random() * targets.length);
   }
@@ -76,7 +81,8 @@ export class Replicas {
 
   /** Closes the connections. Calls in flight fail with CANCELLED or UNAVAILABLE. */
   close(): void {
-    for (const { client } of this.#replicas) {
+    for (const { client, pipeline } of this.#replicas) {
+      pipeline.close();
       client.close();
     }
   }

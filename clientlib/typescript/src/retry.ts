@@ -21,14 +21,14 @@ export function isPermanent(error: FanfareError): boolean {
 const ambiguousCodes: ReadonlySet<Code> = new Set(['UNKNOWN', 'DEADLINE_EXCEEDED', 'CANCELLED', 'INTERNAL']);
 
 /** Reports whether a request that was sent may have taken effect despite the error. */
-function isAmbiguous(error: FanfareError): boolean {
+export function isAmbiguous(error: FanfareError): boolean {
   // UNAVAILABLE with a reason comes from the server and guarantees that nothing was
   // stored. Without a reason, either the request or the response may have been lost.
   return ambiguousCodes.has(error.code) || (error.code === 'UNAVAILABLE' && error.reason === '');
 }
 
 /** Reports whether the error is transient and the call definitely had no effect. */
-function isTransientAndHadNoEffect(error: FanfareError, sent: boolean): boolean {
+export function isTransientAndHadNoEffect(error: FanfareError, sent: boolean): boolean {
   if (error.code === 'RESOURCE_EXHAUSTED') {
     return error.retryIn !== undefined; // otherwise permanent, such as an oversized frame
   }
@@ -162,7 +162,7 @@ export async function withRetries<T>(attempt: Attempt<T>, { idempotent, readOnly
           continue;
         }
       }
-      throw maybeExecuted && !definitiveCodes.has(failure.code) ? outcomeUnknown(failure) : failure;
+      throw maybeExecuted ? afterAmbiguousAttempt(failure) : failure;
     }
   } finally {
     clearTimeout(timer);
@@ -175,7 +175,12 @@ export async function withRetries<T>(attempt: Attempt<T>, { idempotent, readOnly
 // success before it rejected the request.
 const definitiveCodes: ReadonlySet<Code> = new Set(['INVALID_ARGUMENT', 'ALREADY_EXISTS', 'ABORTED', 'FAILED_PRECONDITION']);
 
-function outcomeUnknown(failure: FanfareError): FanfareError {
+/** Returns the final error of a request that an attempt may have carried out. */
+export function afterAmbiguousAttempt(failure: FanfareError): FanfareError {
+  return definitiveCodes.has(failure.code) ? failure : outcomeUnknown(failure);
+}
+
+export function outcomeUnknown(failure: FanfareError): FanfareError {
   if (failure.reason === 'OUTCOME_UNKNOWN') {
     return failure;
   }

@@ -1,8 +1,8 @@
 import type { TestContext } from 'node:test';
 
 import { create } from '@bufbuild/protobuf';
-import { fanfareServiceDefinition, PublishResponseSchema, type PublishRequest, type PublishResponse, type SubscribeRequest, type SubscribeResponse } from '@fanfare/client/protocol';
-import { Server, ServerCredentials, type sendUnaryData, type ServerUnaryCall, type ServerWritableStream } from '@grpc/grpc-js';
+import { fanfareServiceDefinition, PublishResponseSchema, type PublishPipelineRequest, type PublishPipelineResponse, type PublishRequest, type PublishResponse, type SubscribeRequest, type SubscribeResponse } from '@fanfare/client/protocol';
+import { Server, ServerCredentials, type sendUnaryData, type ServerDuplexStream, type ServerUnaryCall, type ServerWritableStream } from '@grpc/grpc-js';
 
 export type SubscribeCall = ServerWritableStream<SubscribeRequest, SubscribeResponse>;
 export type PublishCall = ServerUnaryCall<PublishRequest, PublishResponse>;
@@ -10,6 +10,7 @@ export type PublishCall = ServerUnaryCall<PublishRequest, PublishResponse>;
 /** The RPC handlers of a fake server. */
 export interface Handlers {
   subscribe?(call: SubscribeCall): void;
+  publishPipeline?(call: ServerDuplexStream<PublishPipelineRequest, PublishPipelineResponse>): void;
   publish?(call: PublishCall, done: sendUnaryData<PublishResponse>): void;
 }
 

@@ -3,8 +3,10 @@ import { test, type TestContext } from 'node:test';
 
 import { create } from '@bufbuild/protobuf';
 import { Client, FanfareError, Position } from '@fanfare/client';
-import { GetStreamRequestSchema, type GetStreamResponse } from '@fanfare/client/protocol';
+import { ErrorReason, GetStreamRequestSchema, PublishPipelineResponseSchema, type GetStreamResponse, type PublishPipelineRequest } from '@fanfare/client/protocol';
+import { status } from '@grpc/grpc-js';
 
+import { serve } from './grpc-server.js';
 import { Proxy } from './proxy.js';
 import { call, newClient, Server, waitUntil } from './server.js';
 
@@ -187,7 +189,7 @@ test('a publisher splits batches and stops at the first failure', async (t) => {
   for (const [scope, eventType] of [['server', 'fanfare.reserved'], ['client', '\ud800']]) {
     const stream = { channel: 'c', scope };
     const publisher = client.publisher();
-    const results = [{}, {}, {}, { eventType }, { seal: true }].map((frame) => publisher.publish({ ...stream, ...frame }));
+    const results = [{}, {}, {}, { eventType }, {}, { seal: true }].map((frame) => publisher.publish({ ...stream, ...frame }));
     await assert.rejects(publisher.flush(), { reason: 'INVALID_FIELD' });
     await assert.rejects(results[3]!, { reason: 'INVALID_FIELD' });
     await assert.rejects(results[4]!, { code: 'ABORTED' });
@@ -199,10 +201,85 @@ test('a publisher splits batches and stops at the first failure', async (t) => {
   const keyedResults = await Promise.all(['a', 'b', 'a', 'c', 'c'].map((idempotencyKey) => publisher.publish({ channel: 'keys', idempotencyKey })));
   assert.deepEqual(keyedResults.map(({ position }) => position!.sequence), [1n, 2n, 1n, 3n, 3n]);
 
+  const conditional = client.publisher();
+  conditional.publish({ channel: 'keys', expected: { sequence: 9n } });
+  conditional.publish({ channel: 'keys' });
+  await assert.rejects(conditional.flush(), (error: FanfareError) => error.position?.sequence === 3n);
+  assert.equal((await client.getStream({ channel: 'keys' })).head.sequence, 3n);
+
+  // An oversized frame aborts its call, which other publishers must not be using.
+  const shared = await Promise.allSettled([1, 20 << 20, 1].map((bytes) =>
+    client.publisher().publish({ channel: 'shared', ephemeral: true, payload: new Uint8Array(bytes) })));
+  assert.deepEqual(shared.map(({ status }) => status), ['fulfilled', 'rejected', 'fulfilled']);
+
   // These frames exceed both the byte limit and the frame limit of one batch.
   for (let i = 0; i < 1100; i++) {
     publisher.publish({ channel: 'large', payload: new Uint8Array(i < 6 ? 1 << 20 : 1) });
   }
   await publisher.flush();
   assert.equal((await client.getStream({ channel: 'large' })).head.sequence, 1100n);
+});
+
+/** Serves PublishPipeline. It takes one step of the script for each frame, and then accepts all frames. */
+async function servePipeline(t: TestContext, script: string) {
+  const errors = {
+    down: { code: status.UNAVAILABLE, reason: ErrorReason.STORE_UNAVAILABLE },
+    unknown: { code: status.UNKNOWN, reason: ErrorReason.OUTCOME_UNKNOWN },
+    conflict: { code: status.ALREADY_EXISTS, reason: ErrorReason.KEY_CONFLICT },
+  };
+  const steps = script.split(' ');
+  const seen = { calls: 0, requests: [] as string[] };
+  const target = await serve(t, {
+    publishPipeline(call) {
+      seen.calls++;
+      call.on('data', ({ requestId, frame, moreFrames }: PublishPipelineRequest) => {
+        const frames = [frame!, ...moreFrames];
+        seen.requests.push(Buffer.concat(frames.map(({ payload }) => payload)).toString());
+        for (const i of frames.keys()) {
+          const step = steps.shift();
+          if (step === 'cut' || step === 'expire') {
+            call.emit('error', { code: step === 'cut' ? status.UNAVAILABLE : status.UNAUTHENTICATED });
+            return;
+          }
+          const error = errors[step as keyof typeof errors];
+          if (step !== 'ignore') {
+            call.write(create(PublishPipelineResponseSchema, {
+              requestId: requestId + BigInt(i), outcome: error ? { case: 'error', value: error } : { case: 'published', value: {} },
+            }));
+          }
+        }
+      });
+    },
+  });
+  const client = new Client({ targets: target, token: String, ...(script.includes('ignore') && { attemptTimeout: 500 }) });
+  t.after(() => client.close());
+  return { client, seen };
+}
+
+// The publisher sends "0" at once, and the other frames queue behind it.
+for (const [idempotencyKey, script, requests, results] of [
+  [undefined, 'ok down down', 'abc bc !', 'ok ok ok ok'],
+  [undefined, 'ok unknown unknown', 'abc bc !', 'ok ok ok ok'],
+  [undefined, 'ok cut', 'abc bc !', 'ok ok ok ok'],
+  [undefined, 'ok ignore ignore', 'abc bc !', 'ok ok ok ok'],
+  ['', 'ok expire', 'abc bc !', 'ok ok ok ok'],
+  ['', 'ok cut', 'abc', 'ok UNKNOWN UNKNOWN ABORTED'],
+  ['', 'ok down unknown', 'abc', 'ok UNKNOWN UNKNOWN ABORTED'],
+  [undefined, 'ok down ok', 'abc', 'ok UNAVAILABLE ok ABORTED'],
+  [undefined, 'ok down cut', 'abc', 'ok UNAVAILABLE UNKNOWN ABORTED'],
+  [undefined, 'ok conflict ok', 'abc', 'ok ALREADY_EXISTS ok ABORTED'],
+] as const) {
+  test(`a publisher's retries keep the order: ${script}, ${idempotencyKey === '' ? 'without' : 'with'} keys`, async (t) => {
+    const { client, seen } = await servePipeline(t, `ok ${script}`);
+    const publisher = client.publisher();
+    const outcomes = await Promise.all([...'0abc!'].map((payload) =>
+      publisher.publish({ channel: 'c', payload, idempotencyKey, seal: payload === '!' }).then(() => 'ok', (error: FanfareError) => error.code)));
+    assert.deepEqual([seen.requests.join(' '), outcomes.join(' ')], [`0 ${requests}`, `ok ${results}`]);
+  });
+}
+
+test('publishers share calls', async (t) => {
+  const { client, seen } = await servePipeline(t, '');
+  await Promise.all(Array.from({ length: 300 }, () => client.publisher().publish({ channel: 'c' })));
+  assert.ok(seen.calls < 10, `${seen.calls} calls`);
 });

@@ -790,13 +790,19 @@ func (x *PublishBatchResponse) GetResults() []*PublishResponse {
 	return nil
 }
 
-// PublishPipelineRequest publishes one frame on a PublishPipeline call.
+// PublishPipelineRequest publishes one or more frames on a PublishPipeline call.
 type PublishPipelineRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Chosen by the client and echoed in the response. It need not be unique or ascending.
 	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// The frame. Required.
-	Frame         *FrameInput `protobuf:"bytes,2,opt,name=frame,proto3" json:"frame,omitempty"`
+	Frame *FrameInput `protobuf:"bytes,2,opt,name=frame,proto3" json:"frame,omitempty"`
+	// Further frames, for clients whose gRPC library has a high cost per message. Each counts
+	// as a request of its own, with the IDs request_id + 1, request_id + 2 and so on, so the
+	// frames are not stored atomically. Once a frame has been rejected, the message's frames
+	// that the server has not yet queued for a commit fail with ABORTED. If the rejected frame
+	// is invalid, is not permitted or finds the queue full, that includes all later frames.
+	MoreFrames    []*FrameInput `protobuf:"bytes,3,rep,name=more_frames,json=moreFrames,proto3" json:"more_frames,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -845,7 +851,14 @@ func (x *PublishPipelineRequest) GetFrame() *FrameInput {
 	return nil
 }
 
-// PublishPipelineResponse is the result of one PublishPipelineRequest.
+func (x *PublishPipelineRequest) GetMoreFrames() []*FrameInput {
+	if x != nil {
+		return x.MoreFrames
+	}
+	return nil
+}
+
+// PublishPipelineResponse is the result of publishing one frame.
 type PublishPipelineResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The ID of the corresponding request.
@@ -856,7 +869,10 @@ type PublishPipelineResponse struct {
 	//
 	//	*PublishPipelineResponse_Published
 	//	*PublishPipelineResponse_Error
-	Outcome       isPublishPipelineResponse_Outcome `protobuf_oneof:"outcome"`
+	Outcome isPublishPipelineResponse_Outcome `protobuf_oneof:"outcome"`
+	// Further responses, which do not nest. Used only after the client has sent more_frames on
+	// this call.
+	MoreResponses []*PublishPipelineResponse `protobuf:"bytes,4,rep,name=more_responses,json=moreResponses,proto3" json:"more_responses,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -919,6 +935,13 @@ func (x *PublishPipelineResponse) GetError() *Error {
 		if x, ok := x.Outcome.(*PublishPipelineResponse_Error); ok {
 			return x.Error
 		}
+	}
+	return nil
+}
+
+func (x *PublishPipelineResponse) GetMoreResponses() []*PublishPipelineResponse {
+	if x != nil {
+		return x.MoreResponses
 	}
 	return nil
 }
@@ -3777,16 +3800,19 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x13PublishBatchRequest\x12.\n" +
 	"\x06frames\x18\x01 \x03(\v2\x16.fanfare.v1.FrameInputR\x06frames\"M\n" +
 	"\x14PublishBatchResponse\x125\n" +
-	"\aresults\x18\x01 \x03(\v2\x1b.fanfare.v1.PublishResponseR\aresults\"e\n" +
+	"\aresults\x18\x01 \x03(\v2\x1b.fanfare.v1.PublishResponseR\aresults\"\x9e\x01\n" +
 	"\x16PublishPipelineRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12,\n" +
-	"\x05frame\x18\x02 \x01(\v2\x16.fanfare.v1.FrameInputR\x05frame\"\xab\x01\n" +
+	"\x05frame\x18\x02 \x01(\v2\x16.fanfare.v1.FrameInputR\x05frame\x127\n" +
+	"\vmore_frames\x18\x03 \x03(\v2\x16.fanfare.v1.FrameInputR\n" +
+	"moreFrames\"\xf7\x01\n" +
 	"\x17PublishPipelineResponse\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12;\n" +
 	"\tpublished\x18\x02 \x01(\v2\x1b.fanfare.v1.PublishResponseH\x00R\tpublished\x12)\n" +
-	"\x05error\x18\x03 \x01(\v2\x11.fanfare.v1.ErrorH\x00R\x05errorB\t\n" +
+	"\x05error\x18\x03 \x01(\v2\x11.fanfare.v1.ErrorH\x00R\x05error\x12J\n" +
+	"\x0emore_responses\x18\x04 \x03(\v2#.fanfare.v1.PublishPipelineResponseR\rmoreResponsesB\t\n" +
 	"\aoutcome\"\xe4\x01\n" +
 	"\x05Error\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\x05R\x04code\x12\x18\n" +
@@ -4094,103 +4120,105 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	4,  // 6: fanfare.v1.PublishBatchRequest.frames:type_name -> fanfare.v1.FrameInput
 	6,  // 7: fanfare.v1.PublishBatchResponse.results:type_name -> fanfare.v1.PublishResponse
 	4,  // 8: fanfare.v1.PublishPipelineRequest.frame:type_name -> fanfare.v1.FrameInput
-	6,  // 9: fanfare.v1.PublishPipelineResponse.published:type_name -> fanfare.v1.PublishResponse
-	11, // 10: fanfare.v1.PublishPipelineResponse.error:type_name -> fanfare.v1.Error
-	0,  // 11: fanfare.v1.Error.reason:type_name -> fanfare.v1.ErrorReason
-	2,  // 12: fanfare.v1.Error.position:type_name -> fanfare.v1.Position
-	52, // 13: fanfare.v1.Error.retry_in:type_name -> google.protobuf.Duration
-	2,  // 14: fanfare.v1.SubscribeRequest.after:type_name -> fanfare.v1.Position
-	3,  // 15: fanfare.v1.SubscribeResponse.frames:type_name -> fanfare.v1.Frame
-	14, // 16: fanfare.v1.SubscribeResponse.subscribed:type_name -> fanfare.v1.Subscribed
-	15, // 17: fanfare.v1.SubscribeResponse.caught_up:type_name -> fanfare.v1.CaughtUp
-	16, // 18: fanfare.v1.SubscribeResponse.gap:type_name -> fanfare.v1.Gap
-	17, // 19: fanfare.v1.SubscribeResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
-	18, // 20: fanfare.v1.SubscribeResponse.status:type_name -> fanfare.v1.Status
-	19, // 21: fanfare.v1.SubscribeResponse.closed:type_name -> fanfare.v1.Closed
-	20, // 22: fanfare.v1.SubscribeResponse.reconnect:type_name -> fanfare.v1.Reconnect
-	2,  // 23: fanfare.v1.Subscribed.head:type_name -> fanfare.v1.Position
-	2,  // 24: fanfare.v1.Subscribed.resume_after:type_name -> fanfare.v1.Position
-	2,  // 25: fanfare.v1.CaughtUp.position:type_name -> fanfare.v1.Position
-	1,  // 26: fanfare.v1.Gap.reason:type_name -> fanfare.v1.GapReason
-	2,  // 27: fanfare.v1.Gap.requested:type_name -> fanfare.v1.Position
-	2,  // 28: fanfare.v1.Gap.head:type_name -> fanfare.v1.Position
-	2,  // 29: fanfare.v1.Gap.resume_after:type_name -> fanfare.v1.Position
-	2,  // 30: fanfare.v1.Heartbeat.position:type_name -> fanfare.v1.Position
-	2,  // 31: fanfare.v1.Closed.last:type_name -> fanfare.v1.Position
-	2,  // 32: fanfare.v1.Reconnect.resume_after:type_name -> fanfare.v1.Position
-	52, // 33: fanfare.v1.Reconnect.retry_in:type_name -> google.protobuf.Duration
-	22, // 34: fanfare.v1.SessionRequest.subscribe:type_name -> fanfare.v1.SessionSubscribe
-	23, // 35: fanfare.v1.SessionRequest.unsubscribe:type_name -> fanfare.v1.SessionUnsubscribe
-	24, // 36: fanfare.v1.SessionRequest.credit:type_name -> fanfare.v1.SessionCredit
-	25, // 37: fanfare.v1.SessionRequest.authenticate:type_name -> fanfare.v1.SessionAuthenticate
-	12, // 38: fanfare.v1.SessionSubscribe.request:type_name -> fanfare.v1.SubscribeRequest
-	3,  // 39: fanfare.v1.SessionResponse.frames:type_name -> fanfare.v1.Frame
-	14, // 40: fanfare.v1.SessionResponse.subscribed:type_name -> fanfare.v1.Subscribed
-	15, // 41: fanfare.v1.SessionResponse.caught_up:type_name -> fanfare.v1.CaughtUp
-	16, // 42: fanfare.v1.SessionResponse.gap:type_name -> fanfare.v1.Gap
-	17, // 43: fanfare.v1.SessionResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
-	18, // 44: fanfare.v1.SessionResponse.status:type_name -> fanfare.v1.Status
-	19, // 45: fanfare.v1.SessionResponse.closed:type_name -> fanfare.v1.Closed
-	20, // 46: fanfare.v1.SessionResponse.reconnect:type_name -> fanfare.v1.Reconnect
-	27, // 47: fanfare.v1.SessionResponse.unsubscribed:type_name -> fanfare.v1.Unsubscribed
-	29, // 48: fanfare.v1.SessionResponse.ended:type_name -> fanfare.v1.Ended
-	28, // 49: fanfare.v1.SessionResponse.authenticated:type_name -> fanfare.v1.Authenticated
-	51, // 50: fanfare.v1.Authenticated.expires:type_name -> google.protobuf.Timestamp
-	11, // 51: fanfare.v1.Ended.error:type_name -> fanfare.v1.Error
-	2,  // 52: fanfare.v1.ReadFramesRequest.after:type_name -> fanfare.v1.Position
-	3,  // 53: fanfare.v1.ReadFramesResponse.frames:type_name -> fanfare.v1.Frame
-	16, // 54: fanfare.v1.ReadFramesResponse.gap:type_name -> fanfare.v1.Gap
-	2,  // 55: fanfare.v1.ReadFramesResponse.next:type_name -> fanfare.v1.Position
-	2,  // 56: fanfare.v1.ReadFramesResponse.head:type_name -> fanfare.v1.Position
-	34, // 57: fanfare.v1.GetStreamResponse.stream:type_name -> fanfare.v1.Stream
-	2,  // 58: fanfare.v1.Stream.head:type_name -> fanfare.v1.Position
-	51, // 59: fanfare.v1.Stream.created:type_name -> google.protobuf.Timestamp
-	51, // 60: fanfare.v1.Stream.updated:type_name -> google.protobuf.Timestamp
-	34, // 61: fanfare.v1.ListStreamsResponse.streams:type_name -> fanfare.v1.Stream
-	2,  // 62: fanfare.v1.CloseStreamResponse.last:type_name -> fanfare.v1.Position
-	2,  // 63: fanfare.v1.SealStreamResponse.last:type_name -> fanfare.v1.Position
-	52, // 64: fanfare.v1.Policy.retention_age:type_name -> google.protobuf.Duration
-	52, // 65: fanfare.v1.Policy.stream_retention:type_name -> google.protobuf.Duration
-	52, // 66: fanfare.v1.Bounds.retention_age:type_name -> google.protobuf.Duration
-	52, // 67: fanfare.v1.Bounds.stream_retention:type_name -> google.protobuf.Duration
-	41, // 68: fanfare.v1.GetPolicyResponse.policy:type_name -> fanfare.v1.Policy
-	42, // 69: fanfare.v1.GetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
-	41, // 70: fanfare.v1.ListPoliciesResponse.policies:type_name -> fanfare.v1.Policy
-	42, // 71: fanfare.v1.ListPoliciesResponse.built_in:type_name -> fanfare.v1.Bounds
-	41, // 72: fanfare.v1.SetPolicyRequest.policy:type_name -> fanfare.v1.Policy
-	53, // 73: fanfare.v1.SetPolicyRequest.update_mask:type_name -> google.protobuf.FieldMask
-	42, // 74: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
-	5,  // 75: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
-	7,  // 76: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
-	9,  // 77: fanfare.v1.FanfareService.PublishPipeline:input_type -> fanfare.v1.PublishPipelineRequest
-	12, // 78: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
-	21, // 79: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
-	30, // 80: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
-	32, // 81: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
-	35, // 82: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
-	37, // 83: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
-	39, // 84: fanfare.v1.FanfareService.SealStream:input_type -> fanfare.v1.SealStreamRequest
-	43, // 85: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
-	45, // 86: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
-	47, // 87: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
-	6,  // 88: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
-	8,  // 89: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
-	10, // 90: fanfare.v1.FanfareService.PublishPipeline:output_type -> fanfare.v1.PublishPipelineResponse
-	13, // 91: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
-	26, // 92: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
-	31, // 93: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
-	33, // 94: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
-	36, // 95: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
-	38, // 96: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
-	40, // 97: fanfare.v1.FanfareService.SealStream:output_type -> fanfare.v1.SealStreamResponse
-	44, // 98: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
-	46, // 99: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
-	48, // 100: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
-	88, // [88:101] is the sub-list for method output_type
-	75, // [75:88] is the sub-list for method input_type
-	75, // [75:75] is the sub-list for extension type_name
-	75, // [75:75] is the sub-list for extension extendee
-	0,  // [0:75] is the sub-list for field type_name
+	4,  // 9: fanfare.v1.PublishPipelineRequest.more_frames:type_name -> fanfare.v1.FrameInput
+	6,  // 10: fanfare.v1.PublishPipelineResponse.published:type_name -> fanfare.v1.PublishResponse
+	11, // 11: fanfare.v1.PublishPipelineResponse.error:type_name -> fanfare.v1.Error
+	10, // 12: fanfare.v1.PublishPipelineResponse.more_responses:type_name -> fanfare.v1.PublishPipelineResponse
+	0,  // 13: fanfare.v1.Error.reason:type_name -> fanfare.v1.ErrorReason
+	2,  // 14: fanfare.v1.Error.position:type_name -> fanfare.v1.Position
+	52, // 15: fanfare.v1.Error.retry_in:type_name -> google.protobuf.Duration
+	2,  // 16: fanfare.v1.SubscribeRequest.after:type_name -> fanfare.v1.Position
+	3,  // 17: fanfare.v1.SubscribeResponse.frames:type_name -> fanfare.v1.Frame
+	14, // 18: fanfare.v1.SubscribeResponse.subscribed:type_name -> fanfare.v1.Subscribed
+	15, // 19: fanfare.v1.SubscribeResponse.caught_up:type_name -> fanfare.v1.CaughtUp
+	16, // 20: fanfare.v1.SubscribeResponse.gap:type_name -> fanfare.v1.Gap
+	17, // 21: fanfare.v1.SubscribeResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
+	18, // 22: fanfare.v1.SubscribeResponse.status:type_name -> fanfare.v1.Status
+	19, // 23: fanfare.v1.SubscribeResponse.closed:type_name -> fanfare.v1.Closed
+	20, // 24: fanfare.v1.SubscribeResponse.reconnect:type_name -> fanfare.v1.Reconnect
+	2,  // 25: fanfare.v1.Subscribed.head:type_name -> fanfare.v1.Position
+	2,  // 26: fanfare.v1.Subscribed.resume_after:type_name -> fanfare.v1.Position
+	2,  // 27: fanfare.v1.CaughtUp.position:type_name -> fanfare.v1.Position
+	1,  // 28: fanfare.v1.Gap.reason:type_name -> fanfare.v1.GapReason
+	2,  // 29: fanfare.v1.Gap.requested:type_name -> fanfare.v1.Position
+	2,  // 30: fanfare.v1.Gap.head:type_name -> fanfare.v1.Position
+	2,  // 31: fanfare.v1.Gap.resume_after:type_name -> fanfare.v1.Position
+	2,  // 32: fanfare.v1.Heartbeat.position:type_name -> fanfare.v1.Position
+	2,  // 33: fanfare.v1.Closed.last:type_name -> fanfare.v1.Position
+	2,  // 34: fanfare.v1.Reconnect.resume_after:type_name -> fanfare.v1.Position
+	52, // 35: fanfare.v1.Reconnect.retry_in:type_name -> google.protobuf.Duration
+	22, // 36: fanfare.v1.SessionRequest.subscribe:type_name -> fanfare.v1.SessionSubscribe
+	23, // 37: fanfare.v1.SessionRequest.unsubscribe:type_name -> fanfare.v1.SessionUnsubscribe
+	24, // 38: fanfare.v1.SessionRequest.credit:type_name -> fanfare.v1.SessionCredit
+	25, // 39: fanfare.v1.SessionRequest.authenticate:type_name -> fanfare.v1.SessionAuthenticate
+	12, // 40: fanfare.v1.SessionSubscribe.request:type_name -> fanfare.v1.SubscribeRequest
+	3,  // 41: fanfare.v1.SessionResponse.frames:type_name -> fanfare.v1.Frame
+	14, // 42: fanfare.v1.SessionResponse.subscribed:type_name -> fanfare.v1.Subscribed
+	15, // 43: fanfare.v1.SessionResponse.caught_up:type_name -> fanfare.v1.CaughtUp
+	16, // 44: fanfare.v1.SessionResponse.gap:type_name -> fanfare.v1.Gap
+	17, // 45: fanfare.v1.SessionResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
+	18, // 46: fanfare.v1.SessionResponse.status:type_name -> fanfare.v1.Status
+	19, // 47: fanfare.v1.SessionResponse.closed:type_name -> fanfare.v1.Closed
+	20, // 48: fanfare.v1.SessionResponse.reconnect:type_name -> fanfare.v1.Reconnect
+	27, // 49: fanfare.v1.SessionResponse.unsubscribed:type_name -> fanfare.v1.Unsubscribed
+	29, // 50: fanfare.v1.SessionResponse.ended:type_name -> fanfare.v1.Ended
+	28, // 51: fanfare.v1.SessionResponse.authenticated:type_name -> fanfare.v1.Authenticated
+	51, // 52: fanfare.v1.Authenticated.expires:type_name -> google.protobuf.Timestamp
+	11, // 53: fanfare.v1.Ended.error:type_name -> fanfare.v1.Error
+	2,  // 54: fanfare.v1.ReadFramesRequest.after:type_name -> fanfare.v1.Position
+	3,  // 55: fanfare.v1.ReadFramesResponse.frames:type_name -> fanfare.v1.Frame
+	16, // 56: fanfare.v1.ReadFramesResponse.gap:type_name -> fanfare.v1.Gap
+	2,  // 57: fanfare.v1.ReadFramesResponse.next:type_name -> fanfare.v1.Position
+	2,  // 58: fanfare.v1.ReadFramesResponse.head:type_name -> fanfare.v1.Position
+	34, // 59: fanfare.v1.GetStreamResponse.stream:type_name -> fanfare.v1.Stream
+	2,  // 60: fanfare.v1.Stream.head:type_name -> fanfare.v1.Position
+	51, // 61: fanfare.v1.Stream.created:type_name -> google.protobuf.Timestamp
+	51, // 62: fanfare.v1.Stream.updated:type_name -> google.protobuf.Timestamp
+	34, // 63: fanfare.v1.ListStreamsResponse.streams:type_name -> fanfare.v1.Stream
+	2,  // 64: fanfare.v1.CloseStreamResponse.last:type_name -> fanfare.v1.Position
+	2,  // 65: fanfare.v1.SealStreamResponse.last:type_name -> fanfare.v1.Position
+	52, // 66: fanfare.v1.Policy.retention_age:type_name -> google.protobuf.Duration
+	52, // 67: fanfare.v1.Policy.stream_retention:type_name -> google.protobuf.Duration
+	52, // 68: fanfare.v1.Bounds.retention_age:type_name -> google.protobuf.Duration
+	52, // 69: fanfare.v1.Bounds.stream_retention:type_name -> google.protobuf.Duration
+	41, // 70: fanfare.v1.GetPolicyResponse.policy:type_name -> fanfare.v1.Policy
+	42, // 71: fanfare.v1.GetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
+	41, // 72: fanfare.v1.ListPoliciesResponse.policies:type_name -> fanfare.v1.Policy
+	42, // 73: fanfare.v1.ListPoliciesResponse.built_in:type_name -> fanfare.v1.Bounds
+	41, // 74: fanfare.v1.SetPolicyRequest.policy:type_name -> fanfare.v1.Policy
+	53, // 75: fanfare.v1.SetPolicyRequest.update_mask:type_name -> google.protobuf.FieldMask
+	42, // 76: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
+	5,  // 77: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
+	7,  // 78: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
+	9,  // 79: fanfare.v1.FanfareService.PublishPipeline:input_type -> fanfare.v1.PublishPipelineRequest
+	12, // 80: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
+	21, // 81: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
+	30, // 82: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
+	32, // 83: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
+	35, // 84: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
+	37, // 85: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
+	39, // 86: fanfare.v1.FanfareService.SealStream:input_type -> fanfare.v1.SealStreamRequest
+	43, // 87: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
+	45, // 88: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
+	47, // 89: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
+	6,  // 90: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
+	8,  // 91: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
+	10, // 92: fanfare.v1.FanfareService.PublishPipeline:output_type -> fanfare.v1.PublishPipelineResponse
+	13, // 93: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
+	26, // 94: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
+	31, // 95: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
+	33, // 96: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
+	36, // 97: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
+	38, // 98: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
+	40, // 99: fanfare.v1.FanfareService.SealStream:output_type -> fanfare.v1.SealStreamResponse
+	44, // 100: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
+	46, // 101: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
+	48, // 102: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
+	90, // [90:103] is the sub-list for method output_type
+	77, // [77:90] is the sub-list for method input_type
+	77, // [77:77] is the sub-list for extension type_name
+	77, // [77:77] is the sub-list for extension extendee
+	0,  // [0:77] is the sub-list for field type_name
 }
 
 func init() { file_fanfare_v1_fanfare_proto_init() }

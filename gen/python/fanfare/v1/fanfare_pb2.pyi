@@ -175,22 +175,26 @@ class PublishBatchResponse(_message.Message):
     def __init__(self, results: _Optional[_Iterable[_Union[PublishResponse, _Mapping]]] = ...) -> None: ...
 
 class PublishPipelineRequest(_message.Message):
-    __slots__ = ("request_id", "frame")
+    __slots__ = ("request_id", "frame", "more_frames")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     FRAME_FIELD_NUMBER: _ClassVar[int]
+    MORE_FRAMES_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     frame: FrameInput
-    def __init__(self, request_id: _Optional[int] = ..., frame: _Optional[_Union[FrameInput, _Mapping]] = ...) -> None: ...
+    more_frames: _containers.RepeatedCompositeFieldContainer[FrameInput]
+    def __init__(self, request_id: _Optional[int] = ..., frame: _Optional[_Union[FrameInput, _Mapping]] = ..., more_frames: _Optional[_Iterable[_Union[FrameInput, _Mapping]]] = ...) -> None: ...
 
 class PublishPipelineResponse(_message.Message):
-    __slots__ = ("request_id", "published", "error")
+    __slots__ = ("request_id", "published", "error", "more_responses")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     PUBLISHED_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
+    MORE_RESPONSES_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     published: PublishResponse
     error: Error
-    def __init__(self, request_id: _Optional[int] = ..., published: _Optional[_Union[PublishResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ...) -> None: ...
+    more_responses: _containers.RepeatedCompositeFieldContainer[PublishPipelineResponse]
+    def __init__(self, request_id: _Optional[int] = ..., published: _Optional[_Union[PublishResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., more_responses: _Optional[_Iterable[_Union[PublishPipelineResponse, _Mapping]]] = ...) -> None: ...
 
 class Error(_message.Message):
     __slots__ = ("code", "message", "reason", "field", "position", "retry_in")
