@@ -33,8 +33,12 @@ func (n StreamName) Validate() error {
 	if n.Channel == "" {
 		return &LimitError{"channel", "must not be empty"}
 	}
-	if err := checkName("channel", n.Channel, MaxChannelBytes); err != nil {
+	// PresencePrefix does not count towards the limits, so that it can be added to any channel.
+	if err := checkName("channel", strings.TrimPrefix(n.Channel, PresencePrefix), MaxChannelBytes); err != nil {
 		return err
+	}
+	if n.Channel == FeedChannel {
+		return checkName("scope", strings.TrimPrefix(n.Scope, PresencePrefix), MaxChannelBytes)
 	}
 	return checkName("scope", n.Scope, MaxScopeBytes)
 }

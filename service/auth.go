@@ -188,9 +188,15 @@ func tokenExpiredError() *rpcError {
 // permissionNames holds each action's name in token claims.
 var permissionNames = map[auth.Action]string{
 	auth.Subscribe: "subscribe", auth.Publish: "publish", auth.Seal: "seal", auth.Enqueue: "enqueue", auth.Work: "work", auth.Admin: "admin",
+	auth.Ephemeral: "ephemeral", auth.Presence: "presence", auth.Edge: "edge",
 }
 
 func streamDeniedError(action auth.Action, stream backlog.StreamName) *rpcError {
+	if source, ok := strings.CutPrefix(stream.Channel, backlog.PresencePrefix); ok {
+		action, stream.Channel = auth.Presence, source
+	} else if stream.Channel == backlog.RevocationChannel {
+		action = auth.Edge
+	}
 	return permissionDeniedError(action, fmt.Sprintf("on channel %q, scope %q", stream.Channel, stream.Scope))
 }
 

@@ -1,6 +1,7 @@
 package service
 
 import (
+	"cmp"
 	"context"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -10,7 +11,7 @@ import (
 // CloseStream implements FanfareService.
 func (s *Server) CloseStream(ctx context.Context, req *fanfarev1.CloseStreamRequest) (*fanfarev1.CloseStreamResponse, error) {
 	stream, err := parseStreamName(req.GetChannel(), req.GetScope())
-	if err != nil {
+	if err = cmp.Or(err, stream.ValidateUnreserved()); err != nil {
 		return nil, toRPCError(err)
 	}
 	if err := backlog.ValidateClose(stream, req.ExpectedEpoch); err != nil {

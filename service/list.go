@@ -54,7 +54,7 @@ func (s *Server) hasMoreStreams(ctx context.Context, channel string, last backlo
 
 func parseListRequest(req *fanfarev1.ListStreamsRequest) (after backlog.StreamName, size int, err error) {
 	if req.GetChannel() != "" {
-		if _, err := parseStreamName(req.GetChannel(), ""); err != nil {
+		if _, err := parseStreamName(req.GetChannel(), ""); err != nil && req.GetChannel() != backlog.FeedChannel {
 			return after, 0, err
 		}
 	}

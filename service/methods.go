@@ -57,6 +57,9 @@ var methods = map[string]Method{
 	fanfarev1.FanfareService_GetPolicy_FullMethodName:       {action: auth.Admin},
 	fanfarev1.FanfareService_ListPolicies_FullMethodName:    {action: auth.Admin, largeResponse: true},
 	fanfarev1.FanfareService_SetPolicy_FullMethodName:       {action: auth.Admin},
+	fanfarev1.FanfareService_Revoke_FullMethodName:          {action: auth.Admin},
+	fanfarev1.FanfareService_GetPresence_FullMethodName:     {action: auth.Presence, largeResponse: true},
+	fanfarev1.FanfareService_ReportPresence_FullMethodName:  {action: auth.Edge, Publishes: true},
 
 	fanfarev1.TaskService_Enqueue_FullMethodName:      {action: auth.Enqueue, Publishes: true},
 	fanfarev1.TaskService_Work_FullMethodName:         {action: auth.Work, Streaming: true, GRPCOnly: true, handlesDrainAndExpiry: true},

@@ -14,12 +14,13 @@ import (
 // The functions in this file convert and validate request fields. They report an invalid
 // field as a *backlog.LimitError.
 
+// parseStreamName also accepts the reserved streams that callers may read.
 func parseStreamName(channel, scope string) (backlog.StreamName, error) {
 	if err := checkUTF8(textField{"channel", channel}, textField{"scope", scope}); err != nil {
 		return backlog.StreamName{}, err
 	}
 	name := backlog.StreamName{Channel: channel, Scope: scope}
-	return name, name.ValidateUnreserved()
+	return name, name.ValidateReadable()
 }
 
 // parsePosition converts and validates p. A nil p is the zero position.

@@ -1,6 +1,7 @@
 package service
 
 import (
+	"cmp"
 	"context"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -10,7 +11,7 @@ import (
 // SealStream implements FanfareService.
 func (s *Server) SealStream(ctx context.Context, req *fanfarev1.SealStreamRequest) (*fanfarev1.SealStreamResponse, error) {
 	stream, err := parseStreamName(req.GetChannel(), req.GetScope())
-	if err != nil {
+	if err = cmp.Or(err, stream.ValidateUnreserved()); err != nil {
 		return nil, toRPCError(err)
 	}
 	if err := s.authorize(ctx, auth.Seal, stream); err != nil {

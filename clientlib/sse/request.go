@@ -20,6 +20,12 @@ const basePath = "/v1/events"
 // maxNameBytes is the maximum length of a channel or scope.
 const maxNameBytes = 255
 
+// The reserved channels that browsers may read.
+const (
+	feedChannel    = "fanfare.feed"
+	presencePrefix = "fanfare.presence."
+)
+
 // fieldError describes an invalid request field.
 type fieldError struct{ field, message string }
 
@@ -196,13 +202,17 @@ func checkStreams(streams []clientlib.Stream) error {
 		if s.Channel == "" {
 			return badField("channel", "is empty; it must be 1 to %d bytes", maxNameBytes)
 		}
-		if strings.HasPrefix(s.Channel, "fanfare.") {
+		// presencePrefix does not count towards the limits, also where a feed's scope names a channel.
+		channel, scope := strings.TrimPrefix(s.Channel, presencePrefix), s.Scope
+		if s.Channel == feedChannel {
+			scope = strings.TrimPrefix(scope, presencePrefix)
+		} else if strings.HasPrefix(channel, "fanfare.") {
 			return badField("channel", `must not begin with "fanfare.", which is reserved`)
 		}
-		if err := checkName("channel", s.Channel); err != nil {
+		if err := checkName("channel", channel); err != nil {
 			return err
 		}
-		if err := checkName("scope", s.Scope); err != nil {
+		if err := checkName("scope", scope); err != nil {
 			return err
 		}
 		if seen[s] {

@@ -97,13 +97,13 @@ func (c *claims) callerID() string {
 	id := "sub:" + url.PathEscape(c.Subject)
 	if c.Subject == "" {
 		var grants []string
-		for action, list := range [][]Permission{c.Fanfare.Subscribe, c.Fanfare.Publish, c.Fanfare.Work, c.Fanfare.Seal, c.Fanfare.Enqueue} {
+		for action, list := range [][]Permission{c.Fanfare.Subscribe, c.Fanfare.Publish, c.Fanfare.Work, c.Fanfare.Seal, c.Fanfare.Enqueue, c.Fanfare.Ephemeral, c.Fanfare.Presence} {
 			for _, p := range list {
 				grants = append(grants, fmt.Sprintf("%d%q%q", action, p.Channel, p.Scope))
 			}
 		}
 		slices.Sort(grants) // the hash must not depend on the order of the permissions
-		id = fmt.Sprintf("permissions:%.16x", sha256.Sum256(fmt.Append(nil, grants, c.Fanfare.Admin)))
+		id = fmt.Sprintf("permissions:%.16x", sha256.Sum256(fmt.Append(nil, grants, c.Fanfare.Admin, c.Fanfare.Edge)))
 	}
 	if c.Issuer != "" {
 		id += ",iss:" + c.Issuer
@@ -139,7 +139,7 @@ func (p *Permissions) UnmarshalJSON(text []byte) error {
 func (p *Permissions) fields() map[string]any {
 	return map[string]any{
 		"subscribe": &p.Subscribe, "publish": &p.Publish, "seal": &p.Seal, "enqueue": &p.Enqueue, "work": &p.Work,
-		"admin": &p.Admin, "quota": (*quotaDecoder)(&p.Quota),
+		"ephemeral": &p.Ephemeral, "presence": &p.Presence, "edge": &p.Edge, "admin": &p.Admin, "quota": (*quotaDecoder)(&p.Quota),
 	}
 }
 

@@ -2,6 +2,7 @@ package auth
 
 import (
 	"context"
+	"slices"
 	"strings"
 	"time"
 
@@ -24,6 +25,12 @@ const (
 	Admin
 	// Seal permits sealing a stream.
 	Seal
+	// Ephemeral permits publishing ephemeral frames. Publish implies it.
+	Ephemeral
+	// Presence permits joining a stream and reading its members.
+	Presence
+	// Edge permits reading revocations and all presence changes, and reporting presence.
+	Edge
 )
 
 // Permission matches streams by channel and scope. Each pattern is an exact name or a
@@ -43,17 +50,20 @@ type Permission struct {
 type Permissions struct {
 	Subscribe []Permission `json:"subscribe,omitempty"`
 	Publish   []Permission `json:"publish,omitempty"`
+	Ephemeral []Permission `json:"ephemeral,omitempty"`
+	Presence  []Permission `json:"presence,omitempty"`
 	Seal      []Permission `json:"seal,omitempty"`
 	Enqueue   []Permission `json:"enqueue,omitempty"`
 	Work      []Permission `json:"work,omitempty"`
 	Admin     bool         `json:"admin,omitempty"`
+	Edge      bool         `json:"edge,omitempty"`
 	// Quota raises the server's default quotas.
 	Quota limits.Quota `json:"quota,omitzero"`
 }
 
 func allPermissions() Permissions {
 	all := []Permission{{Channel: "*", Scope: "*"}}
-	return Permissions{Subscribe: all, Publish: all, Seal: all, Enqueue: all, Work: all, Admin: true}
+	return Permissions{Subscribe: all, Publish: all, Presence: all, Seal: all, Enqueue: all, Work: all, Admin: true, Edge: true}
 }
 
 // Identity is an authenticated caller and its permissions. It must not be modified. A
@@ -99,12 +109,22 @@ func (i *Identity) Expired(now time.Time) bool {
 }
 
 // Allows reports whether the action is permitted on a stream. channel and scope are
-// ignored for Admin. It does not check expiry.
+// ignored for Admin and Edge. It does not check expiry.
 func (i *Identity) Allows(a Action, channel, scope string) bool {
-	if a == Admin {
-		return i != nil && i.permissions.Admin
+	source, isPresence := strings.CutPrefix(channel, presencePrefix)
+	switch {
+	case i == nil:
+		return false
+	case a == Admin:
+		return i.permissions.Admin
+	case a == Edge, a == Subscribe && channel == revocationChannel:
+		return i.permissions.Edge
+	case a == Subscribe && isPresence:
+		return i.permissions.Edge || i.Allows(Presence, source, scope)
+	case a == Ephemeral && i.Allows(Publish, channel, scope):
+		return true
 	}
-	needsExactGrant := isReserved(channel) && i != nil && !i.trusted
+	needsExactGrant := isReserved(channel) && !i.trusted
 	for _, p := range i.patternsFor(a) {
 		if matches(p.Channel, channel, p.exactChannel || needsExactGrant) && matches(p.Scope, scope, p.exactScope) {
 			return true
@@ -115,24 +135,23 @@ func (i *Identity) Allows(a Action, channel, scope string) bool {
 
 // AllowsAny reports whether the action is permitted on at least one stream.
 func (i *Identity) AllowsAny(a Action) bool {
-	if a == Admin {
+	switch {
+	case a == Admin, a == Edge:
 		return i.Allows(a, "", "")
+	case a == Subscribe && (i.AllowsAny(Presence) || i.AllowsAny(Edge)), a == Ephemeral && i.AllowsAny(Publish):
+		return true
+	default:
+		return len(i.patternsFor(a)) > 0
 	}
-	return len(i.patternsFor(a)) > 0
 }
 
-// AllowsAll reports whether the action is permitted on every possible stream, apart from
-// those of reserved channels.
+// AllowsAll reports whether a single grant permits the action on every possible stream, apart
+// from those of reserved channels.
 func (i *Identity) AllowsAll(a Action) bool {
 	if a == Admin {
 		return i.Allows(a, "", "")
 	}
-	for _, p := range i.patternsFor(a) {
-		if p == (Permission{Channel: "*", Scope: "*"}) {
-			return true
-		}
-	}
-	return false
+	return slices.Contains(i.patternsFor(a), Permission{Channel: "*", Scope: "*"})
 }
 
 // patternsFor returns the patterns granted for an action.
@@ -145,6 +164,10 @@ func (i *Identity) patternsFor(a Action) []Permission {
 		return i.permissions.Subscribe
 	case Publish:
 		return i.permissions.Publish
+	case Ephemeral:
+		return i.permissions.Ephemeral
+	case Presence:
+		return i.permissions.Presence
 	case Seal:
 		return i.permissions.Seal
 	case Enqueue:
@@ -156,7 +179,12 @@ func (i *Identity) patternsFor(a Action) []Permission {
 	}
 }
 
-// isReserved is like backlog.IsReserved, which this package may not import.
+// These constants and isReserved repeat definitions from backlog, which this package may not import.
+const (
+	revocationChannel = "fanfare.revocations"
+	presencePrefix    = "fanfare.presence."
+)
+
 func isReserved(channel string) bool { return strings.HasPrefix(channel, "fanfare.") }
 
 func matches(pattern, name string, exact bool) bool {

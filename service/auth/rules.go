@@ -86,7 +86,7 @@ func separatorsByClaim(rules []Rule) map[string]string {
 }
 
 func (r *Rule) templates() []Permission {
-	return slices.Concat(r.grant.Subscribe, r.grant.Publish, r.grant.Seal, r.grant.Enqueue, r.grant.Work)
+	return slices.Concat(r.grant.Subscribe, r.grant.Publish, r.grant.Seal, r.grant.Enqueue, r.grant.Work, r.grant.Ephemeral, r.grant.Presence)
 }
 
 var (
@@ -139,10 +139,12 @@ func (r *Rule) apply(payload []byte, permissions *Permissions) error {
 		}
 	}
 	permissions.Admin = permissions.Admin || r.grant.Admin
+	permissions.Edge = permissions.Edge || r.grant.Edge
 	permissions.Quota = permissions.Quota.Max(r.grant.Quota)
 	for dest, templates := range map[*[]Permission][]Permission{
 		&permissions.Subscribe: r.grant.Subscribe, &permissions.Publish: r.grant.Publish, &permissions.Seal: r.grant.Seal,
 		&permissions.Enqueue: r.grant.Enqueue, &permissions.Work: r.grant.Work,
+		&permissions.Ephemeral: r.grant.Ephemeral, &permissions.Presence: r.grant.Presence,
 	} {
 		for _, template := range templates {
 			granted, err := r.expand(template, payload)

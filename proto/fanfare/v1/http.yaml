@@ -30,6 +30,14 @@ http:
     - selector: fanfare.v1.FanfareService.SetPolicy
       patch: /v1/policy
       body: "*"
+    - selector: fanfare.v1.FanfareService.Revoke
+      post: /v1/revoke
+      body: "*"
+    - selector: fanfare.v1.FanfareService.GetPresence
+      get: /v1/presence
+    - selector: fanfare.v1.FanfareService.ReportPresence
+      post: /v1/presence/report
+      body: "*"
     - selector: fanfare.v1.TaskService.Enqueue
       post: /v1/tasks/enqueue
       body: "*"

@@ -17,6 +17,8 @@ type tokenOptions struct {
 	subscribe, publish, seal []string
 	enqueue, work            []string
 	admin                    bool
+	ephemeral, presence      []string
+	edge                     bool
 	subject                  string
 	issuer, audience         string
 	expiresIn                time.Duration
@@ -32,16 +34,17 @@ func (p *program) tokenCommand() *cobra.Command {
 The token grants the permissions given by the flags until it expires. In
 production, issue tokens with the same claims from your own identity service.
 
---subscribe, --publish and --seal accept CHANNEL=SCOPE, or CHANNEL for all
-scopes. For tasks, --enqueue and --work accept CHANNEL=GROUP in the same way. A
-trailing "*" matches any suffix. Names in these flags cannot contain "=".`,
+--subscribe, --publish, --ephemeral, --presence and --seal accept CHANNEL=SCOPE,
+or CHANNEL for all scopes. For tasks, --enqueue and --work accept CHANNEL=GROUP
+in the same way. A trailing "*" matches any suffix. Names in these flags cannot
+contain "=".`,
 		Example: `  head -c 32 /dev/urandom | base64 > secret
   fanfare serve --jwt-secret-file secret
   fanfare token --jwt-secret-file secret --subscribe 'chat/*' --publish chat/messages=lobby > token
   fanfare publish chat/messages lobby --data hello --token-file token
 
   # An edge (a relay for browsers) serves many users, so it needs higher quotas:
-  fanfare token --jwt-secret-file secret --subject edge --subscribe '*' --quota-subscriptions 50000`,
+  fanfare token --jwt-secret-file secret --subject edge --edge --subscribe '*' --quota-subscriptions 50000`,
 		Args: requireNoArgs,
 		RunE: withFailureExitCode(func(*cobra.Command, []string) error {
 			token, err := o.sign()
@@ -58,10 +61,13 @@ trailing "*" matches any suffix. Names in these flags cannot contain "=".`,
 	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "sign with the HMAC secret in a file, given as `[KID=]PATH` where KID is an optional key ID; if repeated, only the first file is used")
 	f.StringArrayVar(&o.subscribe, "subscribe", nil, "allow subscribing to `CHANNEL[=SCOPE]` (repeatable)")
 	f.StringArrayVar(&o.publish, "publish", nil, "allow publishing to `CHANNEL[=SCOPE]` (repeatable)")
+	f.StringArrayVar(&o.ephemeral, "ephemeral", nil, "allow publishing only ephemeral frames to `CHANNEL[=SCOPE]` (repeatable)")
+	f.StringArrayVar(&o.presence, "presence", nil, "allow joining and reading the members of `CHANNEL[=SCOPE]` (repeatable)")
 	f.StringArrayVar(&o.seal, "seal", nil, "allow sealing `CHANNEL[=SCOPE]` (repeatable)")
 	f.StringArrayVar(&o.enqueue, "enqueue", nil, "allow enqueuing tasks for `CHANNEL[=GROUP]` (repeatable)")
 	f.StringArrayVar(&o.work, "work", nil, "allow claiming and completing the tasks of `CHANNEL[=GROUP]` (repeatable)")
 	f.BoolVar(&o.admin, "admin", false, "allow closing streams and managing policies and tasks")
+	f.BoolVar(&o.edge, "edge", false, "allow an edge to read revocations and report presence")
 	f.StringVar(&o.subject, "subject", "", "value of the \"sub\" claim")
 	f.StringVar(&o.issuer, "jwt-issuer", "", "value of the \"iss\" claim")
 	f.StringVar(&o.audience, "jwt-audience", "", "value of the \"aud\" claim")
@@ -69,7 +75,7 @@ trailing "*" matches any suffix. Names in these flags cannot contain "=".`,
 	f.IntVar(&o.quota.Subscriptions, "quota-subscriptions", 0, "raise the quota of subscriptions, including Server-Sent Events, to `N`")
 	f.IntVar(&o.quota.Calls, "quota-calls", 0, "raise the quota of concurrent non-subscription calls to `N`")
 	f.IntVar(&o.quota.PublishRate, "quota-publish-rate", 0, "raise the quota for publishing and enqueuing to `BYTES` per second")
-	markCommandLineOnly(cmd, "subscribe", "publish", "seal", "enqueue", "work", "admin", "subject", "expires-in", "quota-subscriptions", "quota-calls", "quota-publish-rate")
+	markCommandLineOnly(cmd, "subscribe", "publish", "ephemeral", "presence", "seal", "enqueue", "work", "admin", "edge", "subject", "expires-in", "quota-subscriptions", "quota-calls", "quota-publish-rate")
 	return cmd
 }
 
@@ -83,13 +89,14 @@ func (o *tokenOptions) sign() (string, error) {
 	if min(o.quota.Subscriptions, o.quota.Calls, o.quota.PublishRate) < 0 {
 		return "", usagef("--quota-subscriptions, --quota-calls and --quota-publish-rate must not be negative")
 	}
-	permissions := auth.Permissions{Admin: o.admin, Quota: o.quota}
+	permissions := auth.Permissions{Admin: o.admin, Edge: o.edge, Quota: o.quota}
 	for _, grant := range []struct {
 		flag     string
 		patterns []string
 		dest     *[]auth.Permission
 	}{
 		{"subscribe", o.subscribe, &permissions.Subscribe}, {"publish", o.publish, &permissions.Publish},
+		{"ephemeral", o.ephemeral, &permissions.Ephemeral}, {"presence", o.presence, &permissions.Presence},
 		{"seal", o.seal, &permissions.Seal}, {"enqueue", o.enqueue, &permissions.Enqueue}, {"work", o.work, &permissions.Work},
 	} {
 		var err error

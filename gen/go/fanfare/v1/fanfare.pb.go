@@ -1060,7 +1060,8 @@ func (x *Error) GetRetryIn() *durationpb.Duration {
 // SubscribeRequest is the request for Subscribe.
 type SubscribeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
+	// 1 to 255 bytes of UTF-8 without control characters. See FanfareService for the reserved
+	// channels.
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// 0 to 255 bytes of UTF-8 without control characters.
 	Scope string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
@@ -1072,7 +1073,15 @@ type SubscribeRequest struct {
 	//	*SubscribeRequest_Live
 	//	*SubscribeRequest_After
 	//	*SubscribeRequest_Last
-	Start         isSubscribeRequest_Start `protobuf_oneof:"start"`
+	Start isSubscribeRequest_Start `protobuf_oneof:"start"`
+	// If set, the caller is a member of the stream from before Subscribed until a grace period
+	// after the subscription has ended. On a stream of presence changes, the caller joins the
+	// stream that those changes describe. Joining requires the presence permission, and fails
+	// with RESOURCE_EXHAUSTED (LIMIT_REACHED) if the stream has 1,000 other members.
+	//
+	// With authentication, the name is the token's subject and may be left empty. To change
+	// the info, start another subscription; the latest one wins.
+	Join          *Member `protobuf:"bytes,7,opt,name=join,proto3" json:"join,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1164,6 +1173,13 @@ func (x *SubscribeRequest) GetLast() uint64 {
 	return 0
 }
 
+func (x *SubscribeRequest) GetJoin() *Member {
+	if x != nil {
+		return x.Join
+	}
+	return nil
+}
+
 type isSubscribeRequest_Start interface {
 	isSubscribeRequest_Start()
 }
@@ -1197,6 +1213,61 @@ func (*SubscribeRequest_After) isSubscribeRequest_Start() {}
 
 func (*SubscribeRequest_Last) isSubscribeRequest_Start() {}
 
+// Member is a subject that is present on a stream.
+type Member struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1 to 255 bytes of UTF-8 without control characters.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Up to 1,024 bytes without U+0000, often JSON. The member chooses it, so do not trust it.
+	Info          string `protobuf:"bytes,2,opt,name=info,proto3" json:"info,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Member) Reset() {
+	*x = Member{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Member) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Member) ProtoMessage() {}
+
+func (x *Member) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Member.ProtoReflect.Descriptor instead.
+func (*Member) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *Member) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Member) GetInfo() string {
+	if x != nil {
+		return x.Info
+	}
+	return ""
+}
+
 // SubscribeResponse holds either frames or one notice. A response appears to hold neither
 // if a newer server sends a notice type that the client does not know. Clients must ignore
 // such a response.
@@ -1223,7 +1294,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[11]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1235,7 +1306,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[11]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1248,7 +1319,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{11}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SubscribeResponse) GetFrames() []*Frame {
@@ -1409,7 +1480,7 @@ type Subscribed struct {
 
 func (x *Subscribed) Reset() {
 	*x = Subscribed{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[12]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1421,7 +1492,7 @@ func (x *Subscribed) String() string {
 func (*Subscribed) ProtoMessage() {}
 
 func (x *Subscribed) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[12]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1434,7 +1505,7 @@ func (x *Subscribed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Subscribed.ProtoReflect.Descriptor instead.
 func (*Subscribed) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{12}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Subscribed) GetHead() *Position {
@@ -1499,7 +1570,7 @@ type CaughtUp struct {
 
 func (x *CaughtUp) Reset() {
 	*x = CaughtUp{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[13]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1511,7 +1582,7 @@ func (x *CaughtUp) String() string {
 func (*CaughtUp) ProtoMessage() {}
 
 func (x *CaughtUp) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[13]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1524,7 +1595,7 @@ func (x *CaughtUp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CaughtUp.ProtoReflect.Descriptor instead.
 func (*CaughtUp) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{13}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CaughtUp) GetPosition() *Position {
@@ -1555,7 +1626,7 @@ type Gap struct {
 
 func (x *Gap) Reset() {
 	*x = Gap{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[14]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1567,7 +1638,7 @@ func (x *Gap) String() string {
 func (*Gap) ProtoMessage() {}
 
 func (x *Gap) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[14]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1580,7 +1651,7 @@ func (x *Gap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gap.ProtoReflect.Descriptor instead.
 func (*Gap) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{14}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Gap) GetReason() GapReason {
@@ -1629,7 +1700,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[15]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1641,7 +1712,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[15]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1654,7 +1725,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{15}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Heartbeat) GetPosition() *Position {
@@ -1676,7 +1747,7 @@ type Status struct {
 
 func (x *Status) Reset() {
 	*x = Status{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[16]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1688,7 +1759,7 @@ func (x *Status) String() string {
 func (*Status) ProtoMessage() {}
 
 func (x *Status) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[16]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1701,7 +1772,7 @@ func (x *Status) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Status.ProtoReflect.Descriptor instead.
 func (*Status) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{16}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Status) GetListening() bool {
@@ -1724,7 +1795,7 @@ type Closed struct {
 
 func (x *Closed) Reset() {
 	*x = Closed{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[17]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1736,7 +1807,7 @@ func (x *Closed) String() string {
 func (*Closed) ProtoMessage() {}
 
 func (x *Closed) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[17]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1749,7 +1820,7 @@ func (x *Closed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Closed.ProtoReflect.Descriptor instead.
 func (*Closed) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{17}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Closed) GetLast() *Position {
@@ -1780,7 +1851,7 @@ type Reconnect struct {
 
 func (x *Reconnect) Reset() {
 	*x = Reconnect{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[18]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1792,7 +1863,7 @@ func (x *Reconnect) String() string {
 func (*Reconnect) ProtoMessage() {}
 
 func (x *Reconnect) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[18]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1805,7 +1876,7 @@ func (x *Reconnect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reconnect.ProtoReflect.Descriptor instead.
 func (*Reconnect) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{18}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Reconnect) GetResumeAfter() *Position {
@@ -1840,7 +1911,7 @@ type SessionRequest struct {
 
 func (x *SessionRequest) Reset() {
 	*x = SessionRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[19]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1852,7 +1923,7 @@ func (x *SessionRequest) String() string {
 func (*SessionRequest) ProtoMessage() {}
 
 func (x *SessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[19]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1865,7 +1936,7 @@ func (x *SessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionRequest.ProtoReflect.Descriptor instead.
 func (*SessionRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{19}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SessionRequest) GetRequest() isSessionRequest_Request {
@@ -1962,7 +2033,7 @@ type SessionSubscribe struct {
 
 func (x *SessionSubscribe) Reset() {
 	*x = SessionSubscribe{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[20]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1974,7 +2045,7 @@ func (x *SessionSubscribe) String() string {
 func (*SessionSubscribe) ProtoMessage() {}
 
 func (x *SessionSubscribe) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[20]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1987,7 +2058,7 @@ func (x *SessionSubscribe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionSubscribe.ProtoReflect.Descriptor instead.
 func (*SessionSubscribe) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{20}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SessionSubscribe) GetSubscriptionId() uint32 {
@@ -2022,7 +2093,7 @@ type SessionUnsubscribe struct {
 
 func (x *SessionUnsubscribe) Reset() {
 	*x = SessionUnsubscribe{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[21]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2034,7 +2105,7 @@ func (x *SessionUnsubscribe) String() string {
 func (*SessionUnsubscribe) ProtoMessage() {}
 
 func (x *SessionUnsubscribe) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[21]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2047,7 +2118,7 @@ func (x *SessionUnsubscribe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionUnsubscribe.ProtoReflect.Descriptor instead.
 func (*SessionUnsubscribe) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{21}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SessionUnsubscribe) GetSubscriptionId() uint32 {
@@ -2070,7 +2141,7 @@ type SessionCredit struct {
 
 func (x *SessionCredit) Reset() {
 	*x = SessionCredit{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[22]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2082,7 +2153,7 @@ func (x *SessionCredit) String() string {
 func (*SessionCredit) ProtoMessage() {}
 
 func (x *SessionCredit) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[22]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2095,7 +2166,7 @@ func (x *SessionCredit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionCredit.ProtoReflect.Descriptor instead.
 func (*SessionCredit) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{22}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SessionCredit) GetSubscriptionId() uint32 {
@@ -2125,7 +2196,7 @@ type SessionAuthenticate struct {
 
 func (x *SessionAuthenticate) Reset() {
 	*x = SessionAuthenticate{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[23]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2137,7 +2208,7 @@ func (x *SessionAuthenticate) String() string {
 func (*SessionAuthenticate) ProtoMessage() {}
 
 func (x *SessionAuthenticate) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[23]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2150,7 +2221,7 @@ func (x *SessionAuthenticate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionAuthenticate.ProtoReflect.Descriptor instead.
 func (*SessionAuthenticate) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{23}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SessionAuthenticate) GetToken() string {
@@ -2192,7 +2263,7 @@ type SessionResponse struct {
 
 func (x *SessionResponse) Reset() {
 	*x = SessionResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[24]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2204,7 +2275,7 @@ func (x *SessionResponse) String() string {
 func (*SessionResponse) ProtoMessage() {}
 
 func (x *SessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[24]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2217,7 +2288,7 @@ func (x *SessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionResponse.ProtoReflect.Descriptor instead.
 func (*SessionResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{24}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SessionResponse) GetFrames() []*Frame {
@@ -2416,7 +2487,7 @@ type Unsubscribed struct {
 
 func (x *Unsubscribed) Reset() {
 	*x = Unsubscribed{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[25]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2428,7 +2499,7 @@ func (x *Unsubscribed) String() string {
 func (*Unsubscribed) ProtoMessage() {}
 
 func (x *Unsubscribed) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[25]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2441,7 +2512,7 @@ func (x *Unsubscribed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unsubscribed.ProtoReflect.Descriptor instead.
 func (*Unsubscribed) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{25}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{26}
 }
 
 // Authenticated acknowledges a SessionAuthenticate.
@@ -2456,7 +2527,7 @@ type Authenticated struct {
 
 func (x *Authenticated) Reset() {
 	*x = Authenticated{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[26]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2468,7 +2539,7 @@ func (x *Authenticated) String() string {
 func (*Authenticated) ProtoMessage() {}
 
 func (x *Authenticated) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[26]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2481,7 +2552,7 @@ func (x *Authenticated) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Authenticated.ProtoReflect.Descriptor instead.
 func (*Authenticated) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{26}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Authenticated) GetExpires() *timestamppb.Timestamp {
@@ -2503,7 +2574,7 @@ type Ended struct {
 
 func (x *Ended) Reset() {
 	*x = Ended{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[27]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2515,7 +2586,7 @@ func (x *Ended) String() string {
 func (*Ended) ProtoMessage() {}
 
 func (x *Ended) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[27]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2528,7 +2599,7 @@ func (x *Ended) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ended.ProtoReflect.Descriptor instead.
 func (*Ended) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{27}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Ended) GetError() *Error {
@@ -2541,7 +2612,8 @@ func (x *Ended) GetError() *Error {
 // ReadFramesRequest is the request for ReadFrames.
 type ReadFramesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
+	// 1 to 255 bytes of UTF-8 without control characters. See FanfareService for the reserved
+	// channels.
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// 0 to 255 bytes of UTF-8 without control characters.
 	Scope string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
@@ -2555,7 +2627,7 @@ type ReadFramesRequest struct {
 
 func (x *ReadFramesRequest) Reset() {
 	*x = ReadFramesRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[28]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2567,7 +2639,7 @@ func (x *ReadFramesRequest) String() string {
 func (*ReadFramesRequest) ProtoMessage() {}
 
 func (x *ReadFramesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[28]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2580,7 +2652,7 @@ func (x *ReadFramesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadFramesRequest.ProtoReflect.Descriptor instead.
 func (*ReadFramesRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{28}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ReadFramesRequest) GetChannel() string {
@@ -2634,7 +2706,7 @@ type ReadFramesResponse struct {
 
 func (x *ReadFramesResponse) Reset() {
 	*x = ReadFramesResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[29]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2646,7 +2718,7 @@ func (x *ReadFramesResponse) String() string {
 func (*ReadFramesResponse) ProtoMessage() {}
 
 func (x *ReadFramesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[29]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2659,7 +2731,7 @@ func (x *ReadFramesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadFramesResponse.ProtoReflect.Descriptor instead.
 func (*ReadFramesResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{29}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ReadFramesResponse) GetFrames() []*Frame {
@@ -2707,7 +2779,8 @@ func (x *ReadFramesResponse) GetSealed() bool {
 // GetStreamRequest is the request for GetStream.
 type GetStreamRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
+	// 1 to 255 bytes of UTF-8 without control characters. See FanfareService for the reserved
+	// channels.
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// 0 to 255 bytes of UTF-8 without control characters.
 	Scope         string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
@@ -2717,7 +2790,7 @@ type GetStreamRequest struct {
 
 func (x *GetStreamRequest) Reset() {
 	*x = GetStreamRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[30]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2729,7 +2802,7 @@ func (x *GetStreamRequest) String() string {
 func (*GetStreamRequest) ProtoMessage() {}
 
 func (x *GetStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[30]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2742,7 +2815,7 @@ func (x *GetStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStreamRequest.ProtoReflect.Descriptor instead.
 func (*GetStreamRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{30}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *GetStreamRequest) GetChannel() string {
@@ -2770,7 +2843,7 @@ type GetStreamResponse struct {
 
 func (x *GetStreamResponse) Reset() {
 	*x = GetStreamResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[31]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2782,7 +2855,7 @@ func (x *GetStreamResponse) String() string {
 func (*GetStreamResponse) ProtoMessage() {}
 
 func (x *GetStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[31]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2795,7 +2868,7 @@ func (x *GetStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStreamResponse.ProtoReflect.Descriptor instead.
 func (*GetStreamResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{31}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *GetStreamResponse) GetStream() *Stream {
@@ -2837,7 +2910,7 @@ type Stream struct {
 
 func (x *Stream) Reset() {
 	*x = Stream{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[32]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2849,7 +2922,7 @@ func (x *Stream) String() string {
 func (*Stream) ProtoMessage() {}
 
 func (x *Stream) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[32]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2862,7 +2935,7 @@ func (x *Stream) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stream.ProtoReflect.Descriptor instead.
 func (*Stream) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{32}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Stream) GetChannel() string {
@@ -2950,7 +3023,7 @@ type ListStreamsRequest struct {
 
 func (x *ListStreamsRequest) Reset() {
 	*x = ListStreamsRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[33]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2962,7 +3035,7 @@ func (x *ListStreamsRequest) String() string {
 func (*ListStreamsRequest) ProtoMessage() {}
 
 func (x *ListStreamsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[33]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2975,7 +3048,7 @@ func (x *ListStreamsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStreamsRequest.ProtoReflect.Descriptor instead.
 func (*ListStreamsRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{33}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ListStreamsRequest) GetChannel() string {
@@ -3012,7 +3085,7 @@ type ListStreamsResponse struct {
 
 func (x *ListStreamsResponse) Reset() {
 	*x = ListStreamsResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[34]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3024,7 +3097,7 @@ func (x *ListStreamsResponse) String() string {
 func (*ListStreamsResponse) ProtoMessage() {}
 
 func (x *ListStreamsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[34]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3037,7 +3110,7 @@ func (x *ListStreamsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStreamsResponse.ProtoReflect.Descriptor instead.
 func (*ListStreamsResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{34}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListStreamsResponse) GetStreams() []*Stream {
@@ -3070,7 +3143,7 @@ type CloseStreamRequest struct {
 
 func (x *CloseStreamRequest) Reset() {
 	*x = CloseStreamRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[35]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3082,7 +3155,7 @@ func (x *CloseStreamRequest) String() string {
 func (*CloseStreamRequest) ProtoMessage() {}
 
 func (x *CloseStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[35]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3095,7 +3168,7 @@ func (x *CloseStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseStreamRequest.ProtoReflect.Descriptor instead.
 func (*CloseStreamRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{35}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *CloseStreamRequest) GetChannel() string {
@@ -3132,7 +3205,7 @@ type CloseStreamResponse struct {
 
 func (x *CloseStreamResponse) Reset() {
 	*x = CloseStreamResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[36]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3144,7 +3217,7 @@ func (x *CloseStreamResponse) String() string {
 func (*CloseStreamResponse) ProtoMessage() {}
 
 func (x *CloseStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[36]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3157,7 +3230,7 @@ func (x *CloseStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseStreamResponse.ProtoReflect.Descriptor instead.
 func (*CloseStreamResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{36}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *CloseStreamResponse) GetLast() *Position {
@@ -3187,7 +3260,7 @@ type SealStreamRequest struct {
 
 func (x *SealStreamRequest) Reset() {
 	*x = SealStreamRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[37]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3199,7 +3272,7 @@ func (x *SealStreamRequest) String() string {
 func (*SealStreamRequest) ProtoMessage() {}
 
 func (x *SealStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[37]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3212,7 +3285,7 @@ func (x *SealStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealStreamRequest.ProtoReflect.Descriptor instead.
 func (*SealStreamRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{37}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SealStreamRequest) GetChannel() string {
@@ -3242,7 +3315,7 @@ type SealStreamResponse struct {
 
 func (x *SealStreamResponse) Reset() {
 	*x = SealStreamResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[38]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3254,7 +3327,7 @@ func (x *SealStreamResponse) String() string {
 func (*SealStreamResponse) ProtoMessage() {}
 
 func (x *SealStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[38]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3267,7 +3340,7 @@ func (x *SealStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealStreamResponse.ProtoReflect.Descriptor instead.
 func (*SealStreamResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{38}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *SealStreamResponse) GetLast() *Position {
@@ -3305,13 +3378,16 @@ type Policy struct {
 	// How long a closed, sealed or empty stream is kept. Must be positive, in whole
 	// microseconds, up to 876,000 hours (100 years).
 	StreamRetention *durationpb.Duration `protobuf:"bytes,5,opt,name=stream_retention,json=streamRetention,proto3" json:"stream_retention,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// If set, enables the channel's feed, with this many frames available for replay. Not
+	// allowed for a prefix.
+	FeedBacklog   *uint64 `protobuf:"varint,6,opt,name=feed_backlog,json=feedBacklog,proto3,oneof" json:"feed_backlog,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[39]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3323,7 +3399,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[39]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3336,7 +3412,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{39}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Policy) GetChannel() string {
@@ -3374,6 +3450,13 @@ func (x *Policy) GetStreamRetention() *durationpb.Duration {
 	return nil
 }
 
+func (x *Policy) GetFeedBacklog() uint64 {
+	if x != nil && x.FeedBacklog != nil {
+		return *x.FeedBacklog
+	}
+	return 0
+}
+
 // Bounds are the effective retention limits after combining all matching policies.
 type Bounds struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3389,7 +3472,7 @@ type Bounds struct {
 
 func (x *Bounds) Reset() {
 	*x = Bounds{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[40]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3401,7 +3484,7 @@ func (x *Bounds) String() string {
 func (*Bounds) ProtoMessage() {}
 
 func (x *Bounds) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[40]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3414,7 +3497,7 @@ func (x *Bounds) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Bounds.ProtoReflect.Descriptor instead.
 func (*Bounds) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{40}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Bounds) GetBacklog() uint64 {
@@ -3451,7 +3534,7 @@ type GetPolicyRequest struct {
 
 func (x *GetPolicyRequest) Reset() {
 	*x = GetPolicyRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[41]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3463,7 +3546,7 @@ func (x *GetPolicyRequest) String() string {
 func (*GetPolicyRequest) ProtoMessage() {}
 
 func (x *GetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[41]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3476,7 +3559,7 @@ func (x *GetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*GetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{41}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *GetPolicyRequest) GetChannel() string {
@@ -3508,7 +3591,7 @@ type GetPolicyResponse struct {
 
 func (x *GetPolicyResponse) Reset() {
 	*x = GetPolicyResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[42]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3520,7 +3603,7 @@ func (x *GetPolicyResponse) String() string {
 func (*GetPolicyResponse) ProtoMessage() {}
 
 func (x *GetPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[42]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3533,7 +3616,7 @@ func (x *GetPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPolicyResponse.ProtoReflect.Descriptor instead.
 func (*GetPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{42}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *GetPolicyResponse) GetPolicy() *Policy {
@@ -3559,7 +3642,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[43]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3571,7 +3654,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[43]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3584,7 +3667,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{43}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{44}
 }
 
 // ListPoliciesResponse is the response from ListPolicies.
@@ -3601,7 +3684,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[44]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3613,7 +3696,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[44]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3626,7 +3709,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{44}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*Policy {
@@ -3662,7 +3745,7 @@ type SetPolicyRequest struct {
 
 func (x *SetPolicyRequest) Reset() {
 	*x = SetPolicyRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[45]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3674,7 +3757,7 @@ func (x *SetPolicyRequest) String() string {
 func (*SetPolicyRequest) ProtoMessage() {}
 
 func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[45]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3687,7 +3770,7 @@ func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*SetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{45}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *SetPolicyRequest) GetPolicy() *Policy {
@@ -3715,7 +3798,7 @@ type SetPolicyResponse struct {
 
 func (x *SetPolicyResponse) Reset() {
 	*x = SetPolicyResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[46]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3727,7 +3810,7 @@ func (x *SetPolicyResponse) String() string {
 func (*SetPolicyResponse) ProtoMessage() {}
 
 func (x *SetPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[46]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3740,12 +3823,398 @@ func (x *SetPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyResponse.ProtoReflect.Descriptor instead.
 func (*SetPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{46}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *SetPolicyResponse) GetEffective() *Bounds {
 	if x != nil {
 		return x.Effective
+	}
+	return nil
+}
+
+// RevokeRequest is the request for Revoke.
+type RevokeRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The "sub" claim of the tokens.
+	Subject       string `protobuf:"bytes,1,opt,name=subject,proto3" json:"subject,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RevokeRequest) Reset() {
+	*x = RevokeRequest{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[48]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RevokeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RevokeRequest) ProtoMessage() {}
+
+func (x *RevokeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[48]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RevokeRequest.ProtoReflect.Descriptor instead.
+func (*RevokeRequest) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{48}
+}
+
+func (x *RevokeRequest) GetSubject() string {
+	if x != nil {
+		return x.Subject
+	}
+	return ""
+}
+
+// RevokeResponse is the response from Revoke.
+type RevokeResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The revocation holds at least until this time. A token that is still valid then works
+	// again.
+	Until         *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=until,proto3" json:"until,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RevokeResponse) Reset() {
+	*x = RevokeResponse{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[49]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RevokeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RevokeResponse) ProtoMessage() {}
+
+func (x *RevokeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[49]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RevokeResponse.ProtoReflect.Descriptor instead.
+func (*RevokeResponse) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{49}
+}
+
+func (x *RevokeResponse) GetUntil() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Until
+	}
+	return nil
+}
+
+// GetPresenceRequest is the request for GetPresence.
+type GetPresenceRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
+	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
+	// 0 to 255 bytes of UTF-8 without control characters.
+	Scope         string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetPresenceRequest) Reset() {
+	*x = GetPresenceRequest{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetPresenceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetPresenceRequest) ProtoMessage() {}
+
+func (x *GetPresenceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetPresenceRequest.ProtoReflect.Descriptor instead.
+func (*GetPresenceRequest) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{50}
+}
+
+func (x *GetPresenceRequest) GetChannel() string {
+	if x != nil {
+		return x.Channel
+	}
+	return ""
+}
+
+func (x *GetPresenceRequest) GetScope() string {
+	if x != nil {
+		return x.Scope
+	}
+	return ""
+}
+
+// GetPresenceResponse is the response from GetPresence.
+type GetPresenceResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Up to 1,000 members, sorted bytewise by name.
+	Members []*Member `protobuf:"bytes,1,rep,name=members,proto3" json:"members,omitempty"`
+	// The position in the stream of presence changes at which members is current.
+	Position      *Position `protobuf:"bytes,2,opt,name=position,proto3" json:"position,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetPresenceResponse) Reset() {
+	*x = GetPresenceResponse{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetPresenceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetPresenceResponse) ProtoMessage() {}
+
+func (x *GetPresenceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetPresenceResponse.ProtoReflect.Descriptor instead.
+func (*GetPresenceResponse) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{51}
+}
+
+func (x *GetPresenceResponse) GetMembers() []*Member {
+	if x != nil {
+		return x.Members
+	}
+	return nil
+}
+
+func (x *GetPresenceResponse) GetPosition() *Position {
+	if x != nil {
+		return x.Position
+	}
+	return nil
+}
+
+// ReportPresenceRequest is the request for ReportPresence.
+type ReportPresenceRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A random number from 1 to 2^63-1 that identifies the caller.
+	Holder uint64 `protobuf:"fixed64,1,opt,name=holder,proto3" json:"holder,omitempty"`
+	// 1 for the holder's first request, and one more for each later request.
+	Sequence uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// Up to 500 changes, at most one per stream and member.
+	Changes       []*PresenceChange `protobuf:"bytes,3,rep,name=changes,proto3" json:"changes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportPresenceRequest) Reset() {
+	*x = ReportPresenceRequest{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[52]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportPresenceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportPresenceRequest) ProtoMessage() {}
+
+func (x *ReportPresenceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[52]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportPresenceRequest.ProtoReflect.Descriptor instead.
+func (*ReportPresenceRequest) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{52}
+}
+
+func (x *ReportPresenceRequest) GetHolder() uint64 {
+	if x != nil {
+		return x.Holder
+	}
+	return 0
+}
+
+func (x *ReportPresenceRequest) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
+}
+
+func (x *ReportPresenceRequest) GetChanges() []*PresenceChange {
+	if x != nil {
+		return x.Changes
+	}
+	return nil
+}
+
+// PresenceChange adds, updates or removes one of a holder's members.
+type PresenceChange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
+	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
+	// 0 to 255 bytes of UTF-8 without control characters.
+	Scope string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
+	// The member. Required.
+	Member *Member `protobuf:"bytes,3,opt,name=member,proto3" json:"member,omitempty"`
+	// True if the holder no longer has a connection of the member.
+	Left          bool `protobuf:"varint,4,opt,name=left,proto3" json:"left,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PresenceChange) Reset() {
+	*x = PresenceChange{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[53]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PresenceChange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PresenceChange) ProtoMessage() {}
+
+func (x *PresenceChange) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[53]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PresenceChange.ProtoReflect.Descriptor instead.
+func (*PresenceChange) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{53}
+}
+
+func (x *PresenceChange) GetChannel() string {
+	if x != nil {
+		return x.Channel
+	}
+	return ""
+}
+
+func (x *PresenceChange) GetScope() string {
+	if x != nil {
+		return x.Scope
+	}
+	return ""
+}
+
+func (x *PresenceChange) GetMember() *Member {
+	if x != nil {
+		return x.Member
+	}
+	return nil
+}
+
+func (x *PresenceChange) GetLeft() bool {
+	if x != nil {
+		return x.Left
+	}
+	return false
+}
+
+// ReportPresenceResponse is the response from ReportPresence.
+type ReportPresenceResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ascending indexes of the changes that were skipped because their stream is full.
+	Rejected      []uint32 `protobuf:"varint,1,rep,packed,name=rejected,proto3" json:"rejected,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportPresenceResponse) Reset() {
+	*x = ReportPresenceResponse{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[54]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportPresenceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportPresenceResponse) ProtoMessage() {}
+
+func (x *ReportPresenceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[54]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportPresenceResponse.ProtoReflect.Descriptor instead.
+func (*ReportPresenceResponse) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{54}
+}
+
+func (x *ReportPresenceResponse) GetRejected() []uint32 {
+	if x != nil {
+		return x.Rejected
 	}
 	return nil
 }
@@ -3820,15 +4289,19 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x06reason\x18\x03 \x01(\x0e2\x17.fanfare.v1.ErrorReasonR\x06reason\x12\x14\n" +
 	"\x05field\x18\x04 \x01(\tR\x05field\x120\n" +
 	"\bposition\x18\x05 \x01(\v2\x14.fanfare.v1.PositionR\bposition\x124\n" +
-	"\bretry_in\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\aretryIn\"\xbf\x01\n" +
+	"\bretry_in\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\aretryIn\"\xe7\x01\n" +
 	"\x10SubscribeRequest\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
 	"\x05scope\x18\x02 \x01(\tR\x05scope\x12\x18\n" +
 	"\x06oldest\x18\x03 \x01(\bH\x00R\x06oldest\x12\x14\n" +
 	"\x04live\x18\x04 \x01(\bH\x00R\x04live\x12,\n" +
 	"\x05after\x18\x05 \x01(\v2\x14.fanfare.v1.PositionH\x00R\x05after\x12\x14\n" +
-	"\x04last\x18\x06 \x01(\x04H\x00R\x04lastB\a\n" +
-	"\x05start\"\xb2\x03\n" +
+	"\x04last\x18\x06 \x01(\x04H\x00R\x04last\x12&\n" +
+	"\x04join\x18\a \x01(\v2\x12.fanfare.v1.MemberR\x04joinB\a\n" +
+	"\x05start\"0\n" +
+	"\x06Member\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04info\x18\x02 \x01(\tR\x04info\"\xb2\x03\n" +
 	"\x11SubscribeResponse\x12)\n" +
 	"\x06frames\x18\x01 \x03(\v2\x11.fanfare.v1.FrameR\x06frames\x128\n" +
 	"\n" +
@@ -3958,15 +4431,17 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x05scope\x18\x02 \x01(\tR\x05scope\"e\n" +
 	"\x12SealStreamResponse\x12(\n" +
 	"\x04last\x18\x01 \x01(\v2\x14.fanfare.v1.PositionR\x04last\x12%\n" +
-	"\x0ealready_sealed\x18\x02 \x01(\bR\ralreadySealed\"\xeb\x01\n" +
+	"\x0ealready_sealed\x18\x02 \x01(\bR\ralreadySealed\"\xa4\x02\n" +
 	"\x06Policy\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\bR\x06prefix\x12\x1d\n" +
 	"\abacklog\x18\x03 \x01(\x04H\x00R\abacklog\x88\x01\x01\x12>\n" +
 	"\rretention_age\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\fretentionAge\x12D\n" +
-	"\x10stream_retention\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\x0fstreamRetentionB\n" +
+	"\x10stream_retention\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\x0fstreamRetention\x12&\n" +
+	"\ffeed_backlog\x18\x06 \x01(\x04H\x01R\vfeedBacklog\x88\x01\x01B\n" +
 	"\n" +
-	"\b_backlog\"\xa8\x01\n" +
+	"\b_backlogB\x0f\n" +
+	"\r_feed_backlog\"\xa8\x01\n" +
 	"\x06Bounds\x12\x18\n" +
 	"\abacklog\x18\x01 \x01(\x04R\abacklog\x12>\n" +
 	"\rretention_age\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\fretentionAge\x12D\n" +
@@ -3986,7 +4461,28 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\vupdate_mask\x18\x02 \x01(\v2\x1a.google.protobuf.FieldMaskR\n" +
 	"updateMask\"E\n" +
 	"\x11SetPolicyResponse\x120\n" +
-	"\teffective\x18\x01 \x01(\v2\x12.fanfare.v1.BoundsR\teffective*\xf8\x06\n" +
+	"\teffective\x18\x01 \x01(\v2\x12.fanfare.v1.BoundsR\teffective\")\n" +
+	"\rRevokeRequest\x12\x18\n" +
+	"\asubject\x18\x01 \x01(\tR\asubject\"B\n" +
+	"\x0eRevokeResponse\x120\n" +
+	"\x05until\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"D\n" +
+	"\x12GetPresenceRequest\x12\x18\n" +
+	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
+	"\x05scope\x18\x02 \x01(\tR\x05scope\"u\n" +
+	"\x13GetPresenceResponse\x12,\n" +
+	"\amembers\x18\x01 \x03(\v2\x12.fanfare.v1.MemberR\amembers\x120\n" +
+	"\bposition\x18\x02 \x01(\v2\x14.fanfare.v1.PositionR\bposition\"\x81\x01\n" +
+	"\x15ReportPresenceRequest\x12\x16\n" +
+	"\x06holder\x18\x01 \x01(\x06R\x06holder\x12\x1a\n" +
+	"\bsequence\x18\x02 \x01(\x04R\bsequence\x124\n" +
+	"\achanges\x18\x03 \x03(\v2\x1a.fanfare.v1.PresenceChangeR\achanges\"\x80\x01\n" +
+	"\x0ePresenceChange\x12\x18\n" +
+	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
+	"\x05scope\x18\x02 \x01(\tR\x05scope\x12*\n" +
+	"\x06member\x18\x03 \x01(\v2\x12.fanfare.v1.MemberR\x06member\x12\x12\n" +
+	"\x04left\x18\x04 \x01(\bR\x04left\"4\n" +
+	"\x16ReportPresenceResponse\x12\x1a\n" +
+	"\brejected\x18\x01 \x03(\rR\brejected*\xf8\x06\n" +
 	"\vErrorReason\x12\x1c\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x12\x1e\n" +
 	"\x1aERROR_REASON_INVALID_FIELD\x10\x01\x12\x1d\n" +
@@ -4020,7 +4516,7 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x12GAP_REASON_TRIMMED\x10\x01\x12\x1c\n" +
 	"\x18GAP_REASON_EPOCH_CHANGED\x10\x02\x12\x14\n" +
 	"\x10GAP_REASON_AHEAD\x10\x03\x12%\n" +
-	"!GAP_REASON_EPHEMERAL_MAYBE_MISSED\x10\x042\x86\b\n" +
+	"!GAP_REASON_EPHEMERAL_MAYBE_MISSED\x10\x042\xf0\t\n" +
 	"\x0eFanfareService\x12B\n" +
 	"\aPublish\x12\x1a.fanfare.v1.PublishRequest\x1a\x1b.fanfare.v1.PublishResponse\x12Q\n" +
 	"\fPublishBatch\x12\x1f.fanfare.v1.PublishBatchRequest\x1a .fanfare.v1.PublishBatchResponse\x12^\n" +
@@ -4036,7 +4532,10 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"SealStream\x12\x1d.fanfare.v1.SealStreamRequest\x1a\x1e.fanfare.v1.SealStreamResponse\x12H\n" +
 	"\tGetPolicy\x12\x1c.fanfare.v1.GetPolicyRequest\x1a\x1d.fanfare.v1.GetPolicyResponse\x12Q\n" +
 	"\fListPolicies\x12\x1f.fanfare.v1.ListPoliciesRequest\x1a .fanfare.v1.ListPoliciesResponse\x12H\n" +
-	"\tSetPolicy\x12\x1c.fanfare.v1.SetPolicyRequest\x1a\x1d.fanfare.v1.SetPolicyResponseBg\n" +
+	"\tSetPolicy\x12\x1c.fanfare.v1.SetPolicyRequest\x1a\x1d.fanfare.v1.SetPolicyResponse\x12?\n" +
+	"\x06Revoke\x12\x19.fanfare.v1.RevokeRequest\x1a\x1a.fanfare.v1.RevokeResponse\x12N\n" +
+	"\vGetPresence\x12\x1e.fanfare.v1.GetPresenceRequest\x1a\x1f.fanfare.v1.GetPresenceResponse\x12W\n" +
+	"\x0eReportPresence\x12!.fanfare.v1.ReportPresenceRequest\x1a\".fanfare.v1.ReportPresenceResponseBg\n" +
 	"\rio.fanfare.v1B\fFanfareProtoP\x01Z9github.com/fanfare-io/fanfare/gen/go/fanfare/v1;fanfarev1\xaa\x02\n" +
 	"Fanfare.V1b\x06proto3"
 
@@ -4053,7 +4552,7 @@ func file_fanfare_v1_fanfare_proto_rawDescGZIP() []byte {
 }
 
 var file_fanfare_v1_fanfare_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_fanfare_v1_fanfare_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
+var file_fanfare_v1_fanfare_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
 var file_fanfare_v1_fanfare_proto_goTypes = []any{
 	(ErrorReason)(0),                // 0: fanfare.v1.ErrorReason
 	(GapReason)(0),                  // 1: fanfare.v1.GapReason
@@ -4068,53 +4567,61 @@ var file_fanfare_v1_fanfare_proto_goTypes = []any{
 	(*PublishPipelineResponse)(nil), // 10: fanfare.v1.PublishPipelineResponse
 	(*Error)(nil),                   // 11: fanfare.v1.Error
 	(*SubscribeRequest)(nil),        // 12: fanfare.v1.SubscribeRequest
-	(*SubscribeResponse)(nil),       // 13: fanfare.v1.SubscribeResponse
-	(*Subscribed)(nil),              // 14: fanfare.v1.Subscribed
-	(*CaughtUp)(nil),                // 15: fanfare.v1.CaughtUp
-	(*Gap)(nil),                     // 16: fanfare.v1.Gap
-	(*Heartbeat)(nil),               // 17: fanfare.v1.Heartbeat
-	(*Status)(nil),                  // 18: fanfare.v1.Status
-	(*Closed)(nil),                  // 19: fanfare.v1.Closed
-	(*Reconnect)(nil),               // 20: fanfare.v1.Reconnect
-	(*SessionRequest)(nil),          // 21: fanfare.v1.SessionRequest
-	(*SessionSubscribe)(nil),        // 22: fanfare.v1.SessionSubscribe
-	(*SessionUnsubscribe)(nil),      // 23: fanfare.v1.SessionUnsubscribe
-	(*SessionCredit)(nil),           // 24: fanfare.v1.SessionCredit
-	(*SessionAuthenticate)(nil),     // 25: fanfare.v1.SessionAuthenticate
-	(*SessionResponse)(nil),         // 26: fanfare.v1.SessionResponse
-	(*Unsubscribed)(nil),            // 27: fanfare.v1.Unsubscribed
-	(*Authenticated)(nil),           // 28: fanfare.v1.Authenticated
-	(*Ended)(nil),                   // 29: fanfare.v1.Ended
-	(*ReadFramesRequest)(nil),       // 30: fanfare.v1.ReadFramesRequest
-	(*ReadFramesResponse)(nil),      // 31: fanfare.v1.ReadFramesResponse
-	(*GetStreamRequest)(nil),        // 32: fanfare.v1.GetStreamRequest
-	(*GetStreamResponse)(nil),       // 33: fanfare.v1.GetStreamResponse
-	(*Stream)(nil),                  // 34: fanfare.v1.Stream
-	(*ListStreamsRequest)(nil),      // 35: fanfare.v1.ListStreamsRequest
-	(*ListStreamsResponse)(nil),     // 36: fanfare.v1.ListStreamsResponse
-	(*CloseStreamRequest)(nil),      // 37: fanfare.v1.CloseStreamRequest
-	(*CloseStreamResponse)(nil),     // 38: fanfare.v1.CloseStreamResponse
-	(*SealStreamRequest)(nil),       // 39: fanfare.v1.SealStreamRequest
-	(*SealStreamResponse)(nil),      // 40: fanfare.v1.SealStreamResponse
-	(*Policy)(nil),                  // 41: fanfare.v1.Policy
-	(*Bounds)(nil),                  // 42: fanfare.v1.Bounds
-	(*GetPolicyRequest)(nil),        // 43: fanfare.v1.GetPolicyRequest
-	(*GetPolicyResponse)(nil),       // 44: fanfare.v1.GetPolicyResponse
-	(*ListPoliciesRequest)(nil),     // 45: fanfare.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),    // 46: fanfare.v1.ListPoliciesResponse
-	(*SetPolicyRequest)(nil),        // 47: fanfare.v1.SetPolicyRequest
-	(*SetPolicyResponse)(nil),       // 48: fanfare.v1.SetPolicyResponse
-	nil,                             // 49: fanfare.v1.Frame.HeadersEntry
-	nil,                             // 50: fanfare.v1.FrameInput.HeadersEntry
-	(*timestamppb.Timestamp)(nil),   // 51: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),     // 52: google.protobuf.Duration
-	(*fieldmaskpb.FieldMask)(nil),   // 53: google.protobuf.FieldMask
+	(*Member)(nil),                  // 13: fanfare.v1.Member
+	(*SubscribeResponse)(nil),       // 14: fanfare.v1.SubscribeResponse
+	(*Subscribed)(nil),              // 15: fanfare.v1.Subscribed
+	(*CaughtUp)(nil),                // 16: fanfare.v1.CaughtUp
+	(*Gap)(nil),                     // 17: fanfare.v1.Gap
+	(*Heartbeat)(nil),               // 18: fanfare.v1.Heartbeat
+	(*Status)(nil),                  // 19: fanfare.v1.Status
+	(*Closed)(nil),                  // 20: fanfare.v1.Closed
+	(*Reconnect)(nil),               // 21: fanfare.v1.Reconnect
+	(*SessionRequest)(nil),          // 22: fanfare.v1.SessionRequest
+	(*SessionSubscribe)(nil),        // 23: fanfare.v1.SessionSubscribe
+	(*SessionUnsubscribe)(nil),      // 24: fanfare.v1.SessionUnsubscribe
+	(*SessionCredit)(nil),           // 25: fanfare.v1.SessionCredit
+	(*SessionAuthenticate)(nil),     // 26: fanfare.v1.SessionAuthenticate
+	(*SessionResponse)(nil),         // 27: fanfare.v1.SessionResponse
+	(*Unsubscribed)(nil),            // 28: fanfare.v1.Unsubscribed
+	(*Authenticated)(nil),           // 29: fanfare.v1.Authenticated
+	(*Ended)(nil),                   // 30: fanfare.v1.Ended
+	(*ReadFramesRequest)(nil),       // 31: fanfare.v1.ReadFramesRequest
+	(*ReadFramesResponse)(nil),      // 32: fanfare.v1.ReadFramesResponse
+	(*GetStreamRequest)(nil),        // 33: fanfare.v1.GetStreamRequest
+	(*GetStreamResponse)(nil),       // 34: fanfare.v1.GetStreamResponse
+	(*Stream)(nil),                  // 35: fanfare.v1.Stream
+	(*ListStreamsRequest)(nil),      // 36: fanfare.v1.ListStreamsRequest
+	(*ListStreamsResponse)(nil),     // 37: fanfare.v1.ListStreamsResponse
+	(*CloseStreamRequest)(nil),      // 38: fanfare.v1.CloseStreamRequest
+	(*CloseStreamResponse)(nil),     // 39: fanfare.v1.CloseStreamResponse
+	(*SealStreamRequest)(nil),       // 40: fanfare.v1.SealStreamRequest
+	(*SealStreamResponse)(nil),      // 41: fanfare.v1.SealStreamResponse
+	(*Policy)(nil),                  // 42: fanfare.v1.Policy
+	(*Bounds)(nil),                  // 43: fanfare.v1.Bounds
+	(*GetPolicyRequest)(nil),        // 44: fanfare.v1.GetPolicyRequest
+	(*GetPolicyResponse)(nil),       // 45: fanfare.v1.GetPolicyResponse
+	(*ListPoliciesRequest)(nil),     // 46: fanfare.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),    // 47: fanfare.v1.ListPoliciesResponse
+	(*SetPolicyRequest)(nil),        // 48: fanfare.v1.SetPolicyRequest
+	(*SetPolicyResponse)(nil),       // 49: fanfare.v1.SetPolicyResponse
+	(*RevokeRequest)(nil),           // 50: fanfare.v1.RevokeRequest
+	(*RevokeResponse)(nil),          // 51: fanfare.v1.RevokeResponse
+	(*GetPresenceRequest)(nil),      // 52: fanfare.v1.GetPresenceRequest
+	(*GetPresenceResponse)(nil),     // 53: fanfare.v1.GetPresenceResponse
+	(*ReportPresenceRequest)(nil),   // 54: fanfare.v1.ReportPresenceRequest
+	(*PresenceChange)(nil),          // 55: fanfare.v1.PresenceChange
+	(*ReportPresenceResponse)(nil),  // 56: fanfare.v1.ReportPresenceResponse
+	nil,                             // 57: fanfare.v1.Frame.HeadersEntry
+	nil,                             // 58: fanfare.v1.FrameInput.HeadersEntry
+	(*timestamppb.Timestamp)(nil),   // 59: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),     // 60: google.protobuf.Duration
+	(*fieldmaskpb.FieldMask)(nil),   // 61: google.protobuf.FieldMask
 }
 var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	2,  // 0: fanfare.v1.Frame.position:type_name -> fanfare.v1.Position
-	49, // 1: fanfare.v1.Frame.headers:type_name -> fanfare.v1.Frame.HeadersEntry
-	51, // 2: fanfare.v1.Frame.created:type_name -> google.protobuf.Timestamp
-	50, // 3: fanfare.v1.FrameInput.headers:type_name -> fanfare.v1.FrameInput.HeadersEntry
+	57, // 1: fanfare.v1.Frame.headers:type_name -> fanfare.v1.Frame.HeadersEntry
+	59, // 2: fanfare.v1.Frame.created:type_name -> google.protobuf.Timestamp
+	58, // 3: fanfare.v1.FrameInput.headers:type_name -> fanfare.v1.FrameInput.HeadersEntry
 	4,  // 4: fanfare.v1.PublishRequest.frame:type_name -> fanfare.v1.FrameInput
 	2,  // 5: fanfare.v1.PublishResponse.position:type_name -> fanfare.v1.Position
 	4,  // 6: fanfare.v1.PublishBatchRequest.frames:type_name -> fanfare.v1.FrameInput
@@ -4126,99 +4633,111 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	10, // 12: fanfare.v1.PublishPipelineResponse.more_responses:type_name -> fanfare.v1.PublishPipelineResponse
 	0,  // 13: fanfare.v1.Error.reason:type_name -> fanfare.v1.ErrorReason
 	2,  // 14: fanfare.v1.Error.position:type_name -> fanfare.v1.Position
-	52, // 15: fanfare.v1.Error.retry_in:type_name -> google.protobuf.Duration
+	60, // 15: fanfare.v1.Error.retry_in:type_name -> google.protobuf.Duration
 	2,  // 16: fanfare.v1.SubscribeRequest.after:type_name -> fanfare.v1.Position
-	3,  // 17: fanfare.v1.SubscribeResponse.frames:type_name -> fanfare.v1.Frame
-	14, // 18: fanfare.v1.SubscribeResponse.subscribed:type_name -> fanfare.v1.Subscribed
-	15, // 19: fanfare.v1.SubscribeResponse.caught_up:type_name -> fanfare.v1.CaughtUp
-	16, // 20: fanfare.v1.SubscribeResponse.gap:type_name -> fanfare.v1.Gap
-	17, // 21: fanfare.v1.SubscribeResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
-	18, // 22: fanfare.v1.SubscribeResponse.status:type_name -> fanfare.v1.Status
-	19, // 23: fanfare.v1.SubscribeResponse.closed:type_name -> fanfare.v1.Closed
-	20, // 24: fanfare.v1.SubscribeResponse.reconnect:type_name -> fanfare.v1.Reconnect
-	2,  // 25: fanfare.v1.Subscribed.head:type_name -> fanfare.v1.Position
-	2,  // 26: fanfare.v1.Subscribed.resume_after:type_name -> fanfare.v1.Position
-	2,  // 27: fanfare.v1.CaughtUp.position:type_name -> fanfare.v1.Position
-	1,  // 28: fanfare.v1.Gap.reason:type_name -> fanfare.v1.GapReason
-	2,  // 29: fanfare.v1.Gap.requested:type_name -> fanfare.v1.Position
-	2,  // 30: fanfare.v1.Gap.head:type_name -> fanfare.v1.Position
-	2,  // 31: fanfare.v1.Gap.resume_after:type_name -> fanfare.v1.Position
-	2,  // 32: fanfare.v1.Heartbeat.position:type_name -> fanfare.v1.Position
-	2,  // 33: fanfare.v1.Closed.last:type_name -> fanfare.v1.Position
-	2,  // 34: fanfare.v1.Reconnect.resume_after:type_name -> fanfare.v1.Position
-	52, // 35: fanfare.v1.Reconnect.retry_in:type_name -> google.protobuf.Duration
-	22, // 36: fanfare.v1.SessionRequest.subscribe:type_name -> fanfare.v1.SessionSubscribe
-	23, // 37: fanfare.v1.SessionRequest.unsubscribe:type_name -> fanfare.v1.SessionUnsubscribe
-	24, // 38: fanfare.v1.SessionRequest.credit:type_name -> fanfare.v1.SessionCredit
-	25, // 39: fanfare.v1.SessionRequest.authenticate:type_name -> fanfare.v1.SessionAuthenticate
-	12, // 40: fanfare.v1.SessionSubscribe.request:type_name -> fanfare.v1.SubscribeRequest
-	3,  // 41: fanfare.v1.SessionResponse.frames:type_name -> fanfare.v1.Frame
-	14, // 42: fanfare.v1.SessionResponse.subscribed:type_name -> fanfare.v1.Subscribed
-	15, // 43: fanfare.v1.SessionResponse.caught_up:type_name -> fanfare.v1.CaughtUp
-	16, // 44: fanfare.v1.SessionResponse.gap:type_name -> fanfare.v1.Gap
-	17, // 45: fanfare.v1.SessionResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
-	18, // 46: fanfare.v1.SessionResponse.status:type_name -> fanfare.v1.Status
-	19, // 47: fanfare.v1.SessionResponse.closed:type_name -> fanfare.v1.Closed
-	20, // 48: fanfare.v1.SessionResponse.reconnect:type_name -> fanfare.v1.Reconnect
-	27, // 49: fanfare.v1.SessionResponse.unsubscribed:type_name -> fanfare.v1.Unsubscribed
-	29, // 50: fanfare.v1.SessionResponse.ended:type_name -> fanfare.v1.Ended
-	28, // 51: fanfare.v1.SessionResponse.authenticated:type_name -> fanfare.v1.Authenticated
-	51, // 52: fanfare.v1.Authenticated.expires:type_name -> google.protobuf.Timestamp
-	11, // 53: fanfare.v1.Ended.error:type_name -> fanfare.v1.Error
-	2,  // 54: fanfare.v1.ReadFramesRequest.after:type_name -> fanfare.v1.Position
-	3,  // 55: fanfare.v1.ReadFramesResponse.frames:type_name -> fanfare.v1.Frame
-	16, // 56: fanfare.v1.ReadFramesResponse.gap:type_name -> fanfare.v1.Gap
-	2,  // 57: fanfare.v1.ReadFramesResponse.next:type_name -> fanfare.v1.Position
-	2,  // 58: fanfare.v1.ReadFramesResponse.head:type_name -> fanfare.v1.Position
-	34, // 59: fanfare.v1.GetStreamResponse.stream:type_name -> fanfare.v1.Stream
-	2,  // 60: fanfare.v1.Stream.head:type_name -> fanfare.v1.Position
-	51, // 61: fanfare.v1.Stream.created:type_name -> google.protobuf.Timestamp
-	51, // 62: fanfare.v1.Stream.updated:type_name -> google.protobuf.Timestamp
-	34, // 63: fanfare.v1.ListStreamsResponse.streams:type_name -> fanfare.v1.Stream
-	2,  // 64: fanfare.v1.CloseStreamResponse.last:type_name -> fanfare.v1.Position
-	2,  // 65: fanfare.v1.SealStreamResponse.last:type_name -> fanfare.v1.Position
-	52, // 66: fanfare.v1.Policy.retention_age:type_name -> google.protobuf.Duration
-	52, // 67: fanfare.v1.Policy.stream_retention:type_name -> google.protobuf.Duration
-	52, // 68: fanfare.v1.Bounds.retention_age:type_name -> google.protobuf.Duration
-	52, // 69: fanfare.v1.Bounds.stream_retention:type_name -> google.protobuf.Duration
-	41, // 70: fanfare.v1.GetPolicyResponse.policy:type_name -> fanfare.v1.Policy
-	42, // 71: fanfare.v1.GetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
-	41, // 72: fanfare.v1.ListPoliciesResponse.policies:type_name -> fanfare.v1.Policy
-	42, // 73: fanfare.v1.ListPoliciesResponse.built_in:type_name -> fanfare.v1.Bounds
-	41, // 74: fanfare.v1.SetPolicyRequest.policy:type_name -> fanfare.v1.Policy
-	53, // 75: fanfare.v1.SetPolicyRequest.update_mask:type_name -> google.protobuf.FieldMask
-	42, // 76: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
-	5,  // 77: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
-	7,  // 78: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
-	9,  // 79: fanfare.v1.FanfareService.PublishPipeline:input_type -> fanfare.v1.PublishPipelineRequest
-	12, // 80: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
-	21, // 81: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
-	30, // 82: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
-	32, // 83: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
-	35, // 84: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
-	37, // 85: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
-	39, // 86: fanfare.v1.FanfareService.SealStream:input_type -> fanfare.v1.SealStreamRequest
-	43, // 87: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
-	45, // 88: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
-	47, // 89: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
-	6,  // 90: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
-	8,  // 91: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
-	10, // 92: fanfare.v1.FanfareService.PublishPipeline:output_type -> fanfare.v1.PublishPipelineResponse
-	13, // 93: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
-	26, // 94: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
-	31, // 95: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
-	33, // 96: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
-	36, // 97: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
-	38, // 98: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
-	40, // 99: fanfare.v1.FanfareService.SealStream:output_type -> fanfare.v1.SealStreamResponse
-	44, // 100: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
-	46, // 101: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
-	48, // 102: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
-	90, // [90:103] is the sub-list for method output_type
-	77, // [77:90] is the sub-list for method input_type
-	77, // [77:77] is the sub-list for extension type_name
-	77, // [77:77] is the sub-list for extension extendee
-	0,  // [0:77] is the sub-list for field type_name
+	13, // 17: fanfare.v1.SubscribeRequest.join:type_name -> fanfare.v1.Member
+	3,  // 18: fanfare.v1.SubscribeResponse.frames:type_name -> fanfare.v1.Frame
+	15, // 19: fanfare.v1.SubscribeResponse.subscribed:type_name -> fanfare.v1.Subscribed
+	16, // 20: fanfare.v1.SubscribeResponse.caught_up:type_name -> fanfare.v1.CaughtUp
+	17, // 21: fanfare.v1.SubscribeResponse.gap:type_name -> fanfare.v1.Gap
+	18, // 22: fanfare.v1.SubscribeResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
+	19, // 23: fanfare.v1.SubscribeResponse.status:type_name -> fanfare.v1.Status
+	20, // 24: fanfare.v1.SubscribeResponse.closed:type_name -> fanfare.v1.Closed
+	21, // 25: fanfare.v1.SubscribeResponse.reconnect:type_name -> fanfare.v1.Reconnect
+	2,  // 26: fanfare.v1.Subscribed.head:type_name -> fanfare.v1.Position
+	2,  // 27: fanfare.v1.Subscribed.resume_after:type_name -> fanfare.v1.Position
+	2,  // 28: fanfare.v1.CaughtUp.position:type_name -> fanfare.v1.Position
+	1,  // 29: fanfare.v1.Gap.reason:type_name -> fanfare.v1.GapReason
+	2,  // 30: fanfare.v1.Gap.requested:type_name -> fanfare.v1.Position
+	2,  // 31: fanfare.v1.Gap.head:type_name -> fanfare.v1.Position
+	2,  // 32: fanfare.v1.Gap.resume_after:type_name -> fanfare.v1.Position
+	2,  // 33: fanfare.v1.Heartbeat.position:type_name -> fanfare.v1.Position
+	2,  // 34: fanfare.v1.Closed.last:type_name -> fanfare.v1.Position
+	2,  // 35: fanfare.v1.Reconnect.resume_after:type_name -> fanfare.v1.Position
+	60, // 36: fanfare.v1.Reconnect.retry_in:type_name -> google.protobuf.Duration
+	23, // 37: fanfare.v1.SessionRequest.subscribe:type_name -> fanfare.v1.SessionSubscribe
+	24, // 38: fanfare.v1.SessionRequest.unsubscribe:type_name -> fanfare.v1.SessionUnsubscribe
+	25, // 39: fanfare.v1.SessionRequest.credit:type_name -> fanfare.v1.SessionCredit
+	26, // 40: fanfare.v1.SessionRequest.authenticate:type_name -> fanfare.v1.SessionAuthenticate
+	12, // 41: fanfare.v1.SessionSubscribe.request:type_name -> fanfare.v1.SubscribeRequest
+	3,  // 42: fanfare.v1.SessionResponse.frames:type_name -> fanfare.v1.Frame
+	15, // 43: fanfare.v1.SessionResponse.subscribed:type_name -> fanfare.v1.Subscribed
+	16, // 44: fanfare.v1.SessionResponse.caught_up:type_name -> fanfare.v1.CaughtUp
+	17, // 45: fanfare.v1.SessionResponse.gap:type_name -> fanfare.v1.Gap
+	18, // 46: fanfare.v1.SessionResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
+	19, // 47: fanfare.v1.SessionResponse.status:type_name -> fanfare.v1.Status
+	20, // 48: fanfare.v1.SessionResponse.closed:type_name -> fanfare.v1.Closed
+	21, // 49: fanfare.v1.SessionResponse.reconnect:type_name -> fanfare.v1.Reconnect
+	28, // 50: fanfare.v1.SessionResponse.unsubscribed:type_name -> fanfare.v1.Unsubscribed
+	30, // 51: fanfare.v1.SessionResponse.ended:type_name -> fanfare.v1.Ended
+	29, // 52: fanfare.v1.SessionResponse.authenticated:type_name -> fanfare.v1.Authenticated
+	59, // 53: fanfare.v1.Authenticated.expires:type_name -> google.protobuf.Timestamp
+	11, // 54: fanfare.v1.Ended.error:type_name -> fanfare.v1.Error
+	2,  // 55: fanfare.v1.ReadFramesRequest.after:type_name -> fanfare.v1.Position
+	3,  // 56: fanfare.v1.ReadFramesResponse.frames:type_name -> fanfare.v1.Frame
+	17, // 57: fanfare.v1.ReadFramesResponse.gap:type_name -> fanfare.v1.Gap
+	2,  // 58: fanfare.v1.ReadFramesResponse.next:type_name -> fanfare.v1.Position
+	2,  // 59: fanfare.v1.ReadFramesResponse.head:type_name -> fanfare.v1.Position
+	35, // 60: fanfare.v1.GetStreamResponse.stream:type_name -> fanfare.v1.Stream
+	2,  // 61: fanfare.v1.Stream.head:type_name -> fanfare.v1.Position
+	59, // 62: fanfare.v1.Stream.created:type_name -> google.protobuf.Timestamp
+	59, // 63: fanfare.v1.Stream.updated:type_name -> google.protobuf.Timestamp
+	35, // 64: fanfare.v1.ListStreamsResponse.streams:type_name -> fanfare.v1.Stream
+	2,  // 65: fanfare.v1.CloseStreamResponse.last:type_name -> fanfare.v1.Position
+	2,  // 66: fanfare.v1.SealStreamResponse.last:type_name -> fanfare.v1.Position
+	60, // 67: fanfare.v1.Policy.retention_age:type_name -> google.protobuf.Duration
+	60, // 68: fanfare.v1.Policy.stream_retention:type_name -> google.protobuf.Duration
+	60, // 69: fanfare.v1.Bounds.retention_age:type_name -> google.protobuf.Duration
+	60, // 70: fanfare.v1.Bounds.stream_retention:type_name -> google.protobuf.Duration
+	42, // 71: fanfare.v1.GetPolicyResponse.policy:type_name -> fanfare.v1.Policy
+	43, // 72: fanfare.v1.GetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
+	42, // 73: fanfare.v1.ListPoliciesResponse.policies:type_name -> fanfare.v1.Policy
+	43, // 74: fanfare.v1.ListPoliciesResponse.built_in:type_name -> fanfare.v1.Bounds
+	42, // 75: fanfare.v1.SetPolicyRequest.policy:type_name -> fanfare.v1.Policy
+	61, // 76: fanfare.v1.SetPolicyRequest.update_mask:type_name -> google.protobuf.FieldMask
+	43, // 77: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
+	59, // 78: fanfare.v1.RevokeResponse.until:type_name -> google.protobuf.Timestamp
+	13, // 79: fanfare.v1.GetPresenceResponse.members:type_name -> fanfare.v1.Member
+	2,  // 80: fanfare.v1.GetPresenceResponse.position:type_name -> fanfare.v1.Position
+	55, // 81: fanfare.v1.ReportPresenceRequest.changes:type_name -> fanfare.v1.PresenceChange
+	13, // 82: fanfare.v1.PresenceChange.member:type_name -> fanfare.v1.Member
+	5,  // 83: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
+	7,  // 84: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
+	9,  // 85: fanfare.v1.FanfareService.PublishPipeline:input_type -> fanfare.v1.PublishPipelineRequest
+	12, // 86: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
+	22, // 87: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
+	31, // 88: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
+	33, // 89: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
+	36, // 90: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
+	38, // 91: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
+	40, // 92: fanfare.v1.FanfareService.SealStream:input_type -> fanfare.v1.SealStreamRequest
+	44, // 93: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
+	46, // 94: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
+	48, // 95: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
+	50, // 96: fanfare.v1.FanfareService.Revoke:input_type -> fanfare.v1.RevokeRequest
+	52, // 97: fanfare.v1.FanfareService.GetPresence:input_type -> fanfare.v1.GetPresenceRequest
+	54, // 98: fanfare.v1.FanfareService.ReportPresence:input_type -> fanfare.v1.ReportPresenceRequest
+	6,  // 99: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
+	8,  // 100: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
+	10, // 101: fanfare.v1.FanfareService.PublishPipeline:output_type -> fanfare.v1.PublishPipelineResponse
+	14, // 102: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
+	27, // 103: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
+	32, // 104: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
+	34, // 105: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
+	37, // 106: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
+	39, // 107: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
+	41, // 108: fanfare.v1.FanfareService.SealStream:output_type -> fanfare.v1.SealStreamResponse
+	45, // 109: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
+	47, // 110: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
+	49, // 111: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
+	51, // 112: fanfare.v1.FanfareService.Revoke:output_type -> fanfare.v1.RevokeResponse
+	53, // 113: fanfare.v1.FanfareService.GetPresence:output_type -> fanfare.v1.GetPresenceResponse
+	56, // 114: fanfare.v1.FanfareService.ReportPresence:output_type -> fanfare.v1.ReportPresenceResponse
+	99, // [99:115] is the sub-list for method output_type
+	83, // [83:99] is the sub-list for method input_type
+	83, // [83:83] is the sub-list for extension type_name
+	83, // [83:83] is the sub-list for extension extendee
+	0,  // [0:83] is the sub-list for field type_name
 }
 
 func init() { file_fanfare_v1_fanfare_proto_init() }
@@ -4237,7 +4756,7 @@ func file_fanfare_v1_fanfare_proto_init() {
 		(*SubscribeRequest_After)(nil),
 		(*SubscribeRequest_Last)(nil),
 	}
-	file_fanfare_v1_fanfare_proto_msgTypes[11].OneofWrappers = []any{
+	file_fanfare_v1_fanfare_proto_msgTypes[12].OneofWrappers = []any{
 		(*SubscribeResponse_Subscribed)(nil),
 		(*SubscribeResponse_CaughtUp)(nil),
 		(*SubscribeResponse_Gap)(nil),
@@ -4246,14 +4765,14 @@ func file_fanfare_v1_fanfare_proto_init() {
 		(*SubscribeResponse_Closed)(nil),
 		(*SubscribeResponse_Reconnect)(nil),
 	}
-	file_fanfare_v1_fanfare_proto_msgTypes[19].OneofWrappers = []any{
+	file_fanfare_v1_fanfare_proto_msgTypes[20].OneofWrappers = []any{
 		(*SessionRequest_Subscribe)(nil),
 		(*SessionRequest_Unsubscribe)(nil),
 		(*SessionRequest_Credit)(nil),
 		(*SessionRequest_Authenticate)(nil),
 	}
-	file_fanfare_v1_fanfare_proto_msgTypes[20].OneofWrappers = []any{}
-	file_fanfare_v1_fanfare_proto_msgTypes[24].OneofWrappers = []any{
+	file_fanfare_v1_fanfare_proto_msgTypes[21].OneofWrappers = []any{}
+	file_fanfare_v1_fanfare_proto_msgTypes[25].OneofWrappers = []any{
 		(*SessionResponse_Subscribed)(nil),
 		(*SessionResponse_CaughtUp)(nil),
 		(*SessionResponse_Gap)(nil),
@@ -4265,15 +4784,15 @@ func file_fanfare_v1_fanfare_proto_init() {
 		(*SessionResponse_Ended)(nil),
 		(*SessionResponse_Authenticated)(nil),
 	}
-	file_fanfare_v1_fanfare_proto_msgTypes[35].OneofWrappers = []any{}
-	file_fanfare_v1_fanfare_proto_msgTypes[39].OneofWrappers = []any{}
+	file_fanfare_v1_fanfare_proto_msgTypes[36].OneofWrappers = []any{}
+	file_fanfare_v1_fanfare_proto_msgTypes[40].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fanfare_v1_fanfare_proto_rawDesc), len(file_fanfare_v1_fanfare_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   49,
+			NumMessages:   57,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -35,6 +35,9 @@ const (
 	FanfareService_GetPolicy_FullMethodName       = "/fanfare.v1.FanfareService/GetPolicy"
 	FanfareService_ListPolicies_FullMethodName    = "/fanfare.v1.FanfareService/ListPolicies"
 	FanfareService_SetPolicy_FullMethodName       = "/fanfare.v1.FanfareService/SetPolicy"
+	FanfareService_Revoke_FullMethodName          = "/fanfare.v1.FanfareService/Revoke"
+	FanfareService_GetPresence_FullMethodName     = "/fanfare.v1.FanfareService/GetPresence"
+	FanfareService_ReportPresence_FullMethodName  = "/fanfare.v1.FanfareService/ReportPresence"
 )
 
 // FanfareServiceClient is the client API for FanfareService service.
@@ -59,6 +62,15 @@ const (
 // durable frame. A later durable frame can overtake an ephemeral frame only if the server
 // had to read the durable frame from the store. That happens after an outage, during
 // replay, and for large frames.
+//
+// Channels that begin with "fanfare." are reserved. Callers can only read these streams:
+//   - Channel "fanfare.feed", with a channel's name as the scope: a copy of that channel's
+//     durable frames. See Policy.feed_backlog.
+//   - Channel "fanfare.presence." followed by a channel's name, with any scope: the changes
+//     to the members of that channel and scope. See GetPresence.
+//   - Channel "fanfare.revocations", with the empty scope. See Revoke.
+//
+// The prefix "fanfare.presence." does not count towards the length of a name.
 //
 // Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
 // (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
@@ -197,6 +209,31 @@ type FanfareServiceClient interface {
 	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED): 1,000 policies already exist.
 	//   - UNAVAILABLE: the store is unavailable.
 	SetPolicy(ctx context.Context, in *SetPolicyRequest, opts ...grpc.CallOption) (*SetPolicyResponse, error)
+	// Revoke expires the tokens that have been issued to a subject so far, on every replica
+	// and edge. Their calls end with TOKEN_EXPIRED. The call requires the admin permission.
+	//
+	// Errors: INVALID_ARGUMENT, UNAVAILABLE, and UNKNOWN (OUTCOME_UNKNOWN), after which a
+	// retry is safe.
+	Revoke(ctx context.Context, in *RevokeRequest, opts ...grpc.CallOption) (*RevokeResponse, error)
+	// GetPresence returns the members of a stream. To follow them, subscribe after the
+	// returned position to the channel "fanfare.presence.CHANNEL" with the same scope, and
+	// call GetPresence again after a Gap. The payload of each frame is JSON, in which the
+	// lists may be empty, a name occurs only once, and count is the new number of members:
+	//
+	//	{"joined": [{"name": "ann", "info": "…"}], "updated": [{"name": "bo", "info": "…"}],
+	//	 "left": ["cy"], "count": 2}
+	//
+	// Both calls require the presence permission on the stream. Errors: INVALID_ARGUMENT,
+	// UNAVAILABLE.
+	GetPresence(ctx context.Context, in *GetPresenceRequest, opts ...grpc.CallOption) (*GetPresenceResponse, error)
+	// ReportPresence is how an edge reports the members whose connections it holds. Each call
+	// renews the holder's 45-second lease; when the lease ends, its members leave. The call
+	// requires the edge permission. Other clients use SubscribeRequest.join.
+	//
+	// After ABORTED (EXPECTATION_FAILED), the sequence did not match or the lease had ended.
+	// Choose a new holder ID and report all members again. Other errors: INVALID_ARGUMENT,
+	// UNAVAILABLE, and UNKNOWN (OUTCOME_UNKNOWN).
+	ReportPresence(ctx context.Context, in *ReportPresenceRequest, opts ...grpc.CallOption) (*ReportPresenceResponse, error)
 }
 
 type fanfareServiceClient struct {
@@ -352,6 +389,36 @@ func (c *fanfareServiceClient) SetPolicy(ctx context.Context, in *SetPolicyReque
 	return out, nil
 }
 
+func (c *fanfareServiceClient) Revoke(ctx context.Context, in *RevokeRequest, opts ...grpc.CallOption) (*RevokeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RevokeResponse)
+	err := c.cc.Invoke(ctx, FanfareService_Revoke_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *fanfareServiceClient) GetPresence(ctx context.Context, in *GetPresenceRequest, opts ...grpc.CallOption) (*GetPresenceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetPresenceResponse)
+	err := c.cc.Invoke(ctx, FanfareService_GetPresence_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *fanfareServiceClient) ReportPresence(ctx context.Context, in *ReportPresenceRequest, opts ...grpc.CallOption) (*ReportPresenceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportPresenceResponse)
+	err := c.cc.Invoke(ctx, FanfareService_ReportPresence_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // FanfareServiceServer is the server API for FanfareService service.
 // All implementations must embed UnimplementedFanfareServiceServer
 // for forward compatibility.
@@ -374,6 +441,15 @@ func (c *fanfareServiceClient) SetPolicy(ctx context.Context, in *SetPolicyReque
 // durable frame. A later durable frame can overtake an ephemeral frame only if the server
 // had to read the durable frame from the store. That happens after an outage, during
 // replay, and for large frames.
+//
+// Channels that begin with "fanfare." are reserved. Callers can only read these streams:
+//   - Channel "fanfare.feed", with a channel's name as the scope: a copy of that channel's
+//     durable frames. See Policy.feed_backlog.
+//   - Channel "fanfare.presence." followed by a channel's name, with any scope: the changes
+//     to the members of that channel and scope. See GetPresence.
+//   - Channel "fanfare.revocations", with the empty scope. See Revoke.
+//
+// The prefix "fanfare.presence." does not count towards the length of a name.
 //
 // Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
 // (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
@@ -512,6 +588,31 @@ type FanfareServiceServer interface {
 	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED): 1,000 policies already exist.
 	//   - UNAVAILABLE: the store is unavailable.
 	SetPolicy(context.Context, *SetPolicyRequest) (*SetPolicyResponse, error)
+	// Revoke expires the tokens that have been issued to a subject so far, on every replica
+	// and edge. Their calls end with TOKEN_EXPIRED. The call requires the admin permission.
+	//
+	// Errors: INVALID_ARGUMENT, UNAVAILABLE, and UNKNOWN (OUTCOME_UNKNOWN), after which a
+	// retry is safe.
+	Revoke(context.Context, *RevokeRequest) (*RevokeResponse, error)
+	// GetPresence returns the members of a stream. To follow them, subscribe after the
+	// returned position to the channel "fanfare.presence.CHANNEL" with the same scope, and
+	// call GetPresence again after a Gap. The payload of each frame is JSON, in which the
+	// lists may be empty, a name occurs only once, and count is the new number of members:
+	//
+	//	{"joined": [{"name": "ann", "info": "…"}], "updated": [{"name": "bo", "info": "…"}],
+	//	 "left": ["cy"], "count": 2}
+	//
+	// Both calls require the presence permission on the stream. Errors: INVALID_ARGUMENT,
+	// UNAVAILABLE.
+	GetPresence(context.Context, *GetPresenceRequest) (*GetPresenceResponse, error)
+	// ReportPresence is how an edge reports the members whose connections it holds. Each call
+	// renews the holder's 45-second lease; when the lease ends, its members leave. The call
+	// requires the edge permission. Other clients use SubscribeRequest.join.
+	//
+	// After ABORTED (EXPECTATION_FAILED), the sequence did not match or the lease had ended.
+	// Choose a new holder ID and report all members again. Other errors: INVALID_ARGUMENT,
+	// UNAVAILABLE, and UNKNOWN (OUTCOME_UNKNOWN).
+	ReportPresence(context.Context, *ReportPresenceRequest) (*ReportPresenceResponse, error)
 	mustEmbedUnimplementedFanfareServiceServer()
 }
 
@@ -560,6 +661,15 @@ func (UnimplementedFanfareServiceServer) ListPolicies(context.Context, *ListPoli
 }
 func (UnimplementedFanfareServiceServer) SetPolicy(context.Context, *SetPolicyRequest) (*SetPolicyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetPolicy not implemented")
+}
+func (UnimplementedFanfareServiceServer) Revoke(context.Context, *RevokeRequest) (*RevokeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Revoke not implemented")
+}
+func (UnimplementedFanfareServiceServer) GetPresence(context.Context, *GetPresenceRequest) (*GetPresenceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetPresence not implemented")
+}
+func (UnimplementedFanfareServiceServer) ReportPresence(context.Context, *ReportPresenceRequest) (*ReportPresenceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportPresence not implemented")
 }
 func (UnimplementedFanfareServiceServer) mustEmbedUnimplementedFanfareServiceServer() {}
 func (UnimplementedFanfareServiceServer) testEmbeddedByValue()                        {}
@@ -787,6 +897,60 @@ func _FanfareService_SetPolicy_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _FanfareService_Revoke_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RevokeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FanfareServiceServer).Revoke(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: FanfareService_Revoke_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FanfareServiceServer).Revoke(ctx, req.(*RevokeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _FanfareService_GetPresence_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetPresenceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FanfareServiceServer).GetPresence(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: FanfareService_GetPresence_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FanfareServiceServer).GetPresence(ctx, req.(*GetPresenceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _FanfareService_ReportPresence_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportPresenceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FanfareServiceServer).ReportPresence(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: FanfareService_ReportPresence_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FanfareServiceServer).ReportPresence(ctx, req.(*ReportPresenceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // FanfareService_ServiceDesc is the grpc.ServiceDesc for FanfareService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -833,6 +997,18 @@ var FanfareService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SetPolicy",
 			Handler:    _FanfareService_SetPolicy_Handler,
+		},
+		{
+			MethodName: "Revoke",
+			Handler:    _FanfareService_Revoke_Handler,
+		},
+		{
+			MethodName: "GetPresence",
+			Handler:    _FanfareService_GetPresence_Handler,
+		},
+		{
+			MethodName: "ReportPresence",
+			Handler:    _FanfareService_ReportPresence_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

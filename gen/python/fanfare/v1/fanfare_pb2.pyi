@@ -213,20 +213,30 @@ class Error(_message.Message):
     def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., reason: _Optional[_Union[ErrorReason, str]] = ..., field: _Optional[str] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., retry_in: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class SubscribeRequest(_message.Message):
-    __slots__ = ("channel", "scope", "oldest", "live", "after", "last")
+    __slots__ = ("channel", "scope", "oldest", "live", "after", "last", "join")
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
     SCOPE_FIELD_NUMBER: _ClassVar[int]
     OLDEST_FIELD_NUMBER: _ClassVar[int]
     LIVE_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
+    JOIN_FIELD_NUMBER: _ClassVar[int]
     channel: str
     scope: str
     oldest: bool
     live: bool
     after: Position
     last: int
-    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., oldest: bool = ..., live: bool = ..., after: _Optional[_Union[Position, _Mapping]] = ..., last: _Optional[int] = ...) -> None: ...
+    join: Member
+    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., oldest: bool = ..., live: bool = ..., after: _Optional[_Union[Position, _Mapping]] = ..., last: _Optional[int] = ..., join: _Optional[_Union[Member, _Mapping]] = ...) -> None: ...
+
+class Member(_message.Message):
+    __slots__ = ("name", "info")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    INFO_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    info: str
+    def __init__(self, name: _Optional[str] = ..., info: _Optional[str] = ...) -> None: ...
 
 class SubscribeResponse(_message.Message):
     __slots__ = ("frames", "subscribed", "caught_up", "gap", "heartbeat", "status", "closed", "reconnect")
@@ -519,18 +529,20 @@ class SealStreamResponse(_message.Message):
     def __init__(self, last: _Optional[_Union[Position, _Mapping]] = ..., already_sealed: bool = ...) -> None: ...
 
 class Policy(_message.Message):
-    __slots__ = ("channel", "prefix", "backlog", "retention_age", "stream_retention")
+    __slots__ = ("channel", "prefix", "backlog", "retention_age", "stream_retention", "feed_backlog")
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     BACKLOG_FIELD_NUMBER: _ClassVar[int]
     RETENTION_AGE_FIELD_NUMBER: _ClassVar[int]
     STREAM_RETENTION_FIELD_NUMBER: _ClassVar[int]
+    FEED_BACKLOG_FIELD_NUMBER: _ClassVar[int]
     channel: str
     prefix: bool
     backlog: int
     retention_age: _duration_pb2.Duration
     stream_retention: _duration_pb2.Duration
-    def __init__(self, channel: _Optional[str] = ..., prefix: bool = ..., backlog: _Optional[int] = ..., retention_age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., stream_retention: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    feed_backlog: int
+    def __init__(self, channel: _Optional[str] = ..., prefix: bool = ..., backlog: _Optional[int] = ..., retention_age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., stream_retention: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., feed_backlog: _Optional[int] = ...) -> None: ...
 
 class Bounds(_message.Message):
     __slots__ = ("backlog", "retention_age", "stream_retention")
@@ -583,3 +595,59 @@ class SetPolicyResponse(_message.Message):
     EFFECTIVE_FIELD_NUMBER: _ClassVar[int]
     effective: Bounds
     def __init__(self, effective: _Optional[_Union[Bounds, _Mapping]] = ...) -> None: ...
+
+class RevokeRequest(_message.Message):
+    __slots__ = ("subject",)
+    SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    subject: str
+    def __init__(self, subject: _Optional[str] = ...) -> None: ...
+
+class RevokeResponse(_message.Message):
+    __slots__ = ("until",)
+    UNTIL_FIELD_NUMBER: _ClassVar[int]
+    until: _timestamp_pb2.Timestamp
+    def __init__(self, until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+
+class GetPresenceRequest(_message.Message):
+    __slots__ = ("channel", "scope")
+    CHANNEL_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
+    channel: str
+    scope: str
+    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ...) -> None: ...
+
+class GetPresenceResponse(_message.Message):
+    __slots__ = ("members", "position")
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    members: _containers.RepeatedCompositeFieldContainer[Member]
+    position: Position
+    def __init__(self, members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., position: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
+
+class ReportPresenceRequest(_message.Message):
+    __slots__ = ("holder", "sequence", "changes")
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    CHANGES_FIELD_NUMBER: _ClassVar[int]
+    holder: int
+    sequence: int
+    changes: _containers.RepeatedCompositeFieldContainer[PresenceChange]
+    def __init__(self, holder: _Optional[int] = ..., sequence: _Optional[int] = ..., changes: _Optional[_Iterable[_Union[PresenceChange, _Mapping]]] = ...) -> None: ...
+
+class PresenceChange(_message.Message):
+    __slots__ = ("channel", "scope", "member", "left")
+    CHANNEL_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_FIELD_NUMBER: _ClassVar[int]
+    LEFT_FIELD_NUMBER: _ClassVar[int]
+    channel: str
+    scope: str
+    member: Member
+    left: bool
+    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., member: _Optional[_Union[Member, _Mapping]] = ..., left: bool = ...) -> None: ...
+
+class ReportPresenceResponse(_message.Message):
+    __slots__ = ("rejected",)
+    REJECTED_FIELD_NUMBER: _ClassVar[int]
+    rejected: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, rejected: _Optional[_Iterable[int]] = ...) -> None: ...

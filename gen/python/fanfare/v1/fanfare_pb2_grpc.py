@@ -45,6 +45,15 @@ class FanfareServiceStub(object):
     had to read the durable frame from the store. That happens after an outage, during
     replay, and for large frames.
 
+    Channels that begin with "fanfare." are reserved. Callers can only read these streams:
+    - Channel "fanfare.feed", with a channel's name as the scope: a copy of that channel's
+    durable frames. See Policy.feed_backlog.
+    - Channel "fanfare.presence." followed by a channel's name, with any scope: the changes
+    to the members of that channel and scope. See GetPresence.
+    - Channel "fanfare.revocations", with the empty scope. See Revoke.
+
+    The prefix "fanfare.presence." does not count towards the length of a name.
+
     Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
     (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
     BadRequest if a field is invalid.
@@ -121,6 +130,21 @@ class FanfareServiceStub(object):
                 request_serializer=fanfare_dot_v1_dot_fanfare__pb2.SetPolicyRequest.SerializeToString,
                 response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.SetPolicyResponse.FromString,
                 _registered_method=True)
+        self.Revoke = channel.unary_unary(
+                '/fanfare.v1.FanfareService/Revoke',
+                request_serializer=fanfare_dot_v1_dot_fanfare__pb2.RevokeRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.RevokeResponse.FromString,
+                _registered_method=True)
+        self.GetPresence = channel.unary_unary(
+                '/fanfare.v1.FanfareService/GetPresence',
+                request_serializer=fanfare_dot_v1_dot_fanfare__pb2.GetPresenceRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.GetPresenceResponse.FromString,
+                _registered_method=True)
+        self.ReportPresence = channel.unary_unary(
+                '/fanfare.v1.FanfareService/ReportPresence',
+                request_serializer=fanfare_dot_v1_dot_fanfare__pb2.ReportPresenceRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.ReportPresenceResponse.FromString,
+                _registered_method=True)
 
 
 class FanfareServiceServicer(object):
@@ -142,6 +166,15 @@ class FanfareServiceServicer(object):
     durable frame. A later durable frame can overtake an ephemeral frame only if the server
     had to read the durable frame from the store. That happens after an outage, during
     replay, and for large frames.
+
+    Channels that begin with "fanfare." are reserved. Callers can only read these streams:
+    - Channel "fanfare.feed", with a channel's name as the scope: a copy of that channel's
+    durable frames. See Policy.feed_backlog.
+    - Channel "fanfare.presence." followed by a channel's name, with any scope: the changes
+    to the members of that channel and scope. See GetPresence.
+    - Channel "fanfare.revocations", with the empty scope. See Revoke.
+
+    The prefix "fanfare.presence." does not count towards the length of a name.
 
     Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
     (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
@@ -346,6 +379,46 @@ class FanfareServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Revoke(self, request, context):
+        """Revoke expires the tokens that have been issued to a subject so far, on every replica
+        and edge. Their calls end with TOKEN_EXPIRED. The call requires the admin permission.
+
+        Errors: INVALID_ARGUMENT, UNAVAILABLE, and UNKNOWN (OUTCOME_UNKNOWN), after which a
+        retry is safe.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetPresence(self, request, context):
+        """GetPresence returns the members of a stream. To follow them, subscribe after the
+        returned position to the channel "fanfare.presence.CHANNEL" with the same scope, and
+        call GetPresence again after a Gap. The payload of each frame is JSON, in which the
+        lists may be empty, a name occurs only once, and count is the new number of members:
+
+        {"joined": [{"name": "ann", "info": "…"}], "updated": [{"name": "bo", "info": "…"}],
+        "left": ["cy"], "count": 2}
+
+        Both calls require the presence permission on the stream. Errors: INVALID_ARGUMENT,
+        UNAVAILABLE.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReportPresence(self, request, context):
+        """ReportPresence is how an edge reports the members whose connections it holds. Each call
+        renews the holder's 45-second lease; when the lease ends, its members leave. The call
+        requires the edge permission. Other clients use SubscribeRequest.join.
+
+        After ABORTED (EXPECTATION_FAILED), the sequence did not match or the lease had ended.
+        Choose a new holder ID and report all members again. Other errors: INVALID_ARGUMENT,
+        UNAVAILABLE, and UNKNOWN (OUTCOME_UNKNOWN).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_FanfareServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -414,6 +487,21 @@ def add_FanfareServiceServicer_to_server(servicer, server):
                     request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.SetPolicyRequest.FromString,
                     response_serializer=fanfare_dot_v1_dot_fanfare__pb2.SetPolicyResponse.SerializeToString,
             ),
+            'Revoke': grpc.unary_unary_rpc_method_handler(
+                    servicer.Revoke,
+                    request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.RevokeRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_fanfare__pb2.RevokeResponse.SerializeToString,
+            ),
+            'GetPresence': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetPresence,
+                    request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.GetPresenceRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_fanfare__pb2.GetPresenceResponse.SerializeToString,
+            ),
+            'ReportPresence': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportPresence,
+                    request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.ReportPresenceRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_fanfare__pb2.ReportPresenceResponse.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'fanfare.v1.FanfareService', rpc_method_handlers)
@@ -441,6 +529,15 @@ class FanfareService(object):
     durable frame. A later durable frame can overtake an ephemeral frame only if the server
     had to read the durable frame from the store. That happens after an outage, during
     replay, and for large frames.
+
+    Channels that begin with "fanfare." are reserved. Callers can only read these streams:
+    - Channel "fanfare.feed", with a channel's name as the scope: a copy of that channel's
+    durable frames. See Policy.feed_backlog.
+    - Channel "fanfare.presence." followed by a channel's name, with any scope: the changes
+    to the members of that channel and scope. See GetPresence.
+    - Channel "fanfare.revocations", with the empty scope. See Revoke.
+
+    The prefix "fanfare.presence." does not count towards the length of a name.
 
     Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
     (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
@@ -788,6 +885,87 @@ class FanfareService(object):
             '/fanfare.v1.FanfareService/SetPolicy',
             fanfare_dot_v1_dot_fanfare__pb2.SetPolicyRequest.SerializeToString,
             fanfare_dot_v1_dot_fanfare__pb2.SetPolicyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Revoke(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/fanfare.v1.FanfareService/Revoke',
+            fanfare_dot_v1_dot_fanfare__pb2.RevokeRequest.SerializeToString,
+            fanfare_dot_v1_dot_fanfare__pb2.RevokeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetPresence(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/fanfare.v1.FanfareService/GetPresence',
+            fanfare_dot_v1_dot_fanfare__pb2.GetPresenceRequest.SerializeToString,
+            fanfare_dot_v1_dot_fanfare__pb2.GetPresenceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportPresence(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/fanfare.v1.FanfareService/ReportPresence',
+            fanfare_dot_v1_dot_fanfare__pb2.ReportPresenceRequest.SerializeToString,
+            fanfare_dot_v1_dot_fanfare__pb2.ReportPresenceResponse.FromString,
             options,
             channel_credentials,
             insecure,

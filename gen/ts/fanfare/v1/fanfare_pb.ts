@@ -15,7 +15,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file fanfare/v1/fanfare.proto.
  */
 export const file_fanfare_v1_fanfare: GenFile = /*@__PURE__*/
-  fileDesc("ChhmYW5mYXJlL3YxL2ZhbmZhcmUucHJvdG8SCmZhbmZhcmUudjEiKwoIUG9zaXRpb24SDQoFZXBvY2gYASABKAYSEAoIc2VxdWVuY2UYAiABKAQiiwIKBUZyYW1lEiYKCHBvc2l0aW9uGAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIPCgdwYXlsb2FkGAIgASgMEhQKDGNvbnRlbnRfdHlwZRgDIAEoCRISCgpldmVudF90eXBlGAQgASgJEi8KB2hlYWRlcnMYBSADKAsyHi5mYW5mYXJlLnYxLkZyYW1lLkhlYWRlcnNFbnRyeRIrCgdjcmVhdGVkGAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIRCgllcGhlbWVyYWwYByABKAgaLgoMSGVhZGVyc0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEihAMKCkZyYW1lSW5wdXQSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCRIPCgdwYXlsb2FkGAMgASgMEhQKDGNvbnRlbnRfdHlwZRgEIAEoCRISCgpldmVudF90eXBlGAUgASgJEjQKB2hlYWRlcnMYBiADKAsyIy5mYW5mYXJlLnYxLkZyYW1lSW5wdXQuSGVhZGVyc0VudHJ5EhcKD2lkZW1wb3RlbmN5X2tleRgHIAEoCRIeChFleHBlY3RlZF9zZXF1ZW5jZRgIIAEoBEgAiAEBEhsKDmV4cGVjdGVkX2Vwb2NoGAkgASgGSAGIAQESEQoJZXBoZW1lcmFsGAogASgIEhUKDWdlbmVyYXRlZF9rZXkYCyABKAgSDAoEc2VhbBgMIAEoCBouCgxIZWFkZXJzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4AUIUChJfZXhwZWN0ZWRfc2VxdWVuY2VCEQoPX2V4cGVjdGVkX2Vwb2NoIjcKDlB1Ymxpc2hSZXF1ZXN0EiUKBWZyYW1lGAEgASgLMhYuZmFuZmFyZS52MS5GcmFtZUlucHV0IkwKD1B1Ymxpc2hSZXNwb25zZRImCghwb3NpdGlvbhgBIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SEQoJZHVwbGljYXRlGAIgASgIIj0KE1B1Ymxpc2hCYXRjaFJlcXVlc3QSJgoGZnJhbWVzGAEgAygLMhYuZmFuZmFyZS52MS5GcmFtZUlucHV0IkQKFFB1Ymxpc2hCYXRjaFJlc3BvbnNlEiwKB3Jlc3VsdHMYASADKAsyGy5mYW5mYXJlLnYxLlB1Ymxpc2hSZXNwb25zZSKAAQoWUHVibGlzaFBpcGVsaW5lUmVxdWVzdBISCgpyZXF1ZXN0X2lkGAEgASgEEiUKBWZyYW1lGAIgASgLMhYuZmFuZmFyZS52MS5GcmFtZUlucHV0EisKC21vcmVfZnJhbWVzGAMgAygLMhYuZmFuZmFyZS52MS5GcmFtZUlucHV0IssBChdQdWJsaXNoUGlwZWxpbmVSZXNwb25zZRISCgpyZXF1ZXN0X2lkGAEgASgEEjAKCXB1Ymxpc2hlZBgCIAEoCzIbLmZhbmZhcmUudjEuUHVibGlzaFJlc3BvbnNlSAASIgoFZXJyb3IYAyABKAsyES5mYW5mYXJlLnYxLkVycm9ySAASOwoObW9yZV9yZXNwb25zZXMYBCADKAsyIy5mYW5mYXJlLnYxLlB1Ymxpc2hQaXBlbGluZVJlc3BvbnNlQgkKB291dGNvbWUiswEKBUVycm9yEgwKBGNvZGUYASABKAUSDwoHbWVzc2FnZRgCIAEoCRInCgZyZWFzb24YAyABKA4yFy5mYW5mYXJlLnYxLkVycm9yUmVhc29uEg0KBWZpZWxkGAQgASgJEiYKCHBvc2l0aW9uGAUgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIrCghyZXRyeV9pbhgGIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiKUAQoQU3Vic2NyaWJlUmVxdWVzdBIPCgdjaGFubmVsGAEgASgJEg0KBXNjb3BlGAIgASgJEhAKBm9sZGVzdBgDIAEoCEgAEg4KBGxpdmUYBCABKAhIABIlCgVhZnRlchgFIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb25IABIOCgRsYXN0GAYgASgESABCBwoFc3RhcnQi6QIKEVN1YnNjcmliZVJlc3BvbnNlEiEKBmZyYW1lcxgBIAMoCzIRLmZhbmZhcmUudjEuRnJhbWUSLAoKc3Vic2NyaWJlZBgCIAEoCzIWLmZhbmZhcmUudjEuU3Vic2NyaWJlZEgAEikKCWNhdWdodF91cBgDIAEoCzIULmZhbmZhcmUudjEuQ2F1Z2h0VXBIABIeCgNnYXAYBCABKAsyDy5mYW5mYXJlLnYxLkdhcEgAEioKCWhlYXJ0YmVhdBgFIAEoCzIVLmZhbmZhcmUudjEuSGVhcnRiZWF0SAASJAoGc3RhdHVzGAYgASgLMhIuZmFuZmFyZS52MS5TdGF0dXNIABIkCgZjbG9zZWQYByABKAsyEi5mYW5mYXJlLnYxLkNsb3NlZEgAEioKCXJlY29ubmVjdBgIIAEoCzIVLmZhbmZhcmUudjEuUmVjb25uZWN0SABCCAoGbm90aWNlSgQICRAMSgQIDxAQIrABCgpTdWJzY3JpYmVkEiIKBGhlYWQYASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg4KBm9sZGVzdBgCIAEoBBIqCgxyZXN1bWVfYWZ0ZXIYAyABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg8KB3Jlc3VtZWQYBCABKAgSEQoJZXBoZW1lcmFsGAUgASgIEg4KBmNsb3NlZBgGIAEoCBIOCgZzZWFsZWQYByABKAgiMgoIQ2F1Z2h0VXASJgoIcG9zaXRpb24YASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uIrUBCgNHYXASJQoGcmVhc29uGAEgASgOMhUuZmFuZmFyZS52MS5HYXBSZWFzb24SJwoJcmVxdWVzdGVkGAIgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIOCgZvbGRlc3QYAyABKAQSIgoEaGVhZBgEIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SKgoMcmVzdW1lX2FmdGVyGAUgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbiIzCglIZWFydGJlYXQSJgoIcG9zaXRpb24YASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uIhsKBlN0YXR1cxIRCglsaXN0ZW5pbmcYASABKAgiPAoGQ2xvc2VkEiIKBGxhc3QYASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg4KBnNlYWxlZBgCIAEoCCJkCglSZWNvbm5lY3QSKgoMcmVzdW1lX2FmdGVyGAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIrCghyZXRyeV9pbhgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiLrAQoOU2Vzc2lvblJlcXVlc3QSMQoJc3Vic2NyaWJlGAEgASgLMhwuZmFuZmFyZS52MS5TZXNzaW9uU3Vic2NyaWJlSAASNQoLdW5zdWJzY3JpYmUYAiABKAsyHi5mYW5mYXJlLnYxLlNlc3Npb25VbnN1YnNjcmliZUgAEisKBmNyZWRpdBgDIAEoCzIZLmZhbmZhcmUudjEuU2Vzc2lvbkNyZWRpdEgAEjcKDGF1dGhlbnRpY2F0ZRgEIAEoCzIfLmZhbmZhcmUudjEuU2Vzc2lvbkF1dGhlbnRpY2F0ZUgAQgkKB3JlcXVlc3QiegoQU2Vzc2lvblN1YnNjcmliZRIXCg9zdWJzY3JpcHRpb25faWQYASABKA0SLQoHcmVxdWVzdBgCIAEoCzIcLmZhbmZhcmUudjEuU3Vic2NyaWJlUmVxdWVzdBITCgZjcmVkaXQYAyABKARIAIgBAUIJCgdfY3JlZGl0Ii0KElNlc3Npb25VbnN1YnNjcmliZRIXCg9zdWJzY3JpcHRpb25faWQYASABKA0iNwoNU2Vzc2lvbkNyZWRpdBIXCg9zdWJzY3JpcHRpb25faWQYASABKA0SDQoFYnl0ZXMYAiABKAQiJAoTU2Vzc2lvbkF1dGhlbnRpY2F0ZRINCgV0b2tlbhgBIAEoCSL/AwoPU2Vzc2lvblJlc3BvbnNlEiEKBmZyYW1lcxgBIAMoCzIRLmZhbmZhcmUudjEuRnJhbWUSLAoKc3Vic2NyaWJlZBgCIAEoCzIWLmZhbmZhcmUudjEuU3Vic2NyaWJlZEgAEikKCWNhdWdodF91cBgDIAEoCzIULmZhbmZhcmUudjEuQ2F1Z2h0VXBIABIeCgNnYXAYBCABKAsyDy5mYW5mYXJlLnYxLkdhcEgAEioKCWhlYXJ0YmVhdBgFIAEoCzIVLmZhbmZhcmUudjEuSGVhcnRiZWF0SAASJAoGc3RhdHVzGAYgASgLMhIuZmFuZmFyZS52MS5TdGF0dXNIABIkCgZjbG9zZWQYByABKAsyEi5mYW5mYXJlLnYxLkNsb3NlZEgAEioKCXJlY29ubmVjdBgIIAEoCzIVLmZhbmZhcmUudjEuUmVjb25uZWN0SAASMAoMdW5zdWJzY3JpYmVkGAkgASgLMhguZmFuZmFyZS52MS5VbnN1YnNjcmliZWRIABIiCgVlbmRlZBgKIAEoCzIRLmZhbmZhcmUudjEuRW5kZWRIABIyCg1hdXRoZW50aWNhdGVkGAsgASgLMhkuZmFuZmFyZS52MS5BdXRoZW50aWNhdGVkSAASGAoQc3Vic2NyaXB0aW9uX2lkcxgPIAMoDUIICgZub3RpY2UiDgoMVW5zdWJzY3JpYmVkIjwKDUF1dGhlbnRpY2F0ZWQSKwoHZXhwaXJlcxgBIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAiKQoFRW5kZWQSIAoFZXJyb3IYASABKAsyES5mYW5mYXJlLnYxLkVycm9yImcKEVJlYWRGcmFtZXNSZXF1ZXN0Eg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkSIwoFYWZ0ZXIYAyABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg0KBWxpbWl0GAQgASgNIr0BChJSZWFkRnJhbWVzUmVzcG9uc2USIQoGZnJhbWVzGAEgAygLMhEuZmFuZmFyZS52MS5GcmFtZRIcCgNnYXAYAiABKAsyDy5mYW5mYXJlLnYxLkdhcBIiCgRuZXh0GAMgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIiCgRoZWFkGAQgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIOCgZjbG9zZWQYBSABKAgSDgoGc2VhbGVkGAYgASgIIjIKEEdldFN0cmVhbVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCSI3ChFHZXRTdHJlYW1SZXNwb25zZRIiCgZzdHJlYW0YASABKAsyEi5mYW5mYXJlLnYxLlN0cmVhbSL7AQoGU3RyZWFtEg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkSIgoEaGVhZBgDIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SDgoGb2xkZXN0GAQgASgEEg4KBmNsb3NlZBgFIAEoCBITCgtzdWJzY3JpYmVycxgGIAEoDRIrCgdjcmVhdGVkGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIrCgd1cGRhdGVkGAggASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIOCgZiZWhpbmQYCSABKAQSDgoGc2VhbGVkGAogASgIIkwKEkxpc3RTdHJlYW1zUmVxdWVzdBIPCgdjaGFubmVsGAEgASgJEhEKCXBhZ2Vfc2l6ZRgCIAEoDRISCgpwYWdlX3Rva2VuGAMgASgJIlMKE0xpc3RTdHJlYW1zUmVzcG9uc2USIwoHc3RyZWFtcxgBIAMoCzISLmZhbmZhcmUudjEuU3RyZWFtEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSJkChJDbG9zZVN0cmVhbVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCRIbCg5leHBlY3RlZF9lcG9jaBgDIAEoBkgAiAEBQhEKD19leHBlY3RlZF9lcG9jaCJRChNDbG9zZVN0cmVhbVJlc3BvbnNlEiIKBGxhc3QYASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEhYKDmFscmVhZHlfY2xvc2VkGAIgASgIIjMKEVNlYWxTdHJlYW1SZXF1ZXN0Eg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkiUAoSU2VhbFN0cmVhbVJlc3BvbnNlEiIKBGxhc3QYASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEhYKDmFscmVhZHlfc2VhbGVkGAIgASgIIrIBCgZQb2xpY3kSDwoHY2hhbm5lbBgBIAEoCRIOCgZwcmVmaXgYAiABKAgSFAoHYmFja2xvZxgDIAEoBEgAiAEBEjAKDXJldGVudGlvbl9hZ2UYBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMwoQc3RyZWFtX3JldGVudGlvbhgFIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbkIKCghfYmFja2xvZyKAAQoGQm91bmRzEg8KB2JhY2tsb2cYASABKAQSMAoNcmV0ZW50aW9uX2FnZRgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIzChBzdHJlYW1fcmV0ZW50aW9uGAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIjMKEEdldFBvbGljeVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRIOCgZwcmVmaXgYAiABKAgiXgoRR2V0UG9saWN5UmVzcG9uc2USIgoGcG9saWN5GAEgASgLMhIuZmFuZmFyZS52MS5Qb2xpY3kSJQoJZWZmZWN0aXZlGAIgASgLMhIuZmFuZmFyZS52MS5Cb3VuZHMiFQoTTGlzdFBvbGljaWVzUmVxdWVzdCJiChRMaXN0UG9saWNpZXNSZXNwb25zZRIkCghwb2xpY2llcxgBIAMoCzISLmZhbmZhcmUudjEuUG9saWN5EiQKCGJ1aWx0X2luGAIgASgLMhIuZmFuZmFyZS52MS5Cb3VuZHMiZwoQU2V0UG9saWN5UmVxdWVzdBIiCgZwb2xpY3kYASABKAsyEi5mYW5mYXJlLnYxLlBvbGljeRIvCgt1cGRhdGVfbWFzaxgCIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5GaWVsZE1hc2siOgoRU2V0UG9saWN5UmVzcG9uc2USJQoJZWZmZWN0aXZlGAEgASgLMhIuZmFuZmFyZS52MS5Cb3VuZHMq+AYKC0Vycm9yUmVhc29uEhwKGEVSUk9SX1JFQVNPTl9VTlNQRUNJRklFRBAAEh4KGkVSUk9SX1JFQVNPTl9JTlZBTElEX0ZJRUxEEAESHQoZRVJST1JfUkVBU09OX0tFWV9DT05GTElDVBACEiMKH0VSUk9SX1JFQVNPTl9FWFBFQ1RBVElPTl9GQUlMRUQQAxIgChxFUlJPUl9SRUFTT05fT1VUQ09NRV9VTktOT1dOEAQSIgoeRVJST1JfUkVBU09OX1NUT1JFX1VOQVZBSUxBQkxFEAUSHgoaRVJST1JfUkVBU09OX05PVF9MSVNURU5JTkcQBhIjCh9FUlJPUl9SRUFTT05fUFVCTElTSF9RVUVVRV9GVUxMEAcSKAokRVJST1JfUkVBU09OX05PVElGSUNBVElPTl9RVUVVRV9GVUxMEAgSIQodRVJST1JfUkVBU09OX1BBUlRMWV9EVVBMSUNBVEUQCRIgChxFUlJPUl9SRUFTT05fU0xPV19TVUJTQ1JJQkVSEAoSGQoVRVJST1JfUkVBU09OX0RSQUlOSU5HEAsSIQodRVJST1JfUkVBU09OX1NUUkVBTV9OT1RfRk9VTkQQDBIjCh9FUlJPUl9SRUFTT05fU0VRVUVOQ0VfRVhIQVVTVEVEEA0SGQoVRVJST1JfUkVBU09OX0lOVEVSTkFMEA4SHgoaRVJST1JfUkVBU09OX0xJTUlUX1JFQUNIRUQQDxIaChZFUlJPUl9SRUFTT05fRElTS19GVUxMEBASHQoZRVJST1JfUkVBU09OX01BWF9DQUxMX0FHRRAREiYKIkVSUk9SX1JFQVNPTl9FUEhFTUVSQUxfVU5BVkFJTEFCTEUQEhIgChxFUlJPUl9SRUFTT05fVU5BVVRIRU5USUNBVEVEEBMSHgoaRVJST1JfUkVBU09OX1RPS0VOX0VYUElSRUQQFBIiCh5FUlJPUl9SRUFTT05fUEVSTUlTU0lPTl9ERU5JRUQQFRIeChpFUlJPUl9SRUFTT05fVEFTS19OT1RfT1BFThAWEh8KG0VSUk9SX1JFQVNPTl9UQVNLX05PVF9GT1VORBAXEiUKIUVSUk9SX1JFQVNPTl9UQVNLX05PVF9SRVFVRVVFQUJMRRAYEh4KGkVSUk9SX1JFQVNPTl9TVFJFQU1fU0VBTEVEEBkqmgEKCUdhcFJlYXNvbhIaChZHQVBfUkVBU09OX1VOU1BFQ0lGSUVEEAASFgoSR0FQX1JFQVNPTl9UUklNTUVEEAESHAoYR0FQX1JFQVNPTl9FUE9DSF9DSEFOR0VEEAISFAoQR0FQX1JFQVNPTl9BSEVBRBADEiUKIUdBUF9SRUFTT05fRVBIRU1FUkFMX01BWUJFX01JU1NFRBAEMoYICg5GYW5mYXJlU2VydmljZRJCCgdQdWJsaXNoEhouZmFuZmFyZS52MS5QdWJsaXNoUmVxdWVzdBobLmZhbmZhcmUudjEuUHVibGlzaFJlc3BvbnNlElEKDFB1Ymxpc2hCYXRjaBIfLmZhbmZhcmUudjEuUHVibGlzaEJhdGNoUmVxdWVzdBogLmZhbmZhcmUudjEuUHVibGlzaEJhdGNoUmVzcG9uc2USXgoPUHVibGlzaFBpcGVsaW5lEiIuZmFuZmFyZS52MS5QdWJsaXNoUGlwZWxpbmVSZXF1ZXN0GiMuZmFuZmFyZS52MS5QdWJsaXNoUGlwZWxpbmVSZXNwb25zZSgBMAESSgoJU3Vic2NyaWJlEhwuZmFuZmFyZS52MS5TdWJzY3JpYmVSZXF1ZXN0Gh0uZmFuZmFyZS52MS5TdWJzY3JpYmVSZXNwb25zZTABEkYKB1Nlc3Npb24SGi5mYW5mYXJlLnYxLlNlc3Npb25SZXF1ZXN0GhsuZmFuZmFyZS52MS5TZXNzaW9uUmVzcG9uc2UoATABEksKClJlYWRGcmFtZXMSHS5mYW5mYXJlLnYxLlJlYWRGcmFtZXNSZXF1ZXN0Gh4uZmFuZmFyZS52MS5SZWFkRnJhbWVzUmVzcG9uc2USSAoJR2V0U3RyZWFtEhwuZmFuZmFyZS52MS5HZXRTdHJlYW1SZXF1ZXN0Gh0uZmFuZmFyZS52MS5HZXRTdHJlYW1SZXNwb25zZRJOCgtMaXN0U3RyZWFtcxIeLmZhbmZhcmUudjEuTGlzdFN0cmVhbXNSZXF1ZXN0Gh8uZmFuZmFyZS52MS5MaXN0U3RyZWFtc1Jlc3BvbnNlEk4KC0Nsb3NlU3RyZWFtEh4uZmFuZmFyZS52MS5DbG9zZVN0cmVhbVJlcXVlc3QaHy5mYW5mYXJlLnYxLkNsb3NlU3RyZWFtUmVzcG9uc2USSwoKU2VhbFN0cmVhbRIdLmZhbmZhcmUudjEuU2VhbFN0cmVhbVJlcXVlc3QaHi5mYW5mYXJlLnYxLlNlYWxTdHJlYW1SZXNwb25zZRJICglHZXRQb2xpY3kSHC5mYW5mYXJlLnYxLkdldFBvbGljeVJlcXVlc3QaHS5mYW5mYXJlLnYxLkdldFBvbGljeVJlc3BvbnNlElEKDExpc3RQb2xpY2llcxIfLmZhbmZhcmUudjEuTGlzdFBvbGljaWVzUmVxdWVzdBogLmZhbmZhcmUudjEuTGlzdFBvbGljaWVzUmVzcG9uc2USSAoJU2V0UG9saWN5EhwuZmFuZmFyZS52MS5TZXRQb2xpY3lSZXF1ZXN0Gh0uZmFuZmFyZS52MS5TZXRQb2xpY3lSZXNwb25zZUJnCg1pby5mYW5mYXJlLnYxQgxGYW5mYXJlUHJvdG9QAVo5Z2l0aHViLmNvbS9mYW5mYXJlLWlvL2ZhbmZhcmUvZ2VuL2dvL2ZhbmZhcmUvdjE7ZmFuZmFyZXYxqgIKRmFuZmFyZS5WMWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_field_mask, file_google_protobuf_timestamp]);
+  fileDesc("ChhmYW5mYXJlL3YxL2ZhbmZhcmUucHJvdG8SCmZhbmZhcmUudjEiKwoIUG9zaXRpb24SDQoFZXBvY2gYASABKAYSEAoIc2VxdWVuY2UYAiABKAQiiwIKBUZyYW1lEiYKCHBvc2l0aW9uGAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIPCgdwYXlsb2FkGAIgASgMEhQKDGNvbnRlbnRfdHlwZRgDIAEoCRISCgpldmVudF90eXBlGAQgASgJEi8KB2hlYWRlcnMYBSADKAsyHi5mYW5mYXJlLnYxLkZyYW1lLkhlYWRlcnNFbnRyeRIrCgdjcmVhdGVkGAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIRCgllcGhlbWVyYWwYByABKAgaLgoMSGVhZGVyc0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEihAMKCkZyYW1lSW5wdXQSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCRIPCgdwYXlsb2FkGAMgASgMEhQKDGNvbnRlbnRfdHlwZRgEIAEoCRISCgpldmVudF90eXBlGAUgASgJEjQKB2hlYWRlcnMYBiADKAsyIy5mYW5mYXJlLnYxLkZyYW1lSW5wdXQuSGVhZGVyc0VudHJ5EhcKD2lkZW1wb3RlbmN5X2tleRgHIAEoCRIeChFleHBlY3RlZF9zZXF1ZW5jZRgIIAEoBEgAiAEBEhsKDmV4cGVjdGVkX2Vwb2NoGAkgASgGSAGIAQESEQoJZXBoZW1lcmFsGAogASgIEhUKDWdlbmVyYXRlZF9rZXkYCyABKAgSDAoEc2VhbBgMIAEoCBouCgxIZWFkZXJzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4AUIUChJfZXhwZWN0ZWRfc2VxdWVuY2VCEQoPX2V4cGVjdGVkX2Vwb2NoIjcKDlB1Ymxpc2hSZXF1ZXN0EiUKBWZyYW1lGAEgASgLMhYuZmFuZmFyZS52MS5GcmFtZUlucHV0IkwKD1B1Ymxpc2hSZXNwb25zZRImCghwb3NpdGlvbhgBIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SEQoJZHVwbGljYXRlGAIgASgIIj0KE1B1Ymxpc2hCYXRjaFJlcXVlc3QSJgoGZnJhbWVzGAEgAygLMhYuZmFuZmFyZS52MS5GcmFtZUlucHV0IkQKFFB1Ymxpc2hCYXRjaFJlc3BvbnNlEiwKB3Jlc3VsdHMYASADKAsyGy5mYW5mYXJlLnYxLlB1Ymxpc2hSZXNwb25zZSKAAQoWUHVibGlzaFBpcGVsaW5lUmVxdWVzdBISCgpyZXF1ZXN0X2lkGAEgASgEEiUKBWZyYW1lGAIgASgLMhYuZmFuZmFyZS52MS5GcmFtZUlucHV0EisKC21vcmVfZnJhbWVzGAMgAygLMhYuZmFuZmFyZS52MS5GcmFtZUlucHV0IssBChdQdWJsaXNoUGlwZWxpbmVSZXNwb25zZRISCgpyZXF1ZXN0X2lkGAEgASgEEjAKCXB1Ymxpc2hlZBgCIAEoCzIbLmZhbmZhcmUudjEuUHVibGlzaFJlc3BvbnNlSAASIgoFZXJyb3IYAyABKAsyES5mYW5mYXJlLnYxLkVycm9ySAASOwoObW9yZV9yZXNwb25zZXMYBCADKAsyIy5mYW5mYXJlLnYxLlB1Ymxpc2hQaXBlbGluZVJlc3BvbnNlQgkKB291dGNvbWUiswEKBUVycm9yEgwKBGNvZGUYASABKAUSDwoHbWVzc2FnZRgCIAEoCRInCgZyZWFzb24YAyABKA4yFy5mYW5mYXJlLnYxLkVycm9yUmVhc29uEg0KBWZpZWxkGAQgASgJEiYKCHBvc2l0aW9uGAUgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIrCghyZXRyeV9pbhgGIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiK2AQoQU3Vic2NyaWJlUmVxdWVzdBIPCgdjaGFubmVsGAEgASgJEg0KBXNjb3BlGAIgASgJEhAKBm9sZGVzdBgDIAEoCEgAEg4KBGxpdmUYBCABKAhIABIlCgVhZnRlchgFIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb25IABIOCgRsYXN0GAYgASgESAASIAoEam9pbhgHIAEoCzISLmZhbmZhcmUudjEuTWVtYmVyQgcKBXN0YXJ0IiQKBk1lbWJlchIMCgRuYW1lGAEgASgJEgwKBGluZm8YAiABKAki6QIKEVN1YnNjcmliZVJlc3BvbnNlEiEKBmZyYW1lcxgBIAMoCzIRLmZhbmZhcmUudjEuRnJhbWUSLAoKc3Vic2NyaWJlZBgCIAEoCzIWLmZhbmZhcmUudjEuU3Vic2NyaWJlZEgAEikKCWNhdWdodF91cBgDIAEoCzIULmZhbmZhcmUudjEuQ2F1Z2h0VXBIABIeCgNnYXAYBCABKAsyDy5mYW5mYXJlLnYxLkdhcEgAEioKCWhlYXJ0YmVhdBgFIAEoCzIVLmZhbmZhcmUudjEuSGVhcnRiZWF0SAASJAoGc3RhdHVzGAYgASgLMhIuZmFuZmFyZS52MS5TdGF0dXNIABIkCgZjbG9zZWQYByABKAsyEi5mYW5mYXJlLnYxLkNsb3NlZEgAEioKCXJlY29ubmVjdBgIIAEoCzIVLmZhbmZhcmUudjEuUmVjb25uZWN0SABCCAoGbm90aWNlSgQICRAMSgQIDxAQIrABCgpTdWJzY3JpYmVkEiIKBGhlYWQYASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg4KBm9sZGVzdBgCIAEoBBIqCgxyZXN1bWVfYWZ0ZXIYAyABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg8KB3Jlc3VtZWQYBCABKAgSEQoJZXBoZW1lcmFsGAUgASgIEg4KBmNsb3NlZBgGIAEoCBIOCgZzZWFsZWQYByABKAgiMgoIQ2F1Z2h0VXASJgoIcG9zaXRpb24YASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uIrUBCgNHYXASJQoGcmVhc29uGAEgASgOMhUuZmFuZmFyZS52MS5HYXBSZWFzb24SJwoJcmVxdWVzdGVkGAIgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIOCgZvbGRlc3QYAyABKAQSIgoEaGVhZBgEIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SKgoMcmVzdW1lX2FmdGVyGAUgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbiIzCglIZWFydGJlYXQSJgoIcG9zaXRpb24YASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uIhsKBlN0YXR1cxIRCglsaXN0ZW5pbmcYASABKAgiPAoGQ2xvc2VkEiIKBGxhc3QYASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg4KBnNlYWxlZBgCIAEoCCJkCglSZWNvbm5lY3QSKgoMcmVzdW1lX2FmdGVyGAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIrCghyZXRyeV9pbhgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiLrAQoOU2Vzc2lvblJlcXVlc3QSMQoJc3Vic2NyaWJlGAEgASgLMhwuZmFuZmFyZS52MS5TZXNzaW9uU3Vic2NyaWJlSAASNQoLdW5zdWJzY3JpYmUYAiABKAsyHi5mYW5mYXJlLnYxLlNlc3Npb25VbnN1YnNjcmliZUgAEisKBmNyZWRpdBgDIAEoCzIZLmZhbmZhcmUudjEuU2Vzc2lvbkNyZWRpdEgAEjcKDGF1dGhlbnRpY2F0ZRgEIAEoCzIfLmZhbmZhcmUudjEuU2Vzc2lvbkF1dGhlbnRpY2F0ZUgAQgkKB3JlcXVlc3QiegoQU2Vzc2lvblN1YnNjcmliZRIXCg9zdWJzY3JpcHRpb25faWQYASABKA0SLQoHcmVxdWVzdBgCIAEoCzIcLmZhbmZhcmUudjEuU3Vic2NyaWJlUmVxdWVzdBITCgZjcmVkaXQYAyABKARIAIgBAUIJCgdfY3JlZGl0Ii0KElNlc3Npb25VbnN1YnNjcmliZRIXCg9zdWJzY3JpcHRpb25faWQYASABKA0iNwoNU2Vzc2lvbkNyZWRpdBIXCg9zdWJzY3JpcHRpb25faWQYASABKA0SDQoFYnl0ZXMYAiABKAQiJAoTU2Vzc2lvbkF1dGhlbnRpY2F0ZRINCgV0b2tlbhgBIAEoCSL/AwoPU2Vzc2lvblJlc3BvbnNlEiEKBmZyYW1lcxgBIAMoCzIRLmZhbmZhcmUudjEuRnJhbWUSLAoKc3Vic2NyaWJlZBgCIAEoCzIWLmZhbmZhcmUudjEuU3Vic2NyaWJlZEgAEikKCWNhdWdodF91cBgDIAEoCzIULmZhbmZhcmUudjEuQ2F1Z2h0VXBIABIeCgNnYXAYBCABKAsyDy5mYW5mYXJlLnYxLkdhcEgAEioKCWhlYXJ0YmVhdBgFIAEoCzIVLmZhbmZhcmUudjEuSGVhcnRiZWF0SAASJAoGc3RhdHVzGAYgASgLMhIuZmFuZmFyZS52MS5TdGF0dXNIABIkCgZjbG9zZWQYByABKAsyEi5mYW5mYXJlLnYxLkNsb3NlZEgAEioKCXJlY29ubmVjdBgIIAEoCzIVLmZhbmZhcmUudjEuUmVjb25uZWN0SAASMAoMdW5zdWJzY3JpYmVkGAkgASgLMhguZmFuZmFyZS52MS5VbnN1YnNjcmliZWRIABIiCgVlbmRlZBgKIAEoCzIRLmZhbmZhcmUudjEuRW5kZWRIABIyCg1hdXRoZW50aWNhdGVkGAsgASgLMhkuZmFuZmFyZS52MS5BdXRoZW50aWNhdGVkSAASGAoQc3Vic2NyaXB0aW9uX2lkcxgPIAMoDUIICgZub3RpY2UiDgoMVW5zdWJzY3JpYmVkIjwKDUF1dGhlbnRpY2F0ZWQSKwoHZXhwaXJlcxgBIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAiKQoFRW5kZWQSIAoFZXJyb3IYASABKAsyES5mYW5mYXJlLnYxLkVycm9yImcKEVJlYWRGcmFtZXNSZXF1ZXN0Eg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkSIwoFYWZ0ZXIYAyABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg0KBWxpbWl0GAQgASgNIr0BChJSZWFkRnJhbWVzUmVzcG9uc2USIQoGZnJhbWVzGAEgAygLMhEuZmFuZmFyZS52MS5GcmFtZRIcCgNnYXAYAiABKAsyDy5mYW5mYXJlLnYxLkdhcBIiCgRuZXh0GAMgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIiCgRoZWFkGAQgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIOCgZjbG9zZWQYBSABKAgSDgoGc2VhbGVkGAYgASgIIjIKEEdldFN0cmVhbVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCSI3ChFHZXRTdHJlYW1SZXNwb25zZRIiCgZzdHJlYW0YASABKAsyEi5mYW5mYXJlLnYxLlN0cmVhbSL7AQoGU3RyZWFtEg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkSIgoEaGVhZBgDIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SDgoGb2xkZXN0GAQgASgEEg4KBmNsb3NlZBgFIAEoCBITCgtzdWJzY3JpYmVycxgGIAEoDRIrCgdjcmVhdGVkGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIrCgd1cGRhdGVkGAggASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIOCgZiZWhpbmQYCSABKAQSDgoGc2VhbGVkGAogASgIIkwKEkxpc3RTdHJlYW1zUmVxdWVzdBIPCgdjaGFubmVsGAEgASgJEhEKCXBhZ2Vfc2l6ZRgCIAEoDRISCgpwYWdlX3Rva2VuGAMgASgJIlMKE0xpc3RTdHJlYW1zUmVzcG9uc2USIwoHc3RyZWFtcxgBIAMoCzISLmZhbmZhcmUudjEuU3RyZWFtEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSJkChJDbG9zZVN0cmVhbVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCRIbCg5leHBlY3RlZF9lcG9jaBgDIAEoBkgAiAEBQhEKD19leHBlY3RlZF9lcG9jaCJRChNDbG9zZVN0cmVhbVJlc3BvbnNlEiIKBGxhc3QYASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEhYKDmFscmVhZHlfY2xvc2VkGAIgASgIIjMKEVNlYWxTdHJlYW1SZXF1ZXN0Eg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkiUAoSU2VhbFN0cmVhbVJlc3BvbnNlEiIKBGxhc3QYASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEhYKDmFscmVhZHlfc2VhbGVkGAIgASgIIt4BCgZQb2xpY3kSDwoHY2hhbm5lbBgBIAEoCRIOCgZwcmVmaXgYAiABKAgSFAoHYmFja2xvZxgDIAEoBEgAiAEBEjAKDXJldGVudGlvbl9hZ2UYBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMwoQc3RyZWFtX3JldGVudGlvbhgFIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIZCgxmZWVkX2JhY2tsb2cYBiABKARIAYgBAUIKCghfYmFja2xvZ0IPCg1fZmVlZF9iYWNrbG9nIoABCgZCb3VuZHMSDwoHYmFja2xvZxgBIAEoBBIwCg1yZXRlbnRpb25fYWdlGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEjMKEHN0cmVhbV9yZXRlbnRpb24YAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24iMwoQR2V0UG9saWN5UmVxdWVzdBIPCgdjaGFubmVsGAEgASgJEg4KBnByZWZpeBgCIAEoCCJeChFHZXRQb2xpY3lSZXNwb25zZRIiCgZwb2xpY3kYASABKAsyEi5mYW5mYXJlLnYxLlBvbGljeRIlCgllZmZlY3RpdmUYAiABKAsyEi5mYW5mYXJlLnYxLkJvdW5kcyIVChNMaXN0UG9saWNpZXNSZXF1ZXN0ImIKFExpc3RQb2xpY2llc1Jlc3BvbnNlEiQKCHBvbGljaWVzGAEgAygLMhIuZmFuZmFyZS52MS5Qb2xpY3kSJAoIYnVpbHRfaW4YAiABKAsyEi5mYW5mYXJlLnYxLkJvdW5kcyJnChBTZXRQb2xpY3lSZXF1ZXN0EiIKBnBvbGljeRgBIAEoCzISLmZhbmZhcmUudjEuUG9saWN5Ei8KC3VwZGF0ZV9tYXNrGAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLkZpZWxkTWFzayI6ChFTZXRQb2xpY3lSZXNwb25zZRIlCgllZmZlY3RpdmUYASABKAsyEi5mYW5mYXJlLnYxLkJvdW5kcyIgCg1SZXZva2VSZXF1ZXN0Eg8KB3N1YmplY3QYASABKAkiOwoOUmV2b2tlUmVzcG9uc2USKQoFdW50aWwYASABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIjQKEkdldFByZXNlbmNlUmVxdWVzdBIPCgdjaGFubmVsGAEgASgJEg0KBXNjb3BlGAIgASgJImIKE0dldFByZXNlbmNlUmVzcG9uc2USIwoHbWVtYmVycxgBIAMoCzISLmZhbmZhcmUudjEuTWVtYmVyEiYKCHBvc2l0aW9uGAIgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbiJmChVSZXBvcnRQcmVzZW5jZVJlcXVlc3QSDgoGaG9sZGVyGAEgASgGEhAKCHNlcXVlbmNlGAIgASgEEisKB2NoYW5nZXMYAyADKAsyGi5mYW5mYXJlLnYxLlByZXNlbmNlQ2hhbmdlImIKDlByZXNlbmNlQ2hhbmdlEg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkSIgoGbWVtYmVyGAMgASgLMhIuZmFuZmFyZS52MS5NZW1iZXISDAoEbGVmdBgEIAEoCCIqChZSZXBvcnRQcmVzZW5jZVJlc3BvbnNlEhAKCHJlamVjdGVkGAEgAygNKvgGCgtFcnJvclJlYXNvbhIcChhFUlJPUl9SRUFTT05fVU5TUEVDSUZJRUQQABIeChpFUlJPUl9SRUFTT05fSU5WQUxJRF9GSUVMRBABEh0KGUVSUk9SX1JFQVNPTl9LRVlfQ09ORkxJQ1QQAhIjCh9FUlJPUl9SRUFTT05fRVhQRUNUQVRJT05fRkFJTEVEEAMSIAocRVJST1JfUkVBU09OX09VVENPTUVfVU5LTk9XThAEEiIKHkVSUk9SX1JFQVNPTl9TVE9SRV9VTkFWQUlMQUJMRRAFEh4KGkVSUk9SX1JFQVNPTl9OT1RfTElTVEVOSU5HEAYSIwofRVJST1JfUkVBU09OX1BVQkxJU0hfUVVFVUVfRlVMTBAHEigKJEVSUk9SX1JFQVNPTl9OT1RJRklDQVRJT05fUVVFVUVfRlVMTBAIEiEKHUVSUk9SX1JFQVNPTl9QQVJUTFlfRFVQTElDQVRFEAkSIAocRVJST1JfUkVBU09OX1NMT1dfU1VCU0NSSUJFUhAKEhkKFUVSUk9SX1JFQVNPTl9EUkFJTklORxALEiEKHUVSUk9SX1JFQVNPTl9TVFJFQU1fTk9UX0ZPVU5EEAwSIwofRVJST1JfUkVBU09OX1NFUVVFTkNFX0VYSEFVU1RFRBANEhkKFUVSUk9SX1JFQVNPTl9JTlRFUk5BTBAOEh4KGkVSUk9SX1JFQVNPTl9MSU1JVF9SRUFDSEVEEA8SGgoWRVJST1JfUkVBU09OX0RJU0tfRlVMTBAQEh0KGUVSUk9SX1JFQVNPTl9NQVhfQ0FMTF9BR0UQERImCiJFUlJPUl9SRUFTT05fRVBIRU1FUkFMX1VOQVZBSUxBQkxFEBISIAocRVJST1JfUkVBU09OX1VOQVVUSEVOVElDQVRFRBATEh4KGkVSUk9SX1JFQVNPTl9UT0tFTl9FWFBJUkVEEBQSIgoeRVJST1JfUkVBU09OX1BFUk1JU1NJT05fREVOSUVEEBUSHgoaRVJST1JfUkVBU09OX1RBU0tfTk9UX09QRU4QFhIfChtFUlJPUl9SRUFTT05fVEFTS19OT1RfRk9VTkQQFxIlCiFFUlJPUl9SRUFTT05fVEFTS19OT1RfUkVRVUVVRUFCTEUQGBIeChpFUlJPUl9SRUFTT05fU1RSRUFNX1NFQUxFRBAZKpoBCglHYXBSZWFzb24SGgoWR0FQX1JFQVNPTl9VTlNQRUNJRklFRBAAEhYKEkdBUF9SRUFTT05fVFJJTU1FRBABEhwKGEdBUF9SRUFTT05fRVBPQ0hfQ0hBTkdFRBACEhQKEEdBUF9SRUFTT05fQUhFQUQQAxIlCiFHQVBfUkVBU09OX0VQSEVNRVJBTF9NQVlCRV9NSVNTRUQQBDLwCQoORmFuZmFyZVNlcnZpY2USQgoHUHVibGlzaBIaLmZhbmZhcmUudjEuUHVibGlzaFJlcXVlc3QaGy5mYW5mYXJlLnYxLlB1Ymxpc2hSZXNwb25zZRJRCgxQdWJsaXNoQmF0Y2gSHy5mYW5mYXJlLnYxLlB1Ymxpc2hCYXRjaFJlcXVlc3QaIC5mYW5mYXJlLnYxLlB1Ymxpc2hCYXRjaFJlc3BvbnNlEl4KD1B1Ymxpc2hQaXBlbGluZRIiLmZhbmZhcmUudjEuUHVibGlzaFBpcGVsaW5lUmVxdWVzdBojLmZhbmZhcmUudjEuUHVibGlzaFBpcGVsaW5lUmVzcG9uc2UoATABEkoKCVN1YnNjcmliZRIcLmZhbmZhcmUudjEuU3Vic2NyaWJlUmVxdWVzdBodLmZhbmZhcmUudjEuU3Vic2NyaWJlUmVzcG9uc2UwARJGCgdTZXNzaW9uEhouZmFuZmFyZS52MS5TZXNzaW9uUmVxdWVzdBobLmZhbmZhcmUudjEuU2Vzc2lvblJlc3BvbnNlKAEwARJLCgpSZWFkRnJhbWVzEh0uZmFuZmFyZS52MS5SZWFkRnJhbWVzUmVxdWVzdBoeLmZhbmZhcmUudjEuUmVhZEZyYW1lc1Jlc3BvbnNlEkgKCUdldFN0cmVhbRIcLmZhbmZhcmUudjEuR2V0U3RyZWFtUmVxdWVzdBodLmZhbmZhcmUudjEuR2V0U3RyZWFtUmVzcG9uc2USTgoLTGlzdFN0cmVhbXMSHi5mYW5mYXJlLnYxLkxpc3RTdHJlYW1zUmVxdWVzdBofLmZhbmZhcmUudjEuTGlzdFN0cmVhbXNSZXNwb25zZRJOCgtDbG9zZVN0cmVhbRIeLmZhbmZhcmUudjEuQ2xvc2VTdHJlYW1SZXF1ZXN0Gh8uZmFuZmFyZS52MS5DbG9zZVN0cmVhbVJlc3BvbnNlEksKClNlYWxTdHJlYW0SHS5mYW5mYXJlLnYxLlNlYWxTdHJlYW1SZXF1ZXN0Gh4uZmFuZmFyZS52MS5TZWFsU3RyZWFtUmVzcG9uc2USSAoJR2V0UG9saWN5EhwuZmFuZmFyZS52MS5HZXRQb2xpY3lSZXF1ZXN0Gh0uZmFuZmFyZS52MS5HZXRQb2xpY3lSZXNwb25zZRJRCgxMaXN0UG9saWNpZXMSHy5mYW5mYXJlLnYxLkxpc3RQb2xpY2llc1JlcXVlc3QaIC5mYW5mYXJlLnYxLkxpc3RQb2xpY2llc1Jlc3BvbnNlEkgKCVNldFBvbGljeRIcLmZhbmZhcmUudjEuU2V0UG9saWN5UmVxdWVzdBodLmZhbmZhcmUudjEuU2V0UG9saWN5UmVzcG9uc2USPwoGUmV2b2tlEhkuZmFuZmFyZS52MS5SZXZva2VSZXF1ZXN0GhouZmFuZmFyZS52MS5SZXZva2VSZXNwb25zZRJOCgtHZXRQcmVzZW5jZRIeLmZhbmZhcmUudjEuR2V0UHJlc2VuY2VSZXF1ZXN0Gh8uZmFuZmFyZS52MS5HZXRQcmVzZW5jZVJlc3BvbnNlElcKDlJlcG9ydFByZXNlbmNlEiEuZmFuZmFyZS52MS5SZXBvcnRQcmVzZW5jZVJlcXVlc3QaIi5mYW5mYXJlLnYxLlJlcG9ydFByZXNlbmNlUmVzcG9uc2VCZwoNaW8uZmFuZmFyZS52MUIMRmFuZmFyZVByb3RvUAFaOWdpdGh1Yi5jb20vZmFuZmFyZS1pby9mYW5mYXJlL2dlbi9nby9mYW5mYXJlL3YxO2ZhbmZhcmV2MaoCCkZhbmZhcmUuVjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_field_mask, file_google_protobuf_timestamp]);
 
 /**
  * Position identifies a point in a stream. Resuming from a position starts with the next
@@ -486,7 +486,8 @@ export const ErrorSchema: GenMessage<Error> = /*@__PURE__*/
  */
 export type SubscribeRequest = Message<"fanfare.v1.SubscribeRequest"> & {
   /**
-   * 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
+   * 1 to 255 bytes of UTF-8 without control characters. See FanfareService for the reserved
+   * channels.
    *
    * @generated from field: string channel = 1;
    */
@@ -538,6 +539,19 @@ export type SubscribeRequest = Message<"fanfare.v1.SubscribeRequest"> & {
     value: bigint;
     case: "last";
   } | { case: undefined; value?: undefined };
+
+  /**
+   * If set, the caller is a member of the stream from before Subscribed until a grace period
+   * after the subscription has ended. On a stream of presence changes, the caller joins the
+   * stream that those changes describe. Joining requires the presence permission, and fails
+   * with RESOURCE_EXHAUSTED (LIMIT_REACHED) if the stream has 1,000 other members.
+   *
+   * With authentication, the name is the token's subject and may be left empty. To change
+   * the info, start another subscription; the latest one wins.
+   *
+   * @generated from field: fanfare.v1.Member join = 7;
+   */
+  join?: Member | undefined;
 };
 
 /**
@@ -546,6 +560,34 @@ export type SubscribeRequest = Message<"fanfare.v1.SubscribeRequest"> & {
  */
 export const SubscribeRequestSchema: GenMessage<SubscribeRequest> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 10);
+
+/**
+ * Member is a subject that is present on a stream.
+ *
+ * @generated from message fanfare.v1.Member
+ */
+export type Member = Message<"fanfare.v1.Member"> & {
+  /**
+   * 1 to 255 bytes of UTF-8 without control characters.
+   *
+   * @generated from field: string name = 1;
+   */
+  name: string;
+
+  /**
+   * Up to 1,024 bytes without U+0000, often JSON. The member chooses it, so do not trust it.
+   *
+   * @generated from field: string info = 2;
+   */
+  info: string;
+};
+
+/**
+ * Describes the message fanfare.v1.Member.
+ * Use `create(MemberSchema)` to create a new message.
+ */
+export const MemberSchema: GenMessage<Member> = /*@__PURE__*/
+  messageDesc(file_fanfare_v1_fanfare, 11);
 
 /**
  * SubscribeResponse holds either frames or one notice. A response appears to hold neither
@@ -632,7 +674,7 @@ export type SubscribeResponse = Message<"fanfare.v1.SubscribeResponse"> & {
  * Use `create(SubscribeResponseSchema)` to create a new message.
  */
 export const SubscribeResponseSchema: GenMessage<SubscribeResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 11);
+  messageDesc(file_fanfare_v1_fanfare, 12);
 
 /**
  * Subscribed acknowledges a subscription. Every frame that commits after the server sends
@@ -700,7 +742,7 @@ export type Subscribed = Message<"fanfare.v1.Subscribed"> & {
  * Use `create(SubscribedSchema)` to create a new message.
  */
 export const SubscribedSchema: GenMessage<Subscribed> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 12);
+  messageDesc(file_fanfare_v1_fanfare, 13);
 
 /**
  * CaughtUp reports that all frames stored before the subscription started have been
@@ -723,7 +765,7 @@ export type CaughtUp = Message<"fanfare.v1.CaughtUp"> & {
  * Use `create(CaughtUpSchema)` to create a new message.
  */
 export const CaughtUpSchema: GenMessage<CaughtUp> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 13);
+  messageDesc(file_fanfare_v1_fanfare, 14);
 
 /**
  * Gap reports that the frames between the client's position and resume_after are
@@ -774,7 +816,7 @@ export type Gap = Message<"fanfare.v1.Gap"> & {
  * Use `create(GapSchema)` to create a new message.
  */
 export const GapSchema: GenMessage<Gap> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 14);
+  messageDesc(file_fanfare_v1_fanfare, 15);
 
 /**
  * Heartbeat shows that an idle subscription is still connected.
@@ -795,7 +837,7 @@ export type Heartbeat = Message<"fanfare.v1.Heartbeat"> & {
  * Use `create(HeartbeatSchema)` to create a new message.
  */
 export const HeartbeatSchema: GenMessage<Heartbeat> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 15);
+  messageDesc(file_fanfare_v1_fanfare, 16);
 
 /**
  * Status reports the state of the server's listener. While the listener is disconnected,
@@ -817,7 +859,7 @@ export type Status = Message<"fanfare.v1.Status"> & {
  * Use `create(StatusSchema)` to create a new message.
  */
 export const StatusSchema: GenMessage<Status> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 16);
+  messageDesc(file_fanfare_v1_fanfare, 17);
 
 /**
  * Closed reports that the stream was closed or sealed.
@@ -845,7 +887,7 @@ export type Closed = Message<"fanfare.v1.Closed"> & {
  * Use `create(ClosedSchema)` to create a new message.
  */
 export const ClosedSchema: GenMessage<Closed> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 17);
+  messageDesc(file_fanfare_v1_fanfare, 18);
 
 /**
  * Reconnect warns that the server is about to end the call. The gRPC status that follows
@@ -874,7 +916,7 @@ export type Reconnect = Message<"fanfare.v1.Reconnect"> & {
  * Use `create(ReconnectSchema)` to create a new message.
  */
 export const ReconnectSchema: GenMessage<Reconnect> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 18);
+  messageDesc(file_fanfare_v1_fanfare, 19);
 
 /**
  * SessionRequest is a command sent on a Session call.
@@ -927,7 +969,7 @@ export type SessionRequest = Message<"fanfare.v1.SessionRequest"> & {
  * Use `create(SessionRequestSchema)` to create a new message.
  */
 export const SessionRequestSchema: GenMessage<SessionRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 19);
+  messageDesc(file_fanfare_v1_fanfare, 20);
 
 /**
  * SessionSubscribe starts a subscription in a session.
@@ -966,7 +1008,7 @@ export type SessionSubscribe = Message<"fanfare.v1.SessionSubscribe"> & {
  * Use `create(SessionSubscribeSchema)` to create a new message.
  */
 export const SessionSubscribeSchema: GenMessage<SessionSubscribe> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 20);
+  messageDesc(file_fanfare_v1_fanfare, 21);
 
 /**
  * SessionUnsubscribe ends a subscription in a session.
@@ -987,7 +1029,7 @@ export type SessionUnsubscribe = Message<"fanfare.v1.SessionUnsubscribe"> & {
  * Use `create(SessionUnsubscribeSchema)` to create a new message.
  */
 export const SessionUnsubscribeSchema: GenMessage<SessionUnsubscribe> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 21);
+  messageDesc(file_fanfare_v1_fanfare, 22);
 
 /**
  * SessionCredit adds flow-control credit to a subscription.
@@ -1015,7 +1057,7 @@ export type SessionCredit = Message<"fanfare.v1.SessionCredit"> & {
  * Use `create(SessionCreditSchema)` to create a new message.
  */
 export const SessionCreditSchema: GenMessage<SessionCredit> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 22);
+  messageDesc(file_fanfare_v1_fanfare, 23);
 
 /**
  * SessionAuthenticate replaces a session's token, so that the session can outlive its
@@ -1038,7 +1080,7 @@ export type SessionAuthenticate = Message<"fanfare.v1.SessionAuthenticate"> & {
  * Use `create(SessionAuthenticateSchema)` to create a new message.
  */
 export const SessionAuthenticateSchema: GenMessage<SessionAuthenticate> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 23);
+  messageDesc(file_fanfare_v1_fanfare, 24);
 
 /**
  * SessionResponse holds either frames or one notice, for one or more subscriptions. It is
@@ -1159,7 +1201,7 @@ export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
  * Use `create(SessionResponseSchema)` to create a new message.
  */
 export const SessionResponseSchema: GenMessage<SessionResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 24);
+  messageDesc(file_fanfare_v1_fanfare, 25);
 
 /**
  * Unsubscribed acknowledges a SessionUnsubscribe.
@@ -1174,7 +1216,7 @@ export type Unsubscribed = Message<"fanfare.v1.Unsubscribed"> & {
  * Use `create(UnsubscribedSchema)` to create a new message.
  */
 export const UnsubscribedSchema: GenMessage<Unsubscribed> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 25);
+  messageDesc(file_fanfare_v1_fanfare, 26);
 
 /**
  * Authenticated acknowledges a SessionAuthenticate.
@@ -1196,7 +1238,7 @@ export type Authenticated = Message<"fanfare.v1.Authenticated"> & {
  * Use `create(AuthenticatedSchema)` to create a new message.
  */
 export const AuthenticatedSchema: GenMessage<Authenticated> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 26);
+  messageDesc(file_fanfare_v1_fanfare, 27);
 
 /**
  * Ended reports that a subscription failed. The session continues.
@@ -1218,7 +1260,7 @@ export type Ended = Message<"fanfare.v1.Ended"> & {
  * Use `create(EndedSchema)` to create a new message.
  */
 export const EndedSchema: GenMessage<Ended> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 27);
+  messageDesc(file_fanfare_v1_fanfare, 28);
 
 /**
  * ReadFramesRequest is the request for ReadFrames.
@@ -1227,7 +1269,8 @@ export const EndedSchema: GenMessage<Ended> = /*@__PURE__*/
  */
 export type ReadFramesRequest = Message<"fanfare.v1.ReadFramesRequest"> & {
   /**
-   * 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
+   * 1 to 255 bytes of UTF-8 without control characters. See FanfareService for the reserved
+   * channels.
    *
    * @generated from field: string channel = 1;
    */
@@ -1260,7 +1303,7 @@ export type ReadFramesRequest = Message<"fanfare.v1.ReadFramesRequest"> & {
  * Use `create(ReadFramesRequestSchema)` to create a new message.
  */
 export const ReadFramesRequestSchema: GenMessage<ReadFramesRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 28);
+  messageDesc(file_fanfare_v1_fanfare, 29);
 
 /**
  * ReadFramesResponse is the response from ReadFrames.
@@ -1318,7 +1361,7 @@ export type ReadFramesResponse = Message<"fanfare.v1.ReadFramesResponse"> & {
  * Use `create(ReadFramesResponseSchema)` to create a new message.
  */
 export const ReadFramesResponseSchema: GenMessage<ReadFramesResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 29);
+  messageDesc(file_fanfare_v1_fanfare, 30);
 
 /**
  * GetStreamRequest is the request for GetStream.
@@ -1327,7 +1370,8 @@ export const ReadFramesResponseSchema: GenMessage<ReadFramesResponse> = /*@__PUR
  */
 export type GetStreamRequest = Message<"fanfare.v1.GetStreamRequest"> & {
   /**
-   * 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
+   * 1 to 255 bytes of UTF-8 without control characters. See FanfareService for the reserved
+   * channels.
    *
    * @generated from field: string channel = 1;
    */
@@ -1346,7 +1390,7 @@ export type GetStreamRequest = Message<"fanfare.v1.GetStreamRequest"> & {
  * Use `create(GetStreamRequestSchema)` to create a new message.
  */
 export const GetStreamRequestSchema: GenMessage<GetStreamRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 30);
+  messageDesc(file_fanfare_v1_fanfare, 31);
 
 /**
  * GetStreamResponse is the response from GetStream.
@@ -1367,7 +1411,7 @@ export type GetStreamResponse = Message<"fanfare.v1.GetStreamResponse"> & {
  * Use `create(GetStreamResponseSchema)` to create a new message.
  */
 export const GetStreamResponseSchema: GenMessage<GetStreamResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 31);
+  messageDesc(file_fanfare_v1_fanfare, 32);
 
 /**
  * Stream describes a stream.
@@ -1454,7 +1498,7 @@ export type Stream = Message<"fanfare.v1.Stream"> & {
  * Use `create(StreamSchema)` to create a new message.
  */
 export const StreamSchema: GenMessage<Stream> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 32);
+  messageDesc(file_fanfare_v1_fanfare, 33);
 
 /**
  * ListStreamsRequest is the request for ListStreams.
@@ -1489,7 +1533,7 @@ export type ListStreamsRequest = Message<"fanfare.v1.ListStreamsRequest"> & {
  * Use `create(ListStreamsRequestSchema)` to create a new message.
  */
 export const ListStreamsRequestSchema: GenMessage<ListStreamsRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 33);
+  messageDesc(file_fanfare_v1_fanfare, 34);
 
 /**
  * ListStreamsResponse is the response from ListStreams.
@@ -1517,7 +1561,7 @@ export type ListStreamsResponse = Message<"fanfare.v1.ListStreamsResponse"> & {
  * Use `create(ListStreamsResponseSchema)` to create a new message.
  */
 export const ListStreamsResponseSchema: GenMessage<ListStreamsResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 34);
+  messageDesc(file_fanfare_v1_fanfare, 35);
 
 /**
  * CloseStreamRequest is the request for CloseStream.
@@ -1553,7 +1597,7 @@ export type CloseStreamRequest = Message<"fanfare.v1.CloseStreamRequest"> & {
  * Use `create(CloseStreamRequestSchema)` to create a new message.
  */
 export const CloseStreamRequestSchema: GenMessage<CloseStreamRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 35);
+  messageDesc(file_fanfare_v1_fanfare, 36);
 
 /**
  * CloseStreamResponse is the response from CloseStream.
@@ -1581,7 +1625,7 @@ export type CloseStreamResponse = Message<"fanfare.v1.CloseStreamResponse"> & {
  * Use `create(CloseStreamResponseSchema)` to create a new message.
  */
 export const CloseStreamResponseSchema: GenMessage<CloseStreamResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 36);
+  messageDesc(file_fanfare_v1_fanfare, 37);
 
 /**
  * SealStreamRequest is the request for SealStream.
@@ -1609,7 +1653,7 @@ export type SealStreamRequest = Message<"fanfare.v1.SealStreamRequest"> & {
  * Use `create(SealStreamRequestSchema)` to create a new message.
  */
 export const SealStreamRequestSchema: GenMessage<SealStreamRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 37);
+  messageDesc(file_fanfare_v1_fanfare, 38);
 
 /**
  * SealStreamResponse is the response from SealStream.
@@ -1637,7 +1681,7 @@ export type SealStreamResponse = Message<"fanfare.v1.SealStreamResponse"> & {
  * Use `create(SealStreamResponseSchema)` to create a new message.
  */
 export const SealStreamResponseSchema: GenMessage<SealStreamResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 38);
+  messageDesc(file_fanfare_v1_fanfare, 39);
 
 /**
  * Policy sets retention limits for the streams of a channel or channel prefix.
@@ -1687,6 +1731,14 @@ export type Policy = Message<"fanfare.v1.Policy"> & {
    * @generated from field: google.protobuf.Duration stream_retention = 5;
    */
   streamRetention?: Duration | undefined;
+
+  /**
+   * If set, enables the channel's feed, with this many frames available for replay. Not
+   * allowed for a prefix.
+   *
+   * @generated from field: optional uint64 feed_backlog = 6;
+   */
+  feedBacklog?: bigint | undefined;
 };
 
 /**
@@ -1694,7 +1746,7 @@ export type Policy = Message<"fanfare.v1.Policy"> & {
  * Use `create(PolicySchema)` to create a new message.
  */
 export const PolicySchema: GenMessage<Policy> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 39);
+  messageDesc(file_fanfare_v1_fanfare, 40);
 
 /**
  * Bounds are the effective retention limits after combining all matching policies.
@@ -1729,7 +1781,7 @@ export type Bounds = Message<"fanfare.v1.Bounds"> & {
  * Use `create(BoundsSchema)` to create a new message.
  */
 export const BoundsSchema: GenMessage<Bounds> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 40);
+  messageDesc(file_fanfare_v1_fanfare, 41);
 
 /**
  * GetPolicyRequest is the request for GetPolicy.
@@ -1757,7 +1809,7 @@ export type GetPolicyRequest = Message<"fanfare.v1.GetPolicyRequest"> & {
  * Use `create(GetPolicyRequestSchema)` to create a new message.
  */
 export const GetPolicyRequestSchema: GenMessage<GetPolicyRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 41);
+  messageDesc(file_fanfare_v1_fanfare, 42);
 
 /**
  * GetPolicyResponse is the response from GetPolicy.
@@ -1787,7 +1839,7 @@ export type GetPolicyResponse = Message<"fanfare.v1.GetPolicyResponse"> & {
  * Use `create(GetPolicyResponseSchema)` to create a new message.
  */
 export const GetPolicyResponseSchema: GenMessage<GetPolicyResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 42);
+  messageDesc(file_fanfare_v1_fanfare, 43);
 
 /**
  * ListPoliciesRequest is the request for ListPolicies.
@@ -1802,7 +1854,7 @@ export type ListPoliciesRequest = Message<"fanfare.v1.ListPoliciesRequest"> & {
  * Use `create(ListPoliciesRequestSchema)` to create a new message.
  */
 export const ListPoliciesRequestSchema: GenMessage<ListPoliciesRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 43);
+  messageDesc(file_fanfare_v1_fanfare, 44);
 
 /**
  * ListPoliciesResponse is the response from ListPolicies.
@@ -1831,7 +1883,7 @@ export type ListPoliciesResponse = Message<"fanfare.v1.ListPoliciesResponse"> & 
  * Use `create(ListPoliciesResponseSchema)` to create a new message.
  */
 export const ListPoliciesResponseSchema: GenMessage<ListPoliciesResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 44);
+  messageDesc(file_fanfare_v1_fanfare, 45);
 
 /**
  * SetPolicyRequest is the request for SetPolicy.
@@ -1865,7 +1917,7 @@ export type SetPolicyRequest = Message<"fanfare.v1.SetPolicyRequest"> & {
  * Use `create(SetPolicyRequestSchema)` to create a new message.
  */
 export const SetPolicyRequestSchema: GenMessage<SetPolicyRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 45);
+  messageDesc(file_fanfare_v1_fanfare, 46);
 
 /**
  * SetPolicyResponse is the response from SetPolicy.
@@ -1886,7 +1938,204 @@ export type SetPolicyResponse = Message<"fanfare.v1.SetPolicyResponse"> & {
  * Use `create(SetPolicyResponseSchema)` to create a new message.
  */
 export const SetPolicyResponseSchema: GenMessage<SetPolicyResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 46);
+  messageDesc(file_fanfare_v1_fanfare, 47);
+
+/**
+ * RevokeRequest is the request for Revoke.
+ *
+ * @generated from message fanfare.v1.RevokeRequest
+ */
+export type RevokeRequest = Message<"fanfare.v1.RevokeRequest"> & {
+  /**
+   * The "sub" claim of the tokens.
+   *
+   * @generated from field: string subject = 1;
+   */
+  subject: string;
+};
+
+/**
+ * Describes the message fanfare.v1.RevokeRequest.
+ * Use `create(RevokeRequestSchema)` to create a new message.
+ */
+export const RevokeRequestSchema: GenMessage<RevokeRequest> = /*@__PURE__*/
+  messageDesc(file_fanfare_v1_fanfare, 48);
+
+/**
+ * RevokeResponse is the response from Revoke.
+ *
+ * @generated from message fanfare.v1.RevokeResponse
+ */
+export type RevokeResponse = Message<"fanfare.v1.RevokeResponse"> & {
+  /**
+   * The revocation holds at least until this time. A token that is still valid then works
+   * again.
+   *
+   * @generated from field: google.protobuf.Timestamp until = 1;
+   */
+  until?: Timestamp | undefined;
+};
+
+/**
+ * Describes the message fanfare.v1.RevokeResponse.
+ * Use `create(RevokeResponseSchema)` to create a new message.
+ */
+export const RevokeResponseSchema: GenMessage<RevokeResponse> = /*@__PURE__*/
+  messageDesc(file_fanfare_v1_fanfare, 49);
+
+/**
+ * GetPresenceRequest is the request for GetPresence.
+ *
+ * @generated from message fanfare.v1.GetPresenceRequest
+ */
+export type GetPresenceRequest = Message<"fanfare.v1.GetPresenceRequest"> & {
+  /**
+   * 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
+   *
+   * @generated from field: string channel = 1;
+   */
+  channel: string;
+
+  /**
+   * 0 to 255 bytes of UTF-8 without control characters.
+   *
+   * @generated from field: string scope = 2;
+   */
+  scope: string;
+};
+
+/**
+ * Describes the message fanfare.v1.GetPresenceRequest.
+ * Use `create(GetPresenceRequestSchema)` to create a new message.
+ */
+export const GetPresenceRequestSchema: GenMessage<GetPresenceRequest> = /*@__PURE__*/
+  messageDesc(file_fanfare_v1_fanfare, 50);
+
+/**
+ * GetPresenceResponse is the response from GetPresence.
+ *
+ * @generated from message fanfare.v1.GetPresenceResponse
+ */
+export type GetPresenceResponse = Message<"fanfare.v1.GetPresenceResponse"> & {
+  /**
+   * Up to 1,000 members, sorted bytewise by name.
+   *
+   * @generated from field: repeated fanfare.v1.Member members = 1;
+   */
+  members: Member[];
+
+  /**
+   * The position in the stream of presence changes at which members is current.
+   *
+   * @generated from field: fanfare.v1.Position position = 2;
+   */
+  position?: Position | undefined;
+};
+
+/**
+ * Describes the message fanfare.v1.GetPresenceResponse.
+ * Use `create(GetPresenceResponseSchema)` to create a new message.
+ */
+export const GetPresenceResponseSchema: GenMessage<GetPresenceResponse> = /*@__PURE__*/
+  messageDesc(file_fanfare_v1_fanfare, 51);
+
+/**
+ * ReportPresenceRequest is the request for ReportPresence.
+ *
+ * @generated from message fanfare.v1.ReportPresenceRequest
+ */
+export type ReportPresenceRequest = Message<"fanfare.v1.ReportPresenceRequest"> & {
+  /**
+   * A random number from 1 to 2^63-1 that identifies the caller.
+   *
+   * @generated from field: fixed64 holder = 1;
+   */
+  holder: bigint;
+
+  /**
+   * 1 for the holder's first request, and one more for each later request.
+   *
+   * @generated from field: uint64 sequence = 2;
+   */
+  sequence: bigint;
+
+  /**
+   * Up to 500 changes, at most one per stream and member.
+   *
+   * @generated from field: repeated fanfare.v1.PresenceChange changes = 3;
+   */
+  changes: PresenceChange[];
+};
+
+/**
+ * Describes the message fanfare.v1.ReportPresenceRequest.
+ * Use `create(ReportPresenceRequestSchema)` to create a new message.
+ */
+export const ReportPresenceRequestSchema: GenMessage<ReportPresenceRequest> = /*@__PURE__*/
+  messageDesc(file_fanfare_v1_fanfare, 52);
+
+/**
+ * PresenceChange adds, updates or removes one of a holder's members.
+ *
+ * @generated from message fanfare.v1.PresenceChange
+ */
+export type PresenceChange = Message<"fanfare.v1.PresenceChange"> & {
+  /**
+   * 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
+   *
+   * @generated from field: string channel = 1;
+   */
+  channel: string;
+
+  /**
+   * 0 to 255 bytes of UTF-8 without control characters.
+   *
+   * @generated from field: string scope = 2;
+   */
+  scope: string;
+
+  /**
+   * The member. Required.
+   *
+   * @generated from field: fanfare.v1.Member member = 3;
+   */
+  member?: Member | undefined;
+
+  /**
+   * True if the holder no longer has a connection of the member.
+   *
+   * @generated from field: bool left = 4;
+   */
+  left: boolean;
+};
+
+/**
+ * Describes the message fanfare.v1.PresenceChange.
+ * Use `create(PresenceChangeSchema)` to create a new message.
+ */
+export const PresenceChangeSchema: GenMessage<PresenceChange> = /*@__PURE__*/
+  messageDesc(file_fanfare_v1_fanfare, 53);
+
+/**
+ * ReportPresenceResponse is the response from ReportPresence.
+ *
+ * @generated from message fanfare.v1.ReportPresenceResponse
+ */
+export type ReportPresenceResponse = Message<"fanfare.v1.ReportPresenceResponse"> & {
+  /**
+   * The ascending indexes of the changes that were skipped because their stream is full.
+   *
+   * @generated from field: repeated uint32 rejected = 1;
+   */
+  rejected: number[];
+};
+
+/**
+ * Describes the message fanfare.v1.ReportPresenceResponse.
+ * Use `create(ReportPresenceResponseSchema)` to create a new message.
+ */
+export const ReportPresenceResponseSchema: GenMessage<ReportPresenceResponse> = /*@__PURE__*/
+  messageDesc(file_fanfare_v1_fanfare, 54);
 
 /**
  * ErrorReason identifies the cause of an error. google.rpc.ErrorInfo carries the name
@@ -2182,6 +2431,15 @@ export const GapReasonSchema: GenEnum<GapReason> = /*@__PURE__*/
  * had to read the durable frame from the store. That happens after an outage, during
  * replay, and for large frames.
  *
+ * Channels that begin with "fanfare." are reserved. Callers can only read these streams:
+ *   - Channel "fanfare.feed", with a channel's name as the scope: a copy of that channel's
+ *     durable frames. See Policy.feed_backlog.
+ *   - Channel "fanfare.presence." followed by a channel's name, with any scope: the changes
+ *     to the members of that channel and scope. See GetPresence.
+ *   - Channel "fanfare.revocations", with the empty scope. See Revoke.
+ *
+ * The prefix "fanfare.presence." does not count towards the length of a name.
+ *
  * Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
  * (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
  * BadRequest if a field is invalid.
@@ -2425,6 +2683,55 @@ export const FanfareService: GenService<{
     methodKind: "unary";
     input: typeof SetPolicyRequestSchema;
     output: typeof SetPolicyResponseSchema;
+  },
+  /**
+   * Revoke expires the tokens that have been issued to a subject so far, on every replica
+   * and edge. Their calls end with TOKEN_EXPIRED. The call requires the admin permission.
+   *
+   * Errors: INVALID_ARGUMENT, UNAVAILABLE, and UNKNOWN (OUTCOME_UNKNOWN), after which a
+   * retry is safe.
+   *
+   * @generated from rpc fanfare.v1.FanfareService.Revoke
+   */
+  revoke: {
+    methodKind: "unary";
+    input: typeof RevokeRequestSchema;
+    output: typeof RevokeResponseSchema;
+  },
+  /**
+   * GetPresence returns the members of a stream. To follow them, subscribe after the
+   * returned position to the channel "fanfare.presence.CHANNEL" with the same scope, and
+   * call GetPresence again after a Gap. The payload of each frame is JSON, in which the
+   * lists may be empty, a name occurs only once, and count is the new number of members:
+   *
+   *   {"joined": [{"name": "ann", "info": "…"}], "updated": [{"name": "bo", "info": "…"}],
+   *    "left": ["cy"], "count": 2}
+   *
+   * Both calls require the presence permission on the stream. Errors: INVALID_ARGUMENT,
+   * UNAVAILABLE.
+   *
+   * @generated from rpc fanfare.v1.FanfareService.GetPresence
+   */
+  getPresence: {
+    methodKind: "unary";
+    input: typeof GetPresenceRequestSchema;
+    output: typeof GetPresenceResponseSchema;
+  },
+  /**
+   * ReportPresence is how an edge reports the members whose connections it holds. Each call
+   * renews the holder's 45-second lease; when the lease ends, its members leave. The call
+   * requires the edge permission. Other clients use SubscribeRequest.join.
+   *
+   * After ABORTED (EXPECTATION_FAILED), the sequence did not match or the lease had ended.
+   * Choose a new holder ID and report all members again. Other errors: INVALID_ARGUMENT,
+   * UNAVAILABLE, and UNKNOWN (OUTCOME_UNKNOWN).
+   *
+   * @generated from rpc fanfare.v1.FanfareService.ReportPresence
+   */
+  reportPresence: {
+    methodKind: "unary";
+    input: typeof ReportPresenceRequestSchema;
+    output: typeof ReportPresenceResponseSchema;
   },
 }> = /*@__PURE__*/
   serviceDesc(file_fanfare_v1_fanfare, 0);
