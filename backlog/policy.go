@@ -33,6 +33,11 @@ type Policy struct {
 	// StreamRetention is how long a closed or empty stream is kept: a positive whole
 	// number of microseconds up to MaxPolicyAge.
 	StreamRetention *time.Duration
+	// FeedBacklog, if not nil, enables the channel's [Feed] and is the feed's Backlog. The feed
+	// gets a copy of each durable frame, and a marker frame for each seal and close, possibly
+	// after a delay. FeedBacklog is not allowed for a prefix. It is the only field that may be
+	// set for a channel that begins with PresencePrefix.
+	FeedBacklog *uint64
 }
 
 // The names of a policy's bounds, as in the protocol and in SQL.
@@ -40,10 +45,11 @@ const (
 	FieldBacklog         = "backlog"
 	FieldRetentionAge    = "retention_age"
 	FieldStreamRetention = "stream_retention"
+	FieldFeedBacklog     = "feed_backlog"
 )
 
 // PolicyFields lists the names of all of a policy's bounds.
-var PolicyFields = []string{FieldBacklog, FieldRetentionAge, FieldStreamRetention}
+var PolicyFields = []string{FieldBacklog, FieldRetentionAge, FieldStreamRetention, FieldFeedBacklog}
 
 // Bounds are a stream's effective retention settings; see [Policy].
 type Bounds struct {
@@ -62,7 +68,7 @@ var DefaultBounds = Bounds{Backlog: 1000, StreamRetention: 7 * 24 * time.Hour}
 
 // HasBounds reports whether p sets at least one bound.
 func (p *Policy) HasBounds() bool {
-	return p.Backlog != nil || p.RetentionAge != nil || p.StreamRetention != nil
+	return p.Backlog != nil || p.RetentionAge != nil || p.StreamRetention != nil || p.FeedBacklog != nil
 }
 
 // Without returns p with the named bounds cleared; see [PolicyFields].
@@ -75,6 +81,8 @@ func (p Policy) Without(fields ...string) Policy {
 			p.RetentionAge = nil
 		case FieldStreamRetention:
 			p.StreamRetention = nil
+		case FieldFeedBacklog:
+			p.FeedBacklog = nil
 		}
 	}
 	return p
@@ -85,15 +93,26 @@ func (p Policy) Merge(update Policy) Policy {
 	p.Backlog = cmp.Or(update.Backlog, p.Backlog)
 	p.RetentionAge = cmp.Or(update.RetentionAge, p.RetentionAge)
 	p.StreamRetention = cmp.Or(update.StreamRetention, p.StreamRetention)
+	p.FeedBacklog = cmp.Or(update.FeedBacklog, p.FeedBacklog)
 	return p
 }
 
 // Validate checks p against every limit. The error is a *LimitError.
 func (p *Policy) Validate() error {
-	if p.Channel != "" || !p.Prefix {
-		if err := (StreamName{Channel: p.Channel}).ValidateUnreserved(); err != nil {
+	channel := p.Channel
+	if others := p.Without(FieldFeedBacklog); !p.Prefix && !others.HasBounds() {
+		channel = strings.TrimPrefix(channel, PresencePrefix)
+	}
+	if channel != "" || !p.Prefix {
+		if err := (StreamName{Channel: channel}).ValidateUnreserved(); err != nil {
 			return err
 		}
+	}
+	if p.FeedBacklog != nil && p.Prefix {
+		return &LimitError{FieldFeedBacklog, "must be set on an exact channel, not on a prefix"}
+	}
+	if p.FeedBacklog != nil && *p.FeedBacklog > MaxPositionValue {
+		return &LimitError{FieldFeedBacklog, "must be below 2^63"}
 	}
 	if p.Backlog != nil && *p.Backlog > MaxPositionValue {
 		return &LimitError{"backlog", "must be below 2^63"}

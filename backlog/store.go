@@ -59,6 +59,8 @@ type Store interface {
 	// The new bounds apply to replay immediately; frames outside the bounds are deleted
 	// after a grace period, so that running subscriptions can finish reading. SetPolicy may
 	// return ErrTooManyPolicies.
+	//
+	// Clearing FeedBacklog closes the feed, after the copies of all frames committed so far.
 	SetPolicy(ctx context.Context, p Policy, reset ...string) error
 
 	// Run commits submitted publications and enforces retention until ctx ends. It then
@@ -177,6 +179,8 @@ type LoadRequest struct {
 // Loaded is the result of a LoadRequest.
 type Loaded struct {
 	State StreamState
+	// FeedDisabled is true if the stream is the feed of a channel that has no FeedBacklog.
+	FeedDisabled bool
 	// NotBefore is the RetentionAge cutoff at the time of the read, by the store's
 	// clock: frames created earlier may not be replayed. To get the cutoff at a later time,
 	// add the time elapsed on the monotonic clock. NotBefore is zero if there is no age

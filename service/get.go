@@ -21,6 +21,9 @@ func (s *Server) GetStream(ctx context.Context, req *fanfarev1.GetStreamRequest)
 		return nil, err
 	}
 	result, err := s.loadStream(ctx, backlog.LoadRequest{Stream: stream})
+	if err == nil {
+		err = result.Streams[0].CheckFeedEnabled()
+	}
 	if err != nil {
 		return nil, toReadError(err)
 	}

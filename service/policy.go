@@ -129,6 +129,7 @@ func parsePolicy(p *fanfarev1.Policy) (backlog.Policy, error) {
 		Backlog:         p.Backlog,
 		RetentionAge:    age,
 		StreamRetention: retention,
+		FeedBacklog:     p.FeedBacklog,
 	}
 	return policy, policy.Validate()
 }
@@ -156,6 +157,7 @@ func EncodePolicy(p backlog.Policy) *fanfarev1.Policy {
 		Backlog:         p.Backlog,
 		RetentionAge:    durationProto(p.RetentionAge),
 		StreamRetention: durationProto(p.StreamRetention),
+		FeedBacklog:     p.FeedBacklog,
 	}
 }
 
@@ -185,6 +187,9 @@ func policyAttrs(p backlog.Policy) []any {
 	}
 	if p.StreamRetention != nil {
 		attrs = append(attrs, slog.Duration("stream_retention", *p.StreamRetention))
+	}
+	if p.FeedBacklog != nil {
+		attrs = append(attrs, slog.Uint64("feed_backlog", *p.FeedBacklog))
 	}
 	return attrs
 }

@@ -102,6 +102,9 @@ func (s *Server) readFramesOnce(ctx context.Context, r readFramesParams) (*fanfa
 		return nil, err
 	}
 	loaded := result.Streams[0]
+	if err := loaded.CheckFeedEnabled(); err != nil {
+		return nil, err
+	}
 	resolved := hub.ResolveStart(r.start, loaded)
 	response := newPageResponse(loaded.State, resolved)
 	if resolved.WaitsForOpen || resolved.After == loaded.State.Head {

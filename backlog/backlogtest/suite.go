@@ -1,5 +1,5 @@
 // Package backlogtest is the conformance suite for implementations of backlog.Store and
-// backlog.TaskStore. A store's tests call [Run], [RunEphemeral] and [RunTasks].
+// backlog.TaskStore. A store's tests call [Run], [RunEphemeral], [RunFeeds] and [RunTasks].
 package backlogtest
 
 import (

@@ -235,9 +235,9 @@ const objectsSQL = `
 	  select to_regprocedure(quote_ident($1) || '.' || signature)::oid as oid, signature
 	    from unnest(array['_origin()', '_try_lock(regclass)', '_publish(text,int,text[],text[],bytea[],text[],text[],text[],text[],boolean[],bigint[],bigint[],boolean[],boolean[],boolean[],boolean)',
 	                      '_publish_one(text,int,text,text,bytea,text,text,text,text,boolean,bigint,bigint,boolean,boolean)', '_seal(text,text,int)',
-	                      '_close(text,text,bigint,int)', '_await_stream(text,text,int)', '_first_locked_stream(text[],text[])', '_trim(text,text)', '_earliest_recent_tx_start(text,text,timestamptz)', '_policy(text)', '_last_used_update_interval()',
+	                      '_close(text,text,bigint,int)', '_await_stream(text,text,int)', '_first_locked_stream(text[],text[])', '_trim(text,text)', '_earliest_recent_tx_start(text,text,timestamptz)', '_policy(text,text)', '_feed_backlog(text)', '_last_used_update_interval()',
 	                      '_clean_streams(int,timestamptz)', '_rescan_streams(int)',
-	                      '_set_policy(text,boolean,bigint,interval,interval,text[],int)', '_sequence(jsonb,bigint,int)', '_flush_stream(text,text,int)',
+	                      '_set_policy(text,boolean,bigint,interval,interval,bigint,text[],int)', '_sequence(jsonb,bigint,int,boolean)', '_flush_stream(text,text,int)',
 	                      '_enqueue_tasks(text[],text[],bytea[],text[],text[],interval[],int[],text[],boolean[])', '_claim_tasks(text,text,int,int,interval)',
 	                      '_update_claims(bigint[],text[],text[],text[],text[],interval[],text[])', '_change_task(bigint,text,interval)', '_task_group(bigint)', '_header_bytes(jsonb)']) signature)`
 

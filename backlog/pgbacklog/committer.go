@@ -122,6 +122,7 @@ type committer struct {
 	// background job that publishes frames from the outbox table. nextBatchDelayLocked
 	// reads and clears it.
 	sequencerRan atomic.Bool
+	feeds        feedThrottle
 
 	// items tracks all unfinished items, enforces the queue limits and handles
 	// cancellation. Its Waiting list is the shared queue.
@@ -160,6 +161,7 @@ func newCommitter(pool *pgxpool.Pool, cfg committerConfig, logger *slog.Logger) 
 		awaitStreamSQL: "select " + schema + awaitStreamCall,
 		firstLockedSQL: "select " + schema + firstLockedCall,
 		operationSlots: make(slots, cfg.BatchConns),
+		feeds:          feedThrottle{wake: make(chan struct{}, 1)},
 		policySlot:     make(slots, policyConns),
 		items:          commitqueue.New[*item](cfg.queueShare(1)),
 		lanes:          make(map[backlog.StreamName]*lane),

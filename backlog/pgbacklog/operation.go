@@ -314,6 +314,7 @@ var errDeadlineTooClose = errors.New("deadline too close for another attempt")
 
 // attempt runs one transaction, unless ctx's deadline is less than minRemaining away.
 func (c *committer) attempt(ctx context.Context, minRemaining time.Duration, run attemptFunc) (txOutcome, error) {
+	c.feeds.wait(ctx)
 	deadline, hasDeadline := ctx.Deadline()
 	if hasDeadline && time.Until(deadline) < minRemaining {
 		return classifyTxError(&notSentError{errDeadlineTooClose})

@@ -60,7 +60,7 @@ const (
 // further input. The transaction therefore releases its locks even if the replica loses its
 // network connection.
 const sequenceSQL = `set transaction isolation level read committed; set local statement_timeout = %d;
-select cursor, state from %s._sequence(nullif(%s, '')::jsonb, %d, %d)`
+select cursor, state from %s._sequence(nullif(%s, '')::jsonb, %d, %d, %t)`
 
 const flushStreamSQL = `select fanfare._flush_stream($1::text, $2::text, $3::int)`
 
@@ -78,14 +78,17 @@ type SequencerConfig struct {
 // sequencer.
 func (s *Store) OutboxNotifyChannel() string { return s.notifyChannel + "_send" }
 
-// RunSequencer publishes the frames that the SQL function send has stored in the outbox.
-// Any number of replicas may run it; they take turns. It logs and retries failures, and
-// returns nil once ctx has ended.
+// RunSequencer publishes the frames that the SQL function send has stored in the outbox,
+// and the copies for feeds. Any number of replicas may run it; they take turns. It logs and
+// retries failures, and returns nil once ctx has ended.
 func (s *Store) RunSequencer(ctx context.Context, cfg SequencerConfig) error {
 	setDefault(&cfg.PollInterval, DefaultOutboxPollInterval)
 	q := sequencer{store: s, cfg: cfg}
 	flusher := outboxFlusher{store: s, slots: make(slots, maxFlushes)}
 	defer flusher.wg.Wait()
+	feeds := &s.committer.feeds
+	feeds.setEnabled(true)
+	defer feeds.setEnabled(false)
 	for ctx.Err() == nil {
 		state, err := q.round(ctx)
 		if ctx.Err() != nil {
@@ -100,6 +103,7 @@ func (s *Store) RunSequencer(ctx context.Context, cfg SequencerConfig) error {
 		select {
 		case <-ctx.Done():
 		case <-wake:
+		case <-feeds.wake:
 		case <-time.After(q.delayAfter(state)):
 		}
 	}
@@ -121,6 +125,12 @@ type sequencer struct {
 // cursor remains valid whether or not a failed round committed.
 func (q *sequencer) round(ctx context.Context) (state string, err error) {
 	c := q.store.committer
+	// A round for paused writes waits for its turn. If it were skipped in favor of another
+	// replica's round, the replicas together could outrun the sequencer.
+	paused := c.feeds.paused() != nil
+	if paused {
+		defer c.feeds.add(-roundLoad)
+	}
 	conn, err := c.acquire(ctx)
 	if err != nil {
 		return "", err
@@ -148,7 +158,7 @@ func (q *sequencer) round(ctx context.Context) (state string, err error) {
 		notifyRequestTTL = notifyRequestIntervals * q.cfg.PollInterval
 	}
 	sql := fmt.Sprintf(sequenceSQL, c.cfg.TxTimeout.Milliseconds(), pgx.Identifier{q.store.cfg.Schema}.Sanitize(),
-		quoteLiteral(cursor), notifyRequestTTL.Milliseconds(), c.lockTimeoutMillis(0))
+		quoteLiteral(cursor), notifyRequestTTL.Milliseconds(), c.lockTimeoutMillis(0), paused)
 	err = c.withConnRecovery(ctx, conn, func() error {
 		results, err := conn.Conn().PgConn().Exec(ctx, sql).ReadAll()
 		if err == nil {
@@ -253,10 +263,14 @@ type OutboxStats struct {
 	Lag time.Duration
 	// DeadLetters is the number of rows in the table dead_letters.
 	DeadLetters int64
+	// FeedPending and FeedLag are like Pending and Lag, but cover only the copies for feeds.
+	FeedPending int64
+	FeedLag     time.Duration
 }
 
 const outboxStatsSQL = `
-select count(*), greatest(clock_timestamp() - min(created), '0'), (select count(*) from fanfare.dead_letters)
+select count(*), greatest(clock_timestamp() - min(created), '0'), (select count(*) from fanfare.dead_letters),
+       count(*) filter (where channel = 'fanfare.feed'), greatest(clock_timestamp() - min(created) filter (where channel = 'fanfare.feed'), '0')
   from fanfare.outbox where id > 0`
 
 // OutboxStats queries the state of the outbox. Its cost grows with the size of the outbox.

@@ -21,12 +21,12 @@ const codeTooManyPolicies = "FN005"
 const policyLockTimeout = 5 * time.Second
 
 const (
-	policiesSQL = `select channel, prefix, backlog, (extract(epoch from retention_age) * 1000000)::bigint, (extract(epoch from stream_retention) * 1000000)::bigint
+	policiesSQL = `select channel, prefix, backlog, (extract(epoch from retention_age) * 1000000)::bigint, (extract(epoch from stream_retention) * 1000000)::bigint, feed_backlog
 		from fanfare.policies`
-	setPolicyCall = "._set_policy($1::text, $2::boolean, $3::bigint, $4::interval, $5::interval, $6::text[], $7::int)"
+	setPolicyCall = "._set_policy($1::text, $2::boolean, $3::bigint, $4::interval, $5::interval, $6::bigint, $7::text[], $8::int)"
 	// An unchanged backlog needs no lock, so an open transaction cannot delay a restart.
 	setDefaultBacklogSQL = `select case when exists (select from fanfare.policies where channel = '' and prefix and backlog = $1::bigint) then false
-		else fanfare._set_policy('', true, $1::bigint, null, null, null, $2::int) end`
+		else fanfare._set_policy('', true, $1::bigint, null, null, null, null, $2::int) end`
 )
 
 var errPoliciesLocked = errors.New("timed out waiting for policies locked by another transaction")
@@ -55,7 +55,7 @@ func (c *committer) setPolicy(ctx context.Context, p backlog.Policy, reset []str
 	err := c.runDirect(retryCtx, c.policySlot, &item{op: &operation{retryable: true}}, func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) error {
 		var changed bool
 		err := c.transact(ctx, conn, timeouts, []any{&changed}, c.setPolicySQL,
-			p.Channel, p.Prefix, backlogFrames, p.RetentionAge, p.StreamRetention, reset, c.rowLockTimeoutMillis(timeouts))
+			p.Channel, p.Prefix, backlogFrames, p.RetentionAge, p.StreamRetention, p.FeedBacklog, reset, c.rowLockTimeoutMillis(timeouts))
 		if hasCode(err, codeTooManyPolicies) {
 			return &rejectedError{backlog.ErrTooManyPolicies}
 		}
@@ -84,7 +84,7 @@ func (s *Store) Policies(ctx context.Context) ([]backlog.Policy, error) {
 func scanPolicy(row pgx.CollectableRow) (backlog.Policy, error) {
 	var p backlog.Policy
 	var backlogFrames, age, retention *int64
-	if err := row.Scan(&p.Channel, &p.Prefix, &backlogFrames, &age, &retention); err != nil {
+	if err := row.Scan(&p.Channel, &p.Prefix, &backlogFrames, &age, &retention, &p.FeedBacklog); err != nil {
 		return p, err
 	}
 	if backlogFrames != nil {

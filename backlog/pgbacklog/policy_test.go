@@ -168,14 +168,16 @@ func TestSQLSetPolicy_ChangesOnlyGivenLimits(t *testing.T) {
 	t.Parallel()
 	conn := pgtest.Dial(t, newMigratedDatabase(t))
 	for _, step := range []struct{ call, want string }{
-		{"set_policy('c', backlog => 5000)", "(c,f,5000,,)"},
-		{"set_policy('c', retention_age => '1 hour')", "(c,f,5000,01:00:00,)"},
-		{"set_policy('c', backlog => null, stream_retention => '2 hours')", "(c,f,5000,01:00:00,02:00:00)"},
-		{"set_policy('c', backlog => 0)", "(c,f,0,01:00:00,02:00:00)"},
-		{"reset_policy('c', prefix => true)", "(c,f,0,01:00:00,02:00:00)"},
-		{"reset_policy('c', fields => '{retention_age}')", "(c,f,0,,02:00:00)"},
-		{"reset_policy('c', fields => '{backlog}')", "(c,f,,,02:00:00)"},
+		{"set_policy('c', backlog => 5000)", "(c,f,5000,,,)"},
+		{"set_policy('c', retention_age => '1 hour')", "(c,f,5000,01:00:00,,)"},
+		{"set_policy('c', backlog => null, stream_retention => '2 hours')", "(c,f,5000,01:00:00,02:00:00,)"},
+		{"set_policy('c', backlog => 0)", "(c,f,0,01:00:00,02:00:00,)"},
+		{"reset_policy('c', prefix => true)", "(c,f,0,01:00:00,02:00:00,)"},
+		{"reset_policy('c', fields => '{retention_age}')", "(c,f,0,,02:00:00,)"},
+		{"reset_policy('c', fields => '{backlog}')", "(c,f,,,02:00:00,)"},
 		{"reset_policy('c', fields => '{stream_retention}')", ""},
+		{"set_policy('fanfare.presence.c', feed_backlog => 5)", "(fanfare.presence.c,f,,,,5)"},
+		{"reset_policy('fanfare.presence.c')", ""},
 	} {
 		pgtest.Exec(t, conn, "select fanfare."+step.call)
 		require.Equal(t, step.want, pgtest.Query[string](t, conn, "select coalesce(max(p::text), '') from fanfare.policies p"), step.call)
@@ -191,8 +193,12 @@ func TestSQLSetPolicy_Limits(t *testing.T) {
 	s := openStore(t)
 	conn := pgtest.Dial(t, s.url)
 	for call, want := range map[string]string{
-		"''":                       "channel must not be empty",
-		"'a'":                      "at least one of backlog, retention_age and stream_retention",
+		"''":                                "channel must not be empty",
+		"'a'":                               "at least one of backlog, retention_age, stream_retention and feed_backlog",
+		"'a', feed_backlog => -1":           "feed_backlog must not be negative",
+		"'a', true, feed_backlog => 1":      "feed_backlog must be set on an exact channel",
+		"'fanfare.feed', feed_backlog => 1": "channel must not begin with",
+		"'fanfare.presence.a', backlog => 1, feed_backlog => 1": "channel must not begin with",
 		"null":                     "channel must not be null",
 		"null, true":               "channel must not be null",
 		"'a', null":                "prefix must not be null",

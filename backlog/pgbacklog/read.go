@@ -64,7 +64,11 @@ select 1, s.ord, s.start_after,
 union all
 select 2, s.ord, f.sequence, s.epoch # f.origin, f.payload, f.headers, f.content_type, f.event_type, f.created, null, null, null
   from stream s cross join lateral (
-    select * from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence > s.start_after order by f.sequence) f`
+    select * from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence > s.start_after order by f.sequence) f
+union all
+select 3, r.ord, null, null, null, null, null, null, null, null, null, null
+  from unnest($1::text[], $2::text[]) with ordinality r(channel, scope, ord)
+ where case when r.channel = 'fanfare.feed' then fanfare._feed_backlog(r.scope) is null end`
 
 // row is a result row of the read statements. The meaning of a column depends on the row's
 // kind.
@@ -115,9 +119,10 @@ func eachRow(rows pgx.Rows, targets func(*row) []any, fn func(*row) error) error
 
 // Values of row.kind.
 const (
-	rowServer = 0
-	rowState  = 1
-	rowFrame  = 2
+	rowServer       = 0
+	rowState        = 1
+	rowFrame        = 2
+	rowFeedDisabled = 3
 )
 
 // Indexes into the integer array of stateColumns.
@@ -249,6 +254,8 @@ func collectLoad(rows pgx.Rows, requests []backlog.LoadRequest) (serverIdentity,
 			return fmt.Errorf("request index %d out of range [1, %d]", n, len(requests))
 		case r.kind == rowState:
 			r.decodeLoaded(&result.Streams[n-1])
+		case r.kind == rowFeedDisabled:
+			result.Streams[n-1].FeedDisabled = true
 		default:
 			result.Streams[n-1].Frames = append(result.Streams[n-1].Frames, r.frame())
 		}
@@ -407,12 +414,13 @@ select 0::bigint, null::bigint, pg_is_in_recovery()::int::bigint, fanfare._origi
 union all
 select 1, k.ord, null, null
   from known k cross join bound b
+ cross join lateral (select coalesce(case when k.channel = 'fanfare.feed' then fanfare._feed_backlog(k.scope) end, b.backlogs[k.channel_index]) as backlog) p
   left join lateral (select * from fanfare.streams s where s.channel = k.channel and s.scope = k.scope order by s.generation desc limit 1) s on true
  where case when s.channel is null then k.epoch <> 0
        else k.epoch <> s.epoch or k.head <> s.head or k.head_epoch <> (s.epoch # s.head_origin)
          or k.flags <> s.closed::int + 2 * s.ever_closed::int + 4 * s.ephemeral::int + 8 * s.sealed::int
-         or k.backlog <> b.backlogs[k.channel_index] or k.age <> b.ages[k.channel_index]
-         or s.floor > greatest(k.base, s.head - b.backlogs[k.channel_index]) end`
+         or k.backlog <> p.backlog or k.age <> b.ages[k.channel_index]
+         or s.floor > greatest(k.base, s.head - p.backlog) end`
 
 // Changed implements backlog.Store.
 func (s *Store) Changed(ctx context.Context, origin uint64, known []backlog.StreamState) ([]int, error) {

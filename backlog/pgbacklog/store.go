@@ -431,9 +431,10 @@ type statements struct {
 	janitor                                   janitorStatements
 }
 
-// qualify replaces "fanfare." by the schema's quoted name.
+// qualify replaces "fanfare." by the schema's quoted name, except at the start of a string
+// literal, where it begins a reserved name.
 func qualify(schema, sql string) string {
-	return strings.ReplaceAll(sql, "fanfare.", pgx.Identifier{schema}.Sanitize()+".")
+	return strings.NewReplacer("'fanfare.", "'fanfare.", "fanfare.", pgx.Identifier{schema}.Sanitize()+".").Replace(sql)
 }
 
 func newStatements(schema string) statements {

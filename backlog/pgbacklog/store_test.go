@@ -308,7 +308,7 @@ func TestOpen_MissingSchemaObjects(t *testing.T) {
 		want   string
 	}{
 		{"drop function fanfare._set_policy, fanfare._trim",
-			"missing function _trim(text,text), function _set_policy(text,boolean,bigint,interval,interval,text[],int);"},
+			"missing function _trim(text,text), function _set_policy(text,boolean,bigint,interval,interval,bigint,text[],int);"},
 		{"drop function fanfare._close; create function fanfare._close(text, text) returns int language sql return 1",
 			"missing function _close(text,text,bigint,int);"},
 		{"drop view fanfare.fanfare_version; create table fanfare.goose_db_version ()", "pre-release build"},
@@ -548,4 +548,9 @@ func TestStore_Conformance(t *testing.T) {
 	backlogtest.Run(t, open, hooks)
 	backlogtest.RunEphemeral(t, open, hooks)
 	backlogtest.RunTasks(t, open, hooks)
+	feedHooks := hooks
+	feedHooks.Reopen = func(t *testing.T, s backlog.Store) backlog.Store {
+		return hooks.Reopen(t, s).(*testStore).withSequencer(t)
+	}
+	backlogtest.RunFeeds(t, func(t *testing.T) backlog.Store { return open(t).(*testStore).withSequencer(t) }, feedHooks)
 }

@@ -40,10 +40,12 @@ const (
 	firstLockedCall = "._first_locked_stream($1::text[], $2::text[])"
 )
 
-// publishColumns follows the status in the select list of a publish. The last column is
+// publishColumns follows the status in the select list of a publish. The third column is
 // the number of microseconds that the call waited for another batch to finish, or null if
-// it did not wait. The SQL function _begin_publish sets that value.
-const publishColumns = "epoch, sequence, nullif(current_setting('fanfare.lock_wait', true), '')::bigint from "
+// it did not wait. The SQL function _begin_publish sets that value. The last column is the
+// load that the call added to the outbox, or null; see feedThrottle.
+const publishColumns = "epoch, sequence, nullif(current_setting('fanfare.lock_wait', true), '')::bigint, " +
+	"nullif(current_setting('fanfare.feed_load', true), '')::bigint from "
 
 // beginSQL pins the isolation level that the SQL functions rely on, whatever the
 // role's default is.
@@ -128,6 +130,7 @@ func statusError(status string, position backlog.Position) error {
 // runPublish is the production txFunc. A started transaction ignores ctx's cancellation
 // and is limited by TxTimeout.
 func (c *committer) runPublish(ctx context.Context, mode string, dequeue func() ([]*item, time.Duration)) ([]result, error) {
+	c.feeds.wait(ctx)
 	conn, err := c.acquire(ctx)
 	if err != nil {
 		return nil, err
@@ -256,8 +259,9 @@ func (c *committer) publishOne(ctx context.Context, conn *pgxpool.Conn, mode str
 // custom timeouts. In modeBatch it also records how long the statement waited for another
 // batch to finish.
 func (c *committer) commitPublish(ctx context.Context, conn *pgxpool.Conn, mode string, timeouts lockTimeouts, dest []any, sql string, args ...any) error {
-	var waitMicros pgtype.Int8
-	dest = append(dest, &waitMicros)
+	var waitMicros, feedLoad pgtype.Int8
+	dest = append(dest, &waitMicros, &feedLoad)
+	defer func() { c.feeds.add(feedLoad.Int64) }()
 	if mode == modeBatch {
 		defer func() { c.lockWaitMicros.Store(waitMicros.Int64) }()
 	}

@@ -24,6 +24,7 @@ func runSuite(t *testing.T, config func(t *testing.T) Config) {
 	open := func(t *testing.T) backlog.Store { return openRunning(t, config(t)) }
 	backlogtest.Run(t, open, suiteHooks)
 	backlogtest.RunEphemeral(t, open, suiteHooks)
+	backlogtest.RunFeeds(t, open, suiteHooks)
 	backlogtest.RunTasks(t, open, suiteHooks)
 }
 

@@ -88,6 +88,7 @@ func clonePolicies(policies []backlog.Policy) []backlog.Policy {
 	for i := range cloned {
 		p := &cloned[i]
 		p.Backlog, p.RetentionAge, p.StreamRetention = clonePointer(p.Backlog), clonePointer(p.RetentionAge), clonePointer(p.StreamRetention)
+		p.FeedBacklog = clonePointer(p.FeedBacklog)
 	}
 	return cloned
 }
@@ -124,12 +125,37 @@ func (s *Store) SetPolicy(ctx context.Context, p backlog.Policy, reset ...string
 	if len(newPolicies) > max(len(oldPolicies), backlog.MaxPolicies) {
 		return backlog.ErrTooManyPolicies
 	}
-	err := s.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) error { return writePolicy(ctx, conn, p) })
+	return s.commitPolicy(ctx, p, newPolicySet(newPolicies))
+}
+
+// commitPolicy writes p and makes set the cached policies. It holds the write connection until
+// the cache is current, so that a publish cannot reopen a feed that p has closed.
+func (s *Store) commitPolicy(ctx context.Context, p backlog.Policy, set *policySet) error {
+	conn, err := s.writer.Conn(ctx)
 	if err != nil {
-		return err
+		return mapAcquireError(ctx, err)
 	}
-	cache.set.Store(newPolicySet(newPolicies))
+	defer conn.Close()
+	txCtx := context.WithoutCancel(ctx)
+	var tx transaction
+	err = s.transact(txCtx, conn, func() error {
+		tx.begin(s, conn)
+		if err := writePolicy(txCtx, conn, p); err != nil || p.Prefix || s.feedBacklog(p.Channel) == nil {
+			return err
+		}
+		if p.FeedBacklog == nil {
+			return tx.run(txCtx, []*item{{close: &closeRequest{stream: backlog.Feed(p.Channel)}}})
+		}
+		_, err := conn.ExecContext(txCtx, requestRescanSQL, backlog.FeedChannel, false)
+		return err
+	})
+	if err != nil {
+		return mapWriteError("write", err)
+	}
+	s.reads.policies.set.Store(set)
+	s.bus.announce(ctx, tx.announcements)
 	s.bus.requestResync()
+	s.checkpoint(txCtx, conn)
 	return nil
 }
 
@@ -180,9 +206,9 @@ func (s *Store) setDefaultBacklog(ctx context.Context, frames uint64) error {
 }
 
 const (
-	policiesSQL     = `select channel, prefix, backlog, retention_age, stream_retention from policies order by channel, prefix`
+	policiesSQL     = `select channel, prefix, backlog, retention_age, stream_retention, feed_backlog from policies order by channel, prefix`
 	deletePolicySQL = `delete from policies where channel = ?1 and prefix = ?2`
-	setPolicySQL    = `replace into policies (channel, prefix, backlog, retention_age, stream_retention) values (?1, ?2, ?3, ?4, ?5)`
+	setPolicySQL    = `replace into policies (channel, prefix, backlog, retention_age, stream_retention, feed_backlog) values (?1, ?2, ?3, ?4, ?5, ?6)`
 	// requestRescanSQL covers the streams of a channel or prefix. Names contain no control characters.
 	requestRescanSQL = `insert or ignore into retention_rescans (from_channel, to_channel) values (?1, ?1 || iif(?2, x'ff', x'01'))`
 )
@@ -197,7 +223,7 @@ func writePolicy(ctx context.Context, conn *sql.Conn, p backlog.Policy) error {
 		return err
 	}
 	_, err := conn.ExecContext(ctx, setPolicySQL, p.Channel, p.Prefix, nullable(p.Backlog, clampToInt64),
-		nullable(p.RetentionAge, time.Duration.Microseconds), nullable(p.StreamRetention, time.Duration.Microseconds))
+		nullable(p.RetentionAge, time.Duration.Microseconds), nullable(p.StreamRetention, time.Duration.Microseconds), nullable(p.FeedBacklog, clampToInt64))
 	return err
 }
 
@@ -220,7 +246,7 @@ func readPolicies(ctx context.Context, db *sql.DB) ([]backlog.Policy, error) {
 	for rows.Next() {
 		var p backlog.Policy
 		var frames, age, retention sql.NullInt64
-		if err := rows.Scan(&p.Channel, &p.Prefix, &frames, &age, &retention); err != nil {
+		if err := rows.Scan(&p.Channel, &p.Prefix, &frames, &age, &retention, &p.FeedBacklog); err != nil {
 			return nil, err
 		}
 		p.Backlog = fromNullable(frames, func(n int64) uint64 { return uint64(n) })

@@ -106,6 +106,7 @@ func (s *Store) load(ctx context.Context, snap *snapshot, requests []backlog.Loa
 	}
 	for i := range rows {
 		result.Streams[i].State = rows[i].state()
+		result.Streams[i].FeedDisabled = rows[i].name.Channel == backlog.FeedChannel && s.feedBacklog(rows[i].name.Scope) == nil
 		if age := rows[i].bounds.RetentionAge; rows[i].exists && age > 0 {
 			result.Streams[i].NotBefore = timeFromMicros(s.clock.cutoff(age))
 		}
@@ -299,7 +300,7 @@ func (s *Store) Changed(ctx context.Context, origin uint64, known []backlog.Stre
 		rows, err := snap.readStreams(ctx, names)
 		changed = nil
 		for i := range rows {
-			rows[i].bounds = s.bounds(rows[i].name.Channel)
+			rows[i].bounds = s.streamBounds(rows[i].name)
 			if state := rows[i].state(); state.ChangedFrom(&known[i]) {
 				changed = append(changed, i)
 			}

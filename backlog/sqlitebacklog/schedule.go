@@ -96,7 +96,7 @@ func (s schedule) due() int64 { return min(s.trimAt, s.removeAt) }
 
 // scheduleOf mirrors pgbacklog's SQL function _cleanup_schedule.
 func (j *janitor) scheduleOf(c *candidate) schedule {
-	bounds := j.store.bounds(c.name.Channel)
+	bounds := j.store.streamBounds(c.name)
 	s := schedule{trimAt: never, removeAt: never, maxHead: c.floor + min(clampToInt64(bounds.Backlog), math.MaxInt64-c.floor)}
 	empty := c.floor == c.head
 	switch {

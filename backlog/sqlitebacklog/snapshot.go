@@ -329,7 +329,7 @@ func (s *Store) applyBounds(ctx context.Context, snap *snapshot, rows []epochRow
 		if !row.exists {
 			continue
 		}
-		row.bounds = s.bounds(row.name.Channel)
+		row.bounds = s.streamBounds(row.name)
 		base := max(row.floor, row.head-clampToInt64(row.bounds.Backlog))
 		if age := row.bounds.RetentionAge; age > 0 && base < row.head {
 			batch.add(row, row.id, base, s.clock.cutoff(age))

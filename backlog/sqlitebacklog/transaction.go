@@ -152,6 +152,7 @@ func (t *transaction) appendFrame(row *streamRow, p *publication) {
 		t.newKeys = append(t.newKeys, p.keyHash)
 	}
 	t.announce(backlog.AnnounceFrame, row, p, created)
+	t.copyToFeed(row, &p.Publication)
 	if p.Seal {
 		t.seal(row)
 	}
@@ -277,6 +278,7 @@ func (t *transaction) applyClose(ctx context.Context, c *closeRequest) (rejectio
 	row.close(t.now)
 	c.outcome = backlog.CloseOutcome{Last: last}
 	t.announceEnd(backlog.AnnounceClosed, row)
+	t.markFeed(row, backlog.EventSourceClosed)
 	return nil, nil
 }
 
@@ -299,6 +301,7 @@ func (t *transaction) seal(row *streamRow) {
 	row.sealed, row.fullUpdate = true, true
 	row.touch(t.now)
 	t.announceEnd(backlog.AnnounceSealed, row)
+	t.markFeed(row, backlog.EventSourceSealed)
 }
 
 // announceEnd queues an announcement of a close or seal at the stream's head.
@@ -317,6 +320,11 @@ func (t *transaction) loadRow(ctx context.Context, name backlog.StreamName) (*st
 	row, err := readRow(ctx, t.conn, name)
 	if err != nil {
 		return nil, err
+	}
+	if t.store.feedBacklog(name.Channel) != nil {
+		if row.feed, err = t.loadRow(ctx, backlog.Feed(name.Channel)); err != nil {
+			return nil, err
+		}
 	}
 	t.rows[name] = row
 	t.orderedRows = append(t.orderedRows, row)
@@ -390,7 +398,7 @@ func (t *transaction) trim(ctx context.Context) error {
 		if !row.changed || row.initialHead/trimEvery == row.head/trimEvery {
 			continue
 		}
-		if uint64(row.head-row.floor) <= t.store.bounds(row.name.Channel).Backlog {
+		if uint64(row.head-row.floor) <= t.store.streamBounds(row.name).Backlog {
 			continue
 		}
 		if _, err := t.store.trim(ctx, t.conn, row.name.Channel, row.name.Scope); err != nil {
@@ -404,6 +412,7 @@ func (t *transaction) trim(ctx context.Context) error {
 type streamRow struct {
 	name   backlog.StreamName
 	exists bool
+	feed   *streamRow // the feed of the stream's channel, or nil
 
 	streamID, epoch, previousEpoch int64
 	head, headOrigin               int64

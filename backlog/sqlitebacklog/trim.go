@@ -3,6 +3,8 @@ package sqlitebacklog
 import (
 	"context"
 	"database/sql"
+
+	"github.com/fanfare-io/fanfare/backlog"
 )
 
 // trimBudget is the number of frames and bytes that a transaction may still delete.
@@ -78,7 +80,7 @@ func (t *trimmer) trim(ctx context.Context, channel, scope string) (deleted int6
 	if err != nil || !found || t.floor >= t.head {
 		return 0, err
 	}
-	limit, err := t.lastUnreplayable(ctx, channel)
+	limit, err := t.lastUnreplayable(ctx, backlog.StreamName{Channel: channel, Scope: scope})
 	if err != nil || limit <= t.floor {
 		return 0, err
 	}
@@ -96,11 +98,11 @@ func (t *trimmer) read(ctx context.Context, channel, scope string) (found bool, 
 }
 
 // lastUnreplayable returns the highest sequence that new subscriptions cannot replay.
-func (t *trimmer) lastUnreplayable(ctx context.Context, channel string) (int64, error) {
+func (t *trimmer) lastUnreplayable(ctx context.Context, name backlog.StreamName) (int64, error) {
 	if t.closedAt.Valid && t.closedAt.Int64 < t.store.clock.cutoff(durationFromMicros(t.grace)) {
 		return t.head, nil
 	}
-	bounds := t.store.bounds(channel)
+	bounds := t.store.streamBounds(name)
 	limit := max(t.floor, t.head-clampToInt64(bounds.Backlog))
 	if bounds.RetentionAge == 0 {
 		return limit, nil

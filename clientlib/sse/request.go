@@ -97,7 +97,7 @@ func parseRequest(r *http.Request, maxStreams int, extra []string) (streamReques
 	if req.streams, err = parseStreams(r.URL.EscapedPath(), query, maxStreams); err != nil {
 		return streamRequest{}, err
 	}
-	if req.json, err = wantsJSON(query, len(req.streams)); err != nil {
+	if req.json, err = wantsJSON(query, req.streams); err != nil {
 		return streamRequest{}, err
 	}
 	if req.heartbeatEvents, err = wantsHeartbeatEvents(query); err != nil {
@@ -237,15 +237,18 @@ func checkName(field, name string) error {
 	return nil
 }
 
-func wantsJSON(query url.Values, streamCount int) (bool, error) {
+func wantsJSON(query url.Values, streams []clientlib.Stream) (bool, error) {
 	text, err := singleValue(query, "format")
 	switch {
 	case err != nil:
 		return false, err
 	case text == "json":
 		return true, nil
-	case text == "" || text == "plain" && streamCount == 1:
-		return streamCount > 1, nil
+	case text == "":
+		// The plain format has no headers, so it would hide the source of a feed's frames.
+		return len(streams) > 1 || streams[0].Channel == feedChannel, nil
+	case text == "plain" && len(streams) == 1:
+		return false, nil
 	default:
 		return false, badField("format", `%.32q is invalid; use "json" or, for a single stream, "plain"`, text)
 	}

@@ -23,19 +23,27 @@ language sql immutable as $$
   select p_old_head / 64 <> p_new_head / 64
 $$;
 
+-- Returns the backlog of a channel's feed, or null if the feed is disabled.
+create or replace function _feed_backlog(p_channel text) returns bigint
+language sql stable begin atomic
+  select p.feed_backlog from policies p where p.channel = p_channel and not p.prefix;
+end;
+
 -- Returns a channel's effective policy. Each field comes from the most specific policy
 -- that sets it: the exact channel, the longest prefix, then the built-in default. A null
--- retention_age means unlimited. No prefix matches a reserved channel.
+-- retention_age means unlimited. No prefix matches a reserved channel. p_scope matters only
+-- for a feed, whose backlog is set by the policy of the channel that it copies.
 --
 -- The function does one primary key lookup per distinct prefix length, because scanning all
 -- policies for every stream would dominate large reads.
 --
 -- BEGIN ATOMIC resolves table names at creation, so the function works under any
 -- search_path without a SET clause and can be inlined.
-create or replace function _policy(p_channel text)
+create or replace function _policy(p_channel text, p_scope text default null)
 returns table (backlog bigint, retention_age interval, stream_retention interval)
 language sql stable begin atomic
-  select coalesce((array_agg(p.backlog order by p.prefix, octet_length(p.channel) desc)
+  select coalesce(case when p_channel = 'fanfare.feed' then _feed_backlog(p_scope) end,
+                  (array_agg(p.backlog order by p.prefix, octet_length(p.channel) desc)
                    filter (where p.backlog is not null))[1], 1000),
          nullif((array_agg(p.retention_age order by p.prefix, octet_length(p.channel) desc)
                  filter (where p.retention_age is not null))[1], '0'),
@@ -108,7 +116,7 @@ begin
   select * into s from streams where channel = p_channel and scope = p_scope
    order by generation desc limit 1 for no key update;
   if not found or s.floor >= s.head then return 0; end if;
-  select * into strict p from _policy(p_channel);
+  select * into strict p from _policy(p_channel, p_scope);
   select * into v_settings from settings;
   if not found then perform _raise_needs_repair(); end if;
   v_keep_from := _earliest_recent_tx_start(p_channel, p_scope, v_now - v_settings.grace);
@@ -171,7 +179,7 @@ end $$;
 -- p_reset, which may be null, and then stores the limits that are not null. A policy that is left
 -- without limits is removed. Returns whether anything changed.
 create or replace function _set_policy(p_channel text, p_prefix boolean, p_backlog bigint, p_retention_age interval,
-  p_stream_retention interval, p_reset text[], p_lock_timeout_ms int) returns boolean
+  p_stream_retention interval, p_feed_backlog bigint, p_reset text[], p_lock_timeout_ms int) returns boolean
 language plpgsql volatile security definer set search_path from current as $$
 declare
   c_max_policies constant int := 1000;
@@ -185,23 +193,26 @@ begin
   if 'backlog' = any (p_reset) then v_old.backlog := null; end if;
   if 'retention_age' = any (p_reset) then v_old.retention_age := null; end if;
   if 'stream_retention' = any (p_reset) then v_old.stream_retention := null; end if;
+  if ('feed_backlog' = any (p_reset)) is not true then
+    p_feed_backlog := coalesce(p_feed_backlog, v_old.feed_backlog);
+  end if;
   p_backlog := coalesce(p_backlog, v_old.backlog);
   p_retention_age := coalesce(p_retention_age, v_old.retention_age);
   p_stream_retention := coalesce(p_stream_retention, v_old.stream_retention);
-  if num_nonnulls(p_backlog, p_retention_age, p_stream_retention) = 0 then
+  if num_nonnulls(p_backlog, p_retention_age, p_stream_retention, p_feed_backlog) = 0 then
     delete from policies p where p.channel = p_channel and p.prefix = p_prefix;
     if not found then return false; end if;
   else
     -- Normalize intervals to seconds, since days and months vary in length.
-    insert into policies as p (channel, prefix, backlog, retention_age, stream_retention)
+    insert into policies as p (channel, prefix, backlog, retention_age, stream_retention, feed_backlog)
     values (p_channel, p_prefix, p_backlog,
             make_interval(secs => extract(epoch from p_retention_age)::double precision),
-            make_interval(secs => extract(epoch from p_stream_retention)::double precision))
+            make_interval(secs => extract(epoch from p_stream_retention)::double precision), p_feed_backlog)
     on conflict (channel, prefix) do update
       set backlog = excluded.backlog, retention_age = excluded.retention_age,
-          stream_retention = excluded.stream_retention
-      where (p.backlog, p.retention_age, p.stream_retention)
-        is distinct from (excluded.backlog, excluded.retention_age, excluded.stream_retention);
+          stream_retention = excluded.stream_retention, feed_backlog = excluded.feed_backlog
+      where (p.backlog, p.retention_age, p.stream_retention, p.feed_backlog)
+        is distinct from (excluded.backlog, excluded.retention_age, excluded.stream_retention, excluded.feed_backlog);
     if not found then return false; end if;
     if (select count(*) from policies) > c_max_policies then
       raise exception using errcode = 'FN005',
@@ -209,6 +220,11 @@ begin
     end if;
   end if;
   perform _request_rescan(p_channel, p_prefix);
+  if p_feed_backlog < v_old.feed_backlog then
+    perform _request_rescan('fanfare.feed', false);
+  elsif p_feed_backlog is null and v_old.feed_backlog is not null then
+    perform _queue_feed_close(p_channel);
+  end if;
   perform _announce(array['H'], _server_origin()); -- 'H' tells replicas to reread their streams
   return true;
 end $$;
@@ -225,7 +241,7 @@ select s.channel, s.scope, s.stream_id, s.epoch, s.head, s.head_origin, s.floor,
                    where f.stream_id = s.stream_id and f.sequence = b.base) end as base_origin,
        s.sealed, s.generation
   from streams s
-  cross join lateral _policy(s.channel) p
+  cross join lateral _policy(s.channel, s.scope) p
   cross join lateral (
     select case
       when p.retention_age is null then greatest(s.floor, s.head - p.backlog)

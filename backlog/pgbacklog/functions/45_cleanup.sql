@@ -27,7 +27,7 @@ language sql stable as $$
               when s.head - p.backlog > s.floor then 9223372036854775807
               else s.floor + least(p.backlog, 9223372036854775807 - s.floor)
          end
-    from _policy(s.channel) p,
+    from _policy(s.channel, s.scope) p,
          (select coalesce(min(f.created), s.created) as created from channel_frames f
            where f.stream_id = s.stream_id and f.sequence = least(s.floor, s.head - 1) + 1) oldest
 $$;

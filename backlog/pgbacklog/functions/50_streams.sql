@@ -144,7 +144,7 @@ begin
       select s.stream_id, s.channel, s.scope, s.epoch, s.head, s.head_origin, s.floor, s.floor_origin, s.created, p_now
         from unnest(array[p_old[n]]) s;
     elsif _trim_is_due(p_old[n].head, p_new[n].head) then
-      perform _trim(p_new[n].channel, p_new[n].scope) from _policy(p_new[n].channel) p
+      perform _trim(p_new[n].channel, p_new[n].scope) from _policy(p_new[n].channel, p_new[n].scope) p
         where p_new[n].head - p.backlog > p_new[n].floor or p.retention_age is not null;
     end if;
   end loop;
@@ -328,6 +328,7 @@ begin
     s.sealed := true;
     perform _save_streams(array[v_locked.r], array[s], array[v_locked.row_tid], array[true], clock_timestamp());
     perform _announce(array[_seal_entry(s)], _server_origin());
+    perform _mark_feed(s, 'fanfare.source_sealed');
   end if;
   epoch := s.epoch # s.head_origin;
   sequence := s.head;
@@ -341,15 +342,22 @@ language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
 declare
   v_locked record;
-  s        streams;
-  v_now    timestamptz;
 begin
   perform _pin_settings(p_lock_timeout_ms);
   v_locked := _lock_and_flush(p_channel, p_scope, p_lock_timeout_ms);
-  s := v_locked.r;
+  select * into outcome, epoch, sequence from _close_locked(v_locked.r, v_locked.row_tid, p_expected_epoch);
+end $$;
+
+-- Like _close, for the results of _lock_stream.
+create or replace function _close_locked(s streams, p_tid tid, p_expected_epoch bigint,
+  out outcome text, out epoch bigint, out sequence bigint)
+language plpgsql volatile as $$
+declare
+  v_now timestamptz;
+begin
   if _is_unused(s) then
     -- The row was inserted only to wait for any transaction that is creating the stream.
-    delete from streams t where t.ctid = v_locked.row_tid;
+    delete from streams t where t.ctid = p_tid;
     outcome := 'already_closed';
     epoch := 0;
     sequence := 0;
@@ -366,8 +374,9 @@ begin
     v_now := clock_timestamp();
     update streams t set closed = true, sealed = false, ever_closed = true, closed_at = v_now, updated = v_now,
                          cleanup_at = least(t.cleanup_at, v_now)
-     where t.ctid = v_locked.row_tid;
-    perform _announce(array[concat_ws(E'\t', 'C', p_channel, p_scope, s.epoch, s.head, s.head_origin)],
+     where t.ctid = p_tid;
+    perform _announce(array[concat_ws(E'\t', 'C', s.channel, s.scope, s.epoch, s.head, s.head_origin)],
                       _server_origin());
+    perform _mark_feed(s, 'fanfare.source_closed');
   end if;
 end $$;

@@ -102,6 +102,10 @@ begin
       from generate_subscripts(status, 1) i where status[i] = 'stored' and p_key[i] is not null;
   end if;
   v_ignored := _save_streams(v_locked.rows, v_rows, v_locked.tids, r.changed, v_now);
+  if exists (select from policies p where p.channel = any (p_channel) and p.feed_backlog is not null) then
+    v_ignored := _copy_to_feeds(status, p_channel, p_scope, epoch, sequence, p_payload, p_content_type, p_event_type,
+                                p_headers, p_by_pointer, p_seal);
+  end if;
 
   -- A stored frame is announced with its content (_entry) if the content fits the size
   -- limit, and otherwise with a reference to its row (_pointer). A limit of -1 forces a
@@ -243,6 +247,7 @@ begin
       return;
     end if;
 
+    exit fast_path when exists (select from policies p where p.channel = p_channel and p.feed_backlog is not null);
     status := 'stored';
     epoch := s.epoch # v_origin;
     sequence := s.head + 1;

@@ -305,51 +305,63 @@ begin
   end if;
 end $$;
 
-create or replace function _check_policy_name(p_channel text, p_prefix boolean) returns void
+-- A presence channel is accepted only if p_allow_presence is true.
+create or replace function _check_policy_name(p_channel text, p_prefix boolean, p_allow_presence boolean) returns void
 language plpgsql immutable as $$
 begin
   if p_prefix is null then
     raise exception using errcode = '22023', message = 'fanfare: prefix must not be null';
+  end if;
+  if p_allow_presence and not p_prefix and starts_with(p_channel collate "C", 'fanfare.presence.') then
+    p_channel := substr(p_channel, length('fanfare.presence.') + 1);
   end if;
   perform _check_text('channel', p_channel, case when p_prefix then 0 else 1 end, 255);
 end $$;
 
 -- Changes the retention policy of a channel or channel prefix. backlog and retention_age limit
 -- replay. stream_retention is how long a stream is kept once it is closed, sealed, or empty and
--- idle. A null limit stays unchanged.
+-- idle. feed_backlog enables the channel's feed and limits its replay. A null limit stays unchanged.
 --
 -- Errors: 22023 invalid argument, FN005 too many policies.
 create or replace function set_policy(channel text, prefix boolean default false, backlog bigint default null,
-  retention_age interval default null, stream_retention interval default null) returns void
+  retention_age interval default null, stream_retention interval default null,
+  feed_backlog bigint default null) returns void
 language plpgsql volatile security definer set search_path from current as $$
 begin
-  perform _check_policy_name(channel, prefix);
-  if num_nonnulls(backlog, retention_age, stream_retention) = 0 then
+  perform _check_policy_name(channel, prefix, num_nonnulls(backlog, retention_age, stream_retention) = 0);
+  if num_nonnulls(backlog, retention_age, stream_retention, feed_backlog) = 0 then
     raise exception using errcode = '22023',
-      message = 'fanfare: at least one of backlog, retention_age and stream_retention is required',
+      message = 'fanfare: at least one of backlog, retention_age, stream_retention and feed_backlog is required',
       hint = 'To clear a limit or remove a policy, call reset_policy.';
   end if;
   if backlog < 0 then
     raise exception using errcode = '22023', message = 'fanfare: backlog must not be negative';
+  end if;
+  if feed_backlog < 0 then
+    raise exception using errcode = '22023', message = 'fanfare: feed_backlog must not be negative';
+  elsif feed_backlog is not null and prefix then
+    raise exception using errcode = '22023',
+      message = 'fanfare: feed_backlog must be set on an exact channel, not on a prefix';
   end if;
   perform _check_age('retention_age', retention_age);
   perform _check_age('stream_retention', stream_retention);
   if extract(epoch from stream_retention) = 0 then
     raise exception using errcode = '22023', message = 'fanfare: stream_retention must not be 0';
   end if;
-  perform _set_policy(channel collate "C", prefix, backlog, retention_age, stream_retention, null, null);
+  perform _set_policy(channel collate "C", prefix, backlog, retention_age, stream_retention, feed_backlog, null, null);
 end $$;
 
 -- Clears the named limits of a policy, so that they are inherited again. A policy without
 -- limits is removed. Error: 22023 invalid argument.
 create or replace function reset_policy(channel text, prefix boolean default false,
-  fields text[] default '{backlog,retention_age,stream_retention}') returns void
+  fields text[] default '{backlog,retention_age,stream_retention,feed_backlog}') returns void
 language plpgsql volatile security definer set search_path from current as $$
 begin
-  perform _check_policy_name(channel, prefix);
-  if (cardinality(fields) > 0 and fields collate "C" <@ '{backlog,retention_age,stream_retention}') is not true then
+  perform _check_policy_name(channel, prefix, true);
+  if (cardinality(fields) > 0
+      and fields collate "C" <@ '{backlog,retention_age,stream_retention,feed_backlog}') is not true then
     raise exception using errcode = '22023',
-      message = 'fanfare: fields must list one or more of backlog, retention_age and stream_retention';
+      message = 'fanfare: fields must list one or more of backlog, retention_age, stream_retention and feed_backlog';
   end if;
-  perform _set_policy(channel collate "C", prefix, null, null, null, fields, null);
+  perform _set_policy(channel collate "C", prefix, null, null, null, null, fields, null);
 end $$;

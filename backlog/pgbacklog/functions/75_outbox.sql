@@ -180,10 +180,15 @@ end $$;
 -- batch to finish, so the limit is the same as for a batch of those publishes.
 create or replace function _outbox_batch_rows() returns int language sql immutable as $$ select 512 $$;
 
--- Moves an outbox row to dead_letters.
+-- Moves an outbox row to dead_letters. For a feed's copy it raises an error instead, so that
+-- the row is retried: the feed's readers could not tell that a frame was missing.
 create or replace function _dead_letter(p_id bigint, p_reason text) returns void
 language plpgsql volatile as $$
 begin
+  if exists (select from outbox where id = p_id and channel = 'fanfare.feed') then
+    raise exception using errcode = 'XX000',
+      message = format('fanfare: cannot append outbox row %s to its feed: %s', p_id, p_reason);
+  end if;
   with o as (delete from outbox where id = p_id returning *)
   insert into dead_letters (created, rejected, reason, by_pointer, seal, channel, scope, content_type,
                             event_type, headers, payload)
@@ -213,7 +218,9 @@ begin
     select array_agg(o.id) as id, array_agg(o.channel) as channel, array_agg(o.scope) as scope,
            array_agg(o.payload) as payload, array_agg(o.content_type) as content_type,
            array_agg(o.event_type) as event_type, array_agg(nullif(o.headers, '{}')::text) as headers,
-           array_agg(o.by_pointer) as by_pointer, array_agg(o.seal) as seal
+           array_agg(o.by_pointer) as by_pointer, array_agg(o.seal) as seal,
+           array_agg(o.scope) filter (where o.channel = 'fanfare.feed') as feeds,
+           min(o.id) filter (where o.channel = 'fanfare.feed' and o.seal) as feed_close
       into b
       from (select *, sum(octet_length(payload)) over (order by id rows unbounded preceding)
                       - octet_length(payload) as preceding_bytes
@@ -221,6 +228,18 @@ begin
      where o.preceding_bytes < 1048576;
     last_id := coalesce(b.id[cardinality(b.id)], p_ids[cardinality(p_ids)]);
     if b.id is null then return; end if;
+    -- A feed's close is handled on its own, after the rows before it.
+    if b.feed_close = b.id[1] then
+      last_id := b.feed_close;
+      perform _close_feed(last_id, b.scope[1], p_lock_timeout_ms);
+      return;
+    elsif b.feed_close is not null then
+      p_ids := b.id[1 : array_position(b.id, b.feed_close) - 1];
+      continue;
+    end if;
+    if b.feeds is not null then
+      continue when _discard_late_copies(b.id, b.feeds);
+    end if;
     begin
       v_status := (_publish(p_mode, p_lock_timeout_ms,
         b.channel, b.scope, b.payload, b.content_type, b.event_type, b.headers,
@@ -369,7 +388,8 @@ end $$;
 
 -- Runs one round of the sequencer. The call must be the only statement in a READ COMMITTED
 -- transaction. Unless the returned state is 'more' or 'busy', the function asks senders to
--- notify for the next p_notify_ms milliseconds. Pass 0 if the caller is not listening.
+-- notify for the next p_notify_ms milliseconds. Pass 0 if the caller is not listening. If
+-- another replica is running a round, the function waits for it only if p_wait is true.
 --
 -- state tells the caller when to run the next round:
 --   'more'     at once, because rows remain
@@ -384,7 +404,8 @@ end $$;
 --   - Its ID is at least cursor.next.
 --   - Its transaction is not visible in cursor.snapshot.
 --   - Its ID is at least its stream's entry in cursor.locked.
-create or replace function _sequence(inout cursor jsonb, p_notify_ms bigint, p_lock_timeout_ms int, out state text)
+create or replace function _sequence(inout cursor jsonb, p_notify_ms bigint, p_lock_timeout_ms int,
+  p_wait boolean default false, out state text)
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off
   set plan_cache_mode = force_generic_plan as $$
@@ -398,8 +419,12 @@ declare
   v_ignored     text;
 begin
   state := 'idle';
-  if not _try_lock('sequencer_lock') then return; end if;
   v_ignored := set_config('lock_timeout', p_lock_timeout_ms::text, true);
+  if p_wait then
+    lock table sequencer_lock in share update exclusive mode;
+  elsif not _try_lock('sequencer_lock') then
+    return;
+  end if;
   lock table outbox in access share mode; -- wait for any database restore to finish
   v_origin := _server_origin();
   if (cursor->'origin')::bigint is distinct from v_origin then
@@ -432,6 +457,7 @@ begin
       state := 'more';
       v_next := least(v_result.last_id + 1, v_scan.first_postponed);
     end if;
+    if current_setting('fanfare.feed_load', true) <> '' then state := 'more'; end if; -- this round queued copies
   end if;
   if p_notify_ms > 0 then v_ignored := _request_wake(state = 'idle', p_notify_ms); end if;
   if state = 'idle' and (not v_may_idle or v_scan.locked <> '{}') then state := 'waiting'; end if;

@@ -26,14 +26,16 @@ create table settings (
 -- Retention policies by channel or channel prefix, written by set_policy. Null fields are
 -- inherited; see _policy. The policy with an empty prefix is the default for all channels.
 create table policies (
-  channel          text     collate "C" not null check (octet_length(channel) <= 255),
+  channel          text     collate "C" not null check (octet_length(channel) <= 272), -- 255 + "fanfare.presence."
   prefix           boolean  not null,
   backlog          bigint   check (backlog >= 0),
   retention_age    interval check (retention_age >= '0'), -- 0 means unlimited
   stream_retention interval check (stream_retention > '0'),
+  feed_backlog     bigint   check (feed_backlog >= 0), -- null unless the channel has a feed
   primary key (channel, prefix),
   check (prefix or channel <> ''),
-  check (num_nonnulls(backlog, retention_age, stream_retention) > 0)
+  check (num_nonnulls(backlog, retention_age, stream_retention, feed_backlog) > 0),
+  check (not prefix or feed_backlog is null)
 ) with (fillfactor = 10); -- sparse pages make the planner prefer the index
 
 -- HMAC keys that sign announcements (NOTIFY payloads). Without a signature, any role
@@ -211,9 +213,9 @@ create unique index tasks_unique_key on tasks (channel, group_name, unique_key)
   where unique_key is not null and finished is null;
 create index tasks_finished on tasks (state, finished) where state in ('completed', 'dead', 'canceled');
 
--- The outbox holds frames from fanfare.send until they are moved into their streams. The
--- id column uses "cache 1" so that IDs follow the order of calls across sessions. With a
--- larger cache, each session would reserve its own range of IDs.
+-- The outbox holds frames from fanfare.send, and copies for feeds, until they are moved into
+-- their streams. The id column uses "cache 1" so that IDs follow the order of calls across
+-- sessions. With a larger cache, each session would reserve its own range of IDs.
 --
 -- Truncation by VACUUM is off because its exclusive lock would block senders.
 create table outbox (
@@ -221,7 +223,7 @@ create table outbox (
   xid          xid8    not null default pg_current_xact_id(), -- the sender's top-level transaction
   created      timestamptz not null default clock_timestamp(),
   by_pointer   boolean not null, -- if true, NOTIFY carries a reference instead of the payload
-  seal         boolean not null default false,
+  seal         boolean not null default false, -- for a feed: the row is not a frame, and closes the feed
   channel      text    collate "C" not null,
   scope        text    collate "C" not null,
   content_type text    collate "C" not null,

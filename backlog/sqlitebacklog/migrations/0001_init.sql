@@ -26,6 +26,7 @@ create table policies (
   backlog          integer check (backlog >= 0),
   retention_age    integer check (retention_age >= 0), -- 0 means no age limit
   stream_retention integer check (stream_retention > 0),
+  feed_backlog     integer check (feed_backlog >= 0), -- null unless the channel has a feed; never inherited
   primary key (channel, prefix),
   check (channel <> '' or prefix = 1)
 ) strict, without rowid;

@@ -34,13 +34,14 @@ from .events import (
     Status,
     Subscribed,
 )
-from .frames import Frame, FrameInput, Position, Published, Start
+from .frames import FEED_CHANNEL, Frame, FrameInput, Position, Published, Source, Start
 from .streams import Page, StreamState
 from .tasks import Enqueued, PermanentFailure, RetryAfter, Task
 
 __version__ = "0.1.0"
 
 __all__ = [
+    "FEED_CHANNEL",
     "CaughtUp",
     "Client",
     "Closed",
@@ -63,6 +64,7 @@ __all__ = [
     "Published",
     "Publisher",
     "RetryAfter",
+    "Source",
     "Start",
     "Status",
     "StreamNotFound",

@@ -12,6 +12,9 @@ from .v1 import fanfare_pb2 as pb
 
 Payload = Union[bytes, bytearray, memoryview, str]
 
+FEED_CHANNEL = "fanfare.feed"
+"""The channel of the feeds. The scope is the name of the channel whose frames are copied."""
+
 _POSITION = re.compile(r"(0|[1-9][0-9]{0,18})-(0|[1-9][0-9]{0,18})", re.ASCII)
 
 
@@ -81,6 +84,18 @@ class Start:
 
 
 @dataclass(frozen=True)
+class Source:
+    """The scope and position at which a feed's frame was published.
+
+    For a marker frame, whose event type is "fanfare.source_sealed" or
+    "fanfare.source_closed", ``position`` is the stream's final position.
+    """
+
+    scope: str
+    position: Position
+
+
+@dataclass(frozen=True)
 class Frame:
     """A delivered frame.
 
@@ -96,6 +111,12 @@ class Frame:
     headers: Mapping[str, str]
     created: datetime.datetime
     ephemeral: bool
+
+    @property
+    def source(self) -> Optional[Source]:
+        """Where a feed's frame was published, or None for frames of other streams."""
+        position = self.headers.get("fanfare.position")
+        return None if position is None else Source(self.headers["fanfare.scope"], Position.parse(position))
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,19 @@ import { GapReason as WireGapReason } from './gen/fanfare/v1/fanfare_pb.js';
 import type { Frame as WireFrame, Gap as WireGap, Position as WirePosition, Subscribed as WireSubscribed } from './gen/fanfare/v1/fanfare_pb.js';
 import { Position } from './position.js';
 
+/** The channel of the feeds. The scope is the name of the channel whose frames are copied. */
+export const FEED_CHANNEL = 'fanfare.feed';
+
+/** Where a feed's frame was published. */
+export interface Source {
+  readonly scope: string;
+  /**
+   * The frame's position in that stream. For a marker frame, whose event type is
+   * `fanfare.source_sealed` or `fanfare.source_closed`, it is the stream's final position.
+   */
+  readonly position: Position;
+}
+
 /** The fields shared by durable and ephemeral frames. */
 export interface FrameContent {
   readonly type: 'frame';
@@ -18,6 +31,8 @@ export interface FrameContent {
   readonly headers: Readonly<Record<string, string>>;
   /** When the frame was stored (or published, if ephemeral), by the database's clock. */
   readonly created: Date;
+  /** Present only in the frames of a feed; see {@link FEED_CHANNEL}. */
+  readonly source?: Source;
 }
 
 /** A frame that is stored. */
@@ -132,6 +147,7 @@ export function positionFromProto(wire: WirePosition | undefined): Position {
 }
 
 export function frameFromProto(wire: WireFrame): Frame {
+  const sourcePosition = wire.headers['fanfare.position'];
   const content = {
     type: 'frame',
     payload: wire.payload,
@@ -139,6 +155,7 @@ export function frameFromProto(wire: WireFrame): Frame {
     eventType: wire.eventType,
     headers: wire.headers,
     created: wire.created === undefined ? new Date(0) : timestampDate(wire.created),
+    ...(sourcePosition !== undefined && { source: { scope: wire.headers['fanfare.scope'] ?? '', position: Position.parse(sourcePosition) } }),
   } as const;
   return wire.ephemeral
     ? { ...content, ephemeral: true, position: undefined }

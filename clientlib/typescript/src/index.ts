@@ -6,7 +6,8 @@
 export type { TokenSource } from './auth.js';
 export { Client, type ClientOptions } from './client.js';
 export { FanfareError, GapError, type Code, type ErrorDetails, type Reason } from './errors.js';
-export type { CaughtUp, Closed, DurableFrame, EphemeralFrame, Event, Frame, FrameContent, Gap, GapReason, Interrupted, Status, Subscribed } from './events.js';
+export type { CaughtUp, Closed, DurableFrame, EphemeralFrame, Event, Frame, FrameContent, Gap, GapReason, Interrupted, Source, Status, Subscribed } from './events.js';
+export { FEED_CHANNEL } from './events.js';
 export { Position } from './position.js';
 export type { FrameInput, Published, PublishOptions } from './publish.js';
 export { Publisher } from './publisher.js';

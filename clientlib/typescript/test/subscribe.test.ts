@@ -4,8 +4,8 @@ import { getEventListeners } from 'node:events';
 import { test } from 'node:test';
 
 import { create } from '@bufbuild/protobuf';
-import { GapError, type Client, type Event, type Start, type Subscription } from '@fanfare/client';
-import { CloseStreamRequestSchema, GetStreamRequestSchema, type GetStreamResponse } from '@fanfare/client/protocol';
+import { FEED_CHANNEL, GapError, type Client, type Event, type Start, type Subscription } from '@fanfare/client';
+import { CloseStreamRequestSchema, GetStreamRequestSchema, SetPolicyRequestSchema, type GetStreamResponse } from '@fanfare/client/protocol';
 
 import { Proxy } from './proxy.js';
 import { call, newClient, Server, waitUntil } from './server.js';
@@ -360,4 +360,14 @@ test('a shared signal causes no warning and leaks no listener', async (t) => {
   assert.equal(getEventListeners(controller.signal, 'abort').length, 0);
   await new Promise((resolve) => setImmediate(resolve)); // warnings are emitted asynchronously
   assert.deepEqual(warnings, []);
+});
+
+test('the frames of a feed have a source', async (t) => {
+  const server = await Server.start(t);
+  await call(t, server, 'setPolicy', create(SetPolicyRequestSchema, { policy: { channel: 'c', feedBacklog: 10n } }));
+  const client = newClient(t, server.address);
+  const { position } = await client.publish({ ...stream, payload: 'x' });
+  const copy = await nextEvent(client.subscribe({ channel: FEED_CHANNEL, scope: 'c' }), 'frame');
+  assert.deepEqual(copy.source, { scope: 's', position });
+  assert.equal((await nextEvent(client.subscribe(stream), 'frame')).source, undefined);
 });

@@ -52,6 +52,7 @@ func TestStreamChaos(t *testing.T) {
 	c.printReport(run, results)
 	servicetest.Report(t, results)
 	c.checkCoverage(run)
+	c.checkFeeds(run)
 }
 
 // chaosSettings defaults to a short run with a fixed seed. If FANFARE_CHAOS_TIME is
@@ -132,6 +133,7 @@ func newChaosRun(t *testing.T, seed uint64, length time.Duration) *chaosRun {
 	c.followCtx, c.stopFollowing = context.WithCancel(ctx)
 	c.startReplicas()
 	t.Cleanup(c.stop)
+	c.enableFeeds()
 	c.startTraffic()
 	c.traffic.Go(c.sampleMemory)
 	return c

@@ -310,7 +310,13 @@ func (s *stream) placementForLocked(res StartResult, state backlog.StreamState) 
 func (s *stream) resolveStartsLocked(starts []*pendingStart, loaded backlog.Loaded, sessionID uint64, hooks *wakeHooks) {
 	tailIsBehind := s.isBehindLocked(loaded)
 	canDefer := tailIsBehind && !s.hub.disconnected.Load()
+	feedErr := loaded.CheckFeedEnabled()
 	for _, p := range starts {
+		if feedErr != nil && p.isNew && !p.sub.closed {
+			p.sub.err = feedErr
+			hooks.add(p.sub)
+			continue
+		}
 		res := ResolveStart(p.start, loaded)
 		if res.SequenceToLookUp != 0 {
 			// The load omits the frames that are already in the tail, so search the tail.

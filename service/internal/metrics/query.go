@@ -59,6 +59,8 @@ func (r *Registry) AddOutbox(store *pgbacklog.Store, logger *slog.Logger) *Query
 			s.gauge("fanfare_outbox_pending_frames", "Committed sends that are not yet published, as of the previous scrape.", float64(stats.Pending))
 			s.gauge("fanfare_outbox_lag_seconds", "Age of the oldest pending send, as of the previous scrape.", stats.Lag.Seconds())
 			s.gauge("fanfare_outbox_dead_letters", "Stored sends that could not be published, as of the previous scrape.", float64(stats.DeadLetters))
+			s.gauge("fanfare_feed_pending_frames", "Copies in the outbox that are not yet in their feeds, as of the previous scrape.", float64(stats.FeedPending))
+			s.gauge("fanfare_feed_lag_seconds", "Age of the oldest copy that is not yet in its feed, as of the previous scrape.", stats.FeedLag.Seconds())
 		}, err
 	})
 }

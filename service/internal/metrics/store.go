@@ -17,7 +17,10 @@ import (
 // publishes and tasks. Call it once, before [replica.Start].
 func (m *Server) InstrumentStore(store *replica.Store) {
 	if backend, ok := store.Backend.(*pgbacklog.Store); ok {
-		m.add(func(s sampleWriter) { s.writePoolStats(backend) })
+		m.add(func(s sampleWriter) {
+			s.writePoolStats(backend)
+			s.sample(prometheus.CounterValue, "fanfare_feed_wait_seconds_total", "Time for which write transactions waited for feeds to catch up.", backend.FeedWaitTime().Seconds())
+		})
 	}
 	if bus, ok := store.Bus.(*listener.Bus); ok {
 		m.add(func(s sampleWriter) { s.writeListenerStats(store.Listener.State(), bus.Stats()) })

@@ -37,6 +37,9 @@ If a channel's own policy does not set a limit, the channel inherits that limit.
 Fanfare looks first at the matching prefix policies (longest prefix first), then
 at the default policy, and finally uses a built-in value.
 
+A channel's own policy can also set feed-backlog, which enables the channel's
+feed: one stream with a copy of the durable frames of all its scopes.
+
 Without a subcommand, list all policies. Inherited limits are in parentheses.`,
 		Example: `  fanfare policy
   fanfare policy get chat/messages                               # effective limits
@@ -117,7 +120,8 @@ func printPolicies(out io.Writer, d term.Display, asJSON bool, response *fanfare
 		return nil
 	}
 	t := term.NewTable(out, d, term.Column{Title: "APPLIES TO"}, term.Column{Title: "CHANNEL"},
-		term.Column{Title: "BACKLOG", Numeric: true}, term.Column{Title: "RETENTION AGE", Numeric: true}, term.Column{Title: "STREAM RETENTION", Numeric: true})
+		term.Column{Title: "BACKLOG", Numeric: true}, term.Column{Title: "RETENTION AGE", Numeric: true}, term.Column{Title: "STREAM RETENTION", Numeric: true},
+		term.Column{Title: "FEED BACKLOG", Numeric: true})
 	t.Row(policyRow("built-in", "", backlog.Policy{
 		Backlog: &allPolicies.builtIn.Backlog, RetentionAge: &allPolicies.builtIn.RetentionAge, StreamRetention: &allPolicies.builtIn.StreamRetention,
 	}, allPolicies.builtIn)...)
@@ -135,7 +139,15 @@ func policyRow(kind, channel string, p backlog.Policy, b backlog.Bounds) []term.
 		limitCell(p.Backlog != nil, formatBacklog(b.Backlog)),
 		limitCell(p.RetentionAge != nil, formatRetentionAge(b.RetentionAge)),
 		limitCell(p.StreamRetention != nil, formatDuration(b.StreamRetention)),
+		feedCell(p.FeedBacklog),
 	}
+}
+
+func feedCell(frames *uint64) term.Cell {
+	if frames == nil {
+		return term.Cell{Text: keywordOff, Style: term.Dim}
+	}
+	return term.Cell{Text: formatBacklog(*frames)}
 }
 
 func limitCell(isSet bool, text string) term.Cell {
@@ -195,7 +207,7 @@ func (o *policyOptions) target(args []string) (policyTarget, error) {
 
 func checkPolicy(p backlog.Policy) error {
 	return usageErrorFromLimitError(p.Validate(), map[string]string{
-		"backlog": "backlog", "retention_age": "retention-age", "stream_retention": "stream-retention",
+		"backlog": "backlog", "retention_age": "retention-age", "stream_retention": "stream-retention", "feed_backlog": "feed-backlog",
 	})
 }
 
@@ -265,6 +277,9 @@ func (p *program) printPolicy(ctx context.Context, o *policyOptions, t policyTar
 		rows.Row(limitRow("backlog", formatLimit(policy.Backlog, formatBacklog), formatBacklog(b.Backlog), sources.backlog)...)
 		rows.Row(limitRow("retention-age", formatLimit(policy.RetentionAge, formatRetentionAge), formatRetentionAge(b.RetentionAge), sources.retentionAge)...)
 		rows.Row(limitRow("stream-retention", formatLimit(policy.StreamRetention, formatDuration), formatDuration(b.StreamRetention), sources.streamRetention)...)
+		if frames := policy.FeedBacklog; frames != nil {
+			rows.Row(limitRow("feed-backlog", formatBacklog(*frames), formatBacklog(*frames), &t)...)
+		}
 		return rows.Flush()
 	})
 }
@@ -286,15 +301,16 @@ func formatLimit[T uint64 | time.Duration](limit *T, format func(T) string) stri
 }
 
 // limitFlags are the limit flags of "policy set".
-type limitFlags struct{ backlog, retentionAge, streamRetention string }
+type limitFlags struct{ backlog, retentionAge, streamRetention, feedBacklog string }
 
 func (l *limitFlags) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
 	f.StringVar(&l.backlog, "backlog", "", "keep the newest `N` frames of each stream for replay; 0 keeps none, and \"inherit\" uses the inherited limit")
 	f.StringVar(&l.retentionAge, "retention-age", "", "delete frames older than `DURATION`, such as 90m or 7d; \"any\" means no age limit, and \"inherit\" uses the inherited limit")
 	f.StringVar(&l.streamRetention, "stream-retention", "", "keep a closed, sealed or empty stream for `DURATION`; \"inherit\" uses the inherited limit")
+	f.StringVar(&l.feedBacklog, "feed-backlog", "", "enable the channel's feed and keep its newest `N` frames for replay; \"off\" disables the feed and discards its frames")
 	// FANFARE_BACKLOG configures fanfare serve and must not leak into policies.
-	markCommandLineOnly(cmd, "backlog", "retention-age", "stream-retention")
+	markCommandLineOnly(cmd, "backlog", "retention-age", "stream-retention", "feed-backlog")
 }
 
 // parse returns the limits given by the flags, and an update mask that names them.
@@ -303,7 +319,7 @@ func (l *limitFlags) parse(cmd *cobra.Command, t policyTarget) (policy backlog.P
 	f := cmd.Flags()
 	if f.Changed("backlog") {
 		mask = append(mask, backlog.FieldBacklog)
-		if policy.Backlog, err = parseBacklog(l.backlog); err != nil {
+		if policy.Backlog, err = parseBacklog("backlog", l.backlog, keywordInherit); err != nil {
 			return policy, nil, err
 		}
 	}
@@ -323,8 +339,14 @@ func (l *limitFlags) parse(cmd *cobra.Command, t policyTarget) (policy backlog.P
 			return policy, nil, err
 		}
 	}
+	if f.Changed("feed-backlog") {
+		mask = append(mask, backlog.FieldFeedBacklog)
+		if policy.FeedBacklog, err = parseBacklog("feed-backlog", l.feedBacklog, keywordOff); err != nil {
+			return policy, nil, err
+		}
+	}
 	if len(mask) == 0 {
-		return policy, nil, usagef("at least one of --backlog, --retention-age and --stream-retention is required")
+		return policy, nil, usagef("at least one of --backlog, --retention-age, --stream-retention and --feed-backlog is required")
 	}
 	return policy, mask, checkPolicy(policy)
 }
@@ -344,6 +366,7 @@ deleted soon afterward, and raising a limit does not restore them.`,
 		Example: `  fanfare policy set chat/messages --backlog 5000
   fanfare policy set chat/messages --retention-age 7d            # the backlog stays 5000
   fanfare policy set chat/messages --backlog inherit
+  fanfare policy set chat/messages --feed-backlog 100000
   fanfare policy set audit/ --prefix --backlog 1000000 --retention-age any --stream-retention 365d
   fanfare policy set --default --retention-age 24h`,
 		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
@@ -369,8 +392,8 @@ func (p *program) policyRemoveCommand() *cobra.Command {
 		Use:   "remove CHANNEL",
 		Short: "Remove a policy",
 		Long: `Remove a policy and show the limits that are now inherited. Removing the default
-policy restores the built-in limits. Removing a policy that does not exist is not
-an error.`,
+policy restores the built-in limits. Removing a channel's policy disables its feed.
+Removing a policy that does not exist is not an error.`,
 		Example: `  fanfare policy remove chat/messages
   fanfare policy remove metrics/ --prefix
   fanfare policy remove --default`,
@@ -487,21 +510,22 @@ func newSourcesJSON(s limitSources) *sourcesJSON {
 const (
 	keywordInherit = "inherit"
 	keywordAny     = "any"
+	keywordOff     = "off"
 )
 
 const day = 24 * time.Hour
 
-// parseBacklog parses --backlog. It returns nil for "inherit".
-func parseBacklog(text string) (*uint64, error) {
-	if text == keywordInherit {
+// parseBacklog parses a flag that holds a number of frames. It returns nil for unsetKeyword.
+func parseBacklog(flag, text, unsetKeyword string) (*uint64, error) {
+	if text == unsetKeyword {
 		return nil, nil
 	}
 	n, err := strconv.ParseUint(text, 10, 64)
 	if errors.Is(err, strconv.ErrRange) {
-		return nil, usagef("--backlog must be below 2^63")
+		return nil, usagef("--%s must be below 2^63", flag)
 	}
 	if err != nil {
-		return nil, usagef("--backlog must be a number of frames or %q, got %q", keywordInherit, text)
+		return nil, usagef("--%s must be a number of frames or %q, got %q", flag, unsetKeyword, text)
 	}
 	return &n, nil
 }
@@ -578,6 +602,7 @@ func decodePolicy(p *fanfarev1.Policy) backlog.Policy {
 		Backlog:         p.Backlog,
 		RetentionAge:    decodeDuration(p.GetRetentionAge()),
 		StreamRetention: decodeDuration(p.GetStreamRetention()),
+		FeedBacklog:     p.FeedBacklog,
 	}
 }
 
@@ -612,6 +637,7 @@ type (
 		Backlog         *uint64  `json:"backlog"`
 		RetentionAge    *float64 `json:"retention_age_seconds"`
 		StreamRetention *float64 `json:"stream_retention_seconds"`
+		FeedBacklog     *uint64  `json:"feed_backlog,omitempty"`
 	}
 	effectiveJSON struct {
 		Backlog         uint64  `json:"backlog"`
@@ -635,7 +661,7 @@ func newPolicyJSON(p backlog.Policy, b backlog.Bounds) policyJSON {
 	return policyJSON{
 		Channel:        p.Channel,
 		Prefix:         p.Prefix,
-		configuredJSON: configuredJSON{p.Backlog, optionalSeconds(p.RetentionAge), optionalSeconds(p.StreamRetention)},
+		configuredJSON: configuredJSON{p.Backlog, optionalSeconds(p.RetentionAge), optionalSeconds(p.StreamRetention), p.FeedBacklog},
 		Effective:      effectiveJSON{b.Backlog, b.RetentionAge.Seconds(), b.StreamRetention.Seconds()},
 	}
 }

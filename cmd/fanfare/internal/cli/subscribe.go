@@ -17,6 +17,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
 )
@@ -34,6 +35,7 @@ var errFlushDue = errors.New("output flush is due")
 // subscribeOptions are the flags of fanfare subscribe.
 type subscribeOptions struct {
 	connection
+	feed  string
 	from  string
 	last  uint64
 	count uint64
@@ -58,6 +60,11 @@ Payloads go to standard output, each followed by a newline, and status messages 
 to standard error. On a terminal, control characters in payloads are shown as
 escapes such as \x1b. Files and pipes receive the exact bytes.
 
+SCOPE is an exact name; there are no wildcards. To follow all scopes of a channel,
+enable its feed with "fanfare policy set CHANNEL --feed-backlog N" and pass
+--feed CHANNEL instead of the arguments. Each payload is then preceded by its
+scope and a tab, and the seal or close of a scope is a status message.
+
 With --json, every event is one JSON object on standard output. To resume after
 an event, pass its "position" to --from. Ephemeral (unstored) frames have no
 position. These are the values of "type", each with its additional fields:
@@ -66,7 +73,8 @@ position. These are the values of "type", each with its additional fields:
                Fields: head, oldest, resumed, trimmed, closed, sealed
   frame        A frame arrived.
                Fields: payload (or payload_base64 if not UTF-8), created
-               Optional fields: content_type, event_type, headers, ephemeral
+               Optional fields: content_type, event_type, headers, ephemeral,
+               source (the scope and position of the original, with --feed)
   caught_up    The stored frames have been replayed, and new frames follow.
   gap          Frames after the requested position may have been missed.
                Fields: reason, requested, oldest, head
@@ -85,24 +93,44 @@ reconnects automatically and resumes without skipping or repeating stored frames
 When its token expires, it rereads --token-file.`,
 		Example: `  fanfare subscribe chat/messages lobby
   fanfare subscribe chat/messages lobby --from live
+  fanfare subscribe --feed chat/messages
   fanfare subscribe orders 4711 --last 10 --count 10 --json
   fanfare subscribe orders 4711 --from 6121518418436913241-17    # resume after this position`,
-		Args: validateStreamArgs,
+		Args: o.validateArgs,
 		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			start, err := o.parseStart(cmd)
 			if err != nil {
 				return err
+			}
+			if o.feed != "" {
+				return p.subscribe(cmd.Context(), &o, clientlib.Feed(o.feed), start)
+			}
+			if args[1] == "*" {
+				fmt.Fprintf(p.stderr, "warning: the scope \"*\" is not a wildcard; to follow all scopes, use: fanfare subscribe --feed %q\n", args[0])
 			}
 			return p.subscribe(cmd.Context(), &o, clientlib.Stream{Channel: args[0], Scope: args[1]}, start)
 		}),
 	}
 	o.addFlags(cmd)
 	f := cmd.Flags()
+	f.StringVar(&o.feed, "feed", "", "follow all scopes of `CHANNEL` through its feed")
 	f.StringVar(&o.from, "from", "oldest", "where to `START`: \"oldest\" (all stored frames), \"live\" (new frames only), or a position (EPOCH-SEQUENCE) to resume after")
 	f.Uint64Var(&o.last, "last", 0, "start with the newest `N` frames (not with --from)")
 	f.Uint64Var(&o.count, "count", 0, "exit after `N` frames (default: no limit)")
 	f.BoolVar(&o.json, "json", false, "print one JSON object per event")
+	markCommandLineOnly(cmd, "feed")
 	return cmd
+}
+
+func (o *subscribeOptions) validateArgs(cmd *cobra.Command, args []string) error {
+	switch {
+	case o.feed == "":
+		return validateStreamArgs(cmd, args)
+	case len(args) > 0:
+		return usagef("--feed cannot be used with CHANNEL and SCOPE, got %s", pluralize(len(args), "argument"))
+	default:
+		return usageErrorFromLimitError(backlog.Feed(o.feed).ValidateReadable(), map[string]string{"scope": "feed"})
+	}
 }
 
 func (o *subscribeOptions) parseStart(cmd *cobra.Command) (clientlib.Start, error) {
@@ -261,6 +289,17 @@ func (p *eventPrinter) printFrame(frame *clientlib.Frame) error {
 	if p.json != nil {
 		return p.json.Encode(newFrameJSON(frame))
 	}
+	if source, ok := frame.Source(); ok {
+		switch frame.EventType {
+		case clientlib.EventSourceSealed:
+			return p.printNotice(&notice{text: fmt.Sprintf("scope %q sealed at %s", source.Scope, source.Position)})
+		case clientlib.EventSourceClosed:
+			return p.printNotice(&notice{text: fmt.Sprintf("scope %q closed at %s", source.Scope, source.Position)})
+		}
+		if _, err := p.out.WriteString(p.outDisplay.Escape(source.Scope) + "\t"); err != nil {
+			return err
+		}
+	}
 	if _, err := p.out.Write(p.outDisplay.EscapePayload(frame.Payload)); err != nil {
 		return err
 	}
@@ -307,6 +346,11 @@ type (
 		EventType   string            `json:"event_type,omitempty"`
 		Headers     map[string]string `json:"headers,omitempty"`
 		Created     time.Time         `json:"created"`
+		Source      *feedSourceJSON   `json:"source,omitempty"`
+	}
+	feedSourceJSON struct {
+		Scope    string             `json:"scope"`
+		Position clientlib.Position `json:"position"`
 	}
 	subscribedJSON struct {
 		eventJSON
@@ -351,6 +395,9 @@ func newFrameJSON(frame *clientlib.Frame) frameJSON {
 	}
 	if !frame.Ephemeral {
 		object.Position = frame.Position.String()
+	}
+	if source, ok := frame.Source(); ok {
+		object.Source = new(feedSourceJSON(source))
 	}
 	return object
 }

@@ -1,0 +1,179 @@
+package pgbacklog
+
+import (
+	"context"
+	"regexp"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// withSequencer runs a polling sequencer until the store stops.
+func (s *testStore) withSequencer(t *testing.T) *testStore {
+	return s.withSequencerEvery(t, 5*time.Millisecond)
+}
+
+func (s *testStore) withSequencerEvery(t *testing.T, pollInterval time.Duration) *testStore {
+	ctx, cancel := context.WithCancel(t.Context())
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		assert.NoError(t, s.RunSequencer(ctx, SequencerConfig{PollInterval: pollInterval}))
+	}()
+	stopStore := s.stop
+	s.stop = func() {
+		cancel()
+		<-done
+		stopStore()
+	}
+	t.Cleanup(s.stop)
+	return s
+}
+
+func newFeedFixture(t *testing.T) *outboxFixture {
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	pgtest.Exec(t, fx.conn, "select fanfare.set_policy('c', feed_backlog => 100)")
+	return fx
+}
+
+// drainFeed empties the outbox, and returns the state and the payloads of the feed of channel c.
+func (fx *outboxFixture) drainFeed() (state backlog.StreamState, payloads []string) {
+	fx.t.Helper()
+	testenv.Eventually(fx.t, "an empty outbox", func() bool {
+		fx.runRound()
+		return pgtest.Query[int](fx.t, fx.conn, "select count(*) from fanfare.outbox") == 0
+	})
+	result, err := fx.Load(fx.t.Context(), 0, []backlog.LoadRequest{{Stream: backlog.Feed("c"), MaxFrames: 100, MaxBytes: 1 << 20}})
+	require.NoError(fx.t, err)
+	for _, f := range result.Streams[0].Frames {
+		payloads = append(payloads, string(f.Payload))
+	}
+	return result.Streams[0].State, payloads
+}
+
+func TestFeed_OpenTransactionDelaysOnlyItsOwnCopies(t *testing.T) {
+	t.Parallel()
+	fx := newFeedFixture(t)
+	slow := fx.begin("read committed")
+	pgtest.Exec(t, slow, "select fanfare.publish('c', 'a', 'slow')")
+	pgtest.Exec(t, fx.conn, "select fanfare.publish('c', 'b', 'fast')")
+	fx.send(fx.conn, "b", "sent")
+	_, got := fx.drainFeed()
+	require.Equal(t, []string{"fast", "sent"}, got)
+	pgtest.Exec(t, slow, "commit")
+	_, got = fx.drainFeed()
+	require.Equal(t, []string{"fast", "sent", "slow"}, got)
+}
+
+func TestFeed_DisablingIsOrderedWithCopies(t *testing.T) {
+	t.Parallel()
+	fx := newFeedFixture(t)
+	late := fx.begin("read committed")
+	pgtest.Exec(t, late, "select fanfare.publish('c', 'late', 'late')")
+	pgtest.Exec(t, fx.conn, "select fanfare.publish('c', 'a', 'queued'); select fanfare.reset_policy('c')")
+	state, got := fx.drainFeed()
+	require.True(t, state.Closed)
+	require.Equal(t, []string{"queued"}, got)
+
+	pgtest.Exec(t, late, "commit")
+	after, _ := fx.drainFeed()
+	require.Equal(t, state, after, "a late copy must not reopen the feed")
+
+	pgtest.Exec(t, fx.conn, `select fanfare.set_policy('c', feed_backlog => 9); select fanfare.publish('c', 'a', 'second epoch');
+		select fanfare.reset_policy('c');
+		select fanfare.set_policy('c', feed_backlog => 9); select fanfare.publish('c', 'a', 'third epoch')`)
+	state, got = fx.drainFeed()
+	require.False(t, state.Closed)
+	require.Equal(t, []string{"third epoch"}, got)
+}
+
+func TestFeed_CopyIsRetriedInsteadOfBecomingDeadLetter(t *testing.T) {
+	t.Parallel()
+	fx := newFeedFixture(t)
+	pgtest.Exec(t, fx.conn, `select fanfare.publish('c', 'a', 'x');
+		alter table fanfare.channel_frames add constraint broken check (headers is null)`)
+	_, err := fx.sequencer.round(t.Context())
+	require.True(t, hasCode(err, "XX000"), "%v", err)
+	stats, err := fx.OutboxStats(t.Context())
+	require.NoError(t, err)
+	require.Equal(t, OutboxStats{Pending: 1, Lag: stats.Lag, FeedPending: 1, FeedLag: stats.FeedLag}, stats)
+	require.Positive(t, stats.FeedLag)
+	pgtest.Exec(t, fx.conn, "alter table fanfare.channel_frames drop constraint broken")
+	_, got := fx.drainFeed()
+	require.Equal(t, []string{"x"}, got)
+}
+
+func TestFeed_CopyKeepsByPointerAndReservedHeaders(t *testing.T) {
+	t.Parallel()
+	fx := newFeedFixture(t)
+	pgtest.Exec(t, fx.conn, `select fanfare._publish('lane', null, '{c,c}', '{a,a}', '{x,y}', '{"",""}', '{"",""}',
+		array['{"fanfare.sender": "ann"}', null], p_by_pointer => '{t,f}')`)
+	require.Equal(t, []string{"t ann", "f "}, pgtest.Query[[]string](t, fx.conn,
+		"select array_agg(format('%s %s', by_pointer, headers->>'fanfare.sender') order by id) from fanfare.outbox"))
+}
+
+// The sequencer neither listens nor polls here, so only backpressure empties the outbox.
+func TestFeed_WritesWaitForSequencer(t *testing.T) {
+	t.Parallel()
+	s := newFeedFixture(t).withSequencerEvery(t, time.Hour)
+	testenv.Eventually(t, "the first round", s.committer.sequencerRan.Load)
+	batch := slices.Repeat([]backlog.Publication{publication("a", "x")}, maxFeedLoad)
+	blocker := pgtest.Dial(t, s.url)
+	pgtest.Exec(t, blocker, "begin; lock table fanfare.sequencer_lock in share update exclusive mode")
+	_, err := s.PublishBatch(t.Context(), batch)
+	require.NoError(t, err)
+	// The round waits for its turn, and the next publish waits for the round.
+	testenv.Eventually(t, "a publish to wait", func() bool {
+		_, err := s.PublishBatch(t.Context(), batch)
+		require.NoError(t, err)
+		return s.FeedWaitTime() > 0
+	})
+	pgtest.Exec(t, blocker, "rollback")
+	_, err = s.PublishBatch(t.Context(), batch)
+	require.NoError(t, err)
+	testenv.Eventually(t, "an empty outbox", func() bool { return query[int](t, s.url, "select count(*) from fanfare.outbox") == 0 })
+}
+
+// BenchmarkFeedCheck measures what feeds cost a channel that has none. It publishes from SQL
+// alternately to the schema under test and to one whose functions lack the check for a feed.
+func BenchmarkFeedCheck(b *testing.B) {
+	url := pgtest.NewDatabase(b)
+	conn := pgtest.Dial(b, url)
+	for _, schema := range []string{"checked", "unchecked"} {
+		require.NoError(b, Migrate(b.Context(), url, schema, discardLogger))
+		pgtest.Exec(b, conn, "select "+schema+".set_policy('other', feed_backlog => 1), "+schema+".publish('c', '', '')")
+	}
+	for _, name := range []string{"unchecked._publish", "unchecked._publish_one"} {
+		definition := pgtest.Query[string](b, conn, "select pg_get_functiondef($1::regproc)", name)
+		unchecked := regexp.MustCompile(`exists \(select from policies .* is not null\)`).ReplaceAllString(definition, "false")
+		require.NotEqual(b, definition, unchecked)
+		pgtest.Exec(b, conn, unchecked)
+	}
+	for _, tt := range []struct{ name, call string }{
+		{"one", "publish('c', '', 'x')"},
+		{"batch", "publish_batch(array_fill('c'::text, '{100}'), array_fill(''::text, '{100}'), array_fill('x'::text, '{100}'))"},
+	} {
+		b.Run(tt.name, func(b *testing.B) {
+			times := map[string][]time.Duration{}
+			for b.Loop() {
+				for _, schema := range []string{"checked", "unchecked"} {
+					start := time.Now()
+					_, err := conn.Exec(b.Context(), "select from "+schema+"."+tt.call+" where $1", true)
+					require.NoError(b, err)
+					times[schema] = append(times[schema], time.Since(start))
+				}
+			}
+			for schema, samples := range times {
+				slices.Sort(samples)
+				b.ReportMetric(float64(samples[len(samples)/2].Microseconds()), schema+"-µs")
+			}
+		})
+	}
+}
