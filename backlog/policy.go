@@ -99,6 +99,9 @@ func (p Policy) Merge(update Policy) Policy {
 
 // Validate checks p against every limit. The error is a *LimitError.
 func (p *Policy) Validate() error {
+	if p.Channel == RevocationChannel && !p.Prefix {
+		return p.validateForRevocations()
+	}
 	channel := p.Channel
 	if others := p.Without(FieldFeedBacklog); !p.Prefix && !others.HasBounds() {
 		channel = strings.TrimPrefix(channel, PresencePrefix)
@@ -160,6 +163,9 @@ func BoundsOf(policies []Policy, channel string, prefix bool) Bounds {
 		}
 	}
 	b := DefaultBounds
+	if channel == RevocationChannel {
+		b.Backlog, b.RetentionAge = MaxPositionValue, DefaultRevocationAge
+	}
 	if backlogPolicy != nil {
 		b.Backlog = *backlogPolicy.Backlog
 	}

@@ -63,6 +63,11 @@ type Store interface {
 	// Clearing FeedBacklog closes the feed, after the copies of all frames committed so far.
 	SetPolicy(ctx context.Context, p Policy, reset ...string) error
 
+	// Revoke appends a frame for subject, which has 1 to MaxSubjectBytes, to the stream of
+	// RevocationChannel. It returns the time until which the revocation holds. Other errors are
+	// as for Submit.
+	Revoke(ctx context.Context, subject string) (until time.Time, err error)
+
 	// Run commits submitted publications and enforces retention until ctx ends. It then
 	// finishes in-flight transactions and fails queued publications with ErrUnavailable.
 	// Call it once; Submit makes no progress without it.

@@ -23,7 +23,7 @@ const (
 //
 // refresh is true if a new token is needed because the previous one:
 //
-//   - was rejected with UNAUTHENTICATED,
+//   - was rejected with UNAUTHENTICATED, for example because it was revoked,
 //   - is a JWT that expires within 10 s, or
 //   - is used by a session (see [WithSession]) and is due for renewal. A session renews
 //     its token when the time left is one minute or a fifth of the token's lifetime,

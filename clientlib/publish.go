@@ -232,7 +232,9 @@ func (c *Client) retry(ctx context.Context, kind callKind, try func(context.Cont
 		}
 		delay := time.Duration(0)
 		switch {
-		case ctx.Err() != nil, auth.requestRefresh(rpcErr):
+		case ctx.Err() != nil:
+		case auth.requestRefresh(rpcErr):
+			delay = rpcErr.RetryIn
 		case errors.Is(rpcErr, ErrCallLimit):
 			return lastErr
 		case rpcErr.retryableWithoutKey(), idempotent && (rpcErr.mayHaveStored() || rpcErr.unsent):

@@ -125,12 +125,15 @@ func (a *authState) authorize(ctx context.Context) (context.Context, error) {
 }
 
 // requestRefresh reports whether to retry with a new token after e. If so, it marks the
-// current token as rejected.
+// current token as rejected, and the caller must wait for e.RetryIn before the next RPC.
+//
+// A retry time means that the token was revoked so recently that its replacement may be
+// rejected too. Such a rejection does not use up the one refresh.
 func (a *authState) requestRefresh(e *Error) bool {
-	if e.Code != codes.Unauthenticated || a.tokens.source == nil || a.refreshRequested {
+	if e.Code != codes.Unauthenticated || a.tokens.source == nil || a.refreshRequested && e.RetryIn <= 0 {
 		return false
 	}
-	a.rejected, a.refreshRequested = a.current, true
+	a.rejected, a.refreshRequested = a.current, e.RetryIn <= 0
 	return true
 }
 

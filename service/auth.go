@@ -94,7 +94,11 @@ func (s *Server) verifyCaller(ctx context.Context) (*auth.Identity, error) {
 	if !strings.EqualFold(scheme, bearerScheme) {
 		return nil, fmt.Errorf("%w: %s metadata does not use the Bearer scheme", auth.ErrInvalid, authorizationKey)
 	}
-	return s.cfg.Verifier.Verify(ctx, strings.TrimSpace(token))
+	caller, err := s.cfg.Verifier.Verify(ctx, strings.TrimSpace(token))
+	if err != nil {
+		return nil, err
+	}
+	return caller, s.checkToken(caller)
 }
 
 var errNoToken = fmt.Errorf("%w: no token provided", auth.ErrInvalid)
@@ -148,8 +152,13 @@ func authorizePublish(caller *auth.Identity, p *backlog.Publication) error {
 }
 
 // toAuthError converts a verification error to an RPC error. The client learns only whether
-// the token is missing, invalid or expired; the details go to the log.
+// the token is missing, invalid, expired or revoked; the details go to the log.
 func toAuthError(err error) *rpcError {
+	if revoked, ok := errors.AsType[*auth.RevokedError](err); ok {
+		rpcErr := tokenExpiredError()
+		rpcErr.message, rpcErr.retryIn = "token revoked; reconnect with a new token", revoked.RetryIn
+		return rpcErr
+	}
 	switch {
 	case errors.Is(err, auth.ErrExpired):
 		return tokenExpiredError()
@@ -164,7 +173,7 @@ func toAuthError(err error) *rpcError {
 			rpcErr.message, rpcErr.cause = `missing token; expected the header "authorization: Bearer TOKEN"`, nil
 		}
 		return rpcErr
-	case errors.Is(err, auth.ErrNoKeys):
+	case errors.Is(err, auth.ErrNoKeys), errors.Is(err, auth.ErrRevocationsNotLoaded):
 		return &rpcError{
 			code:    codes.Unavailable,
 			reason:  fanfarev1.ErrorReason_ERROR_REASON_UNAUTHENTICATED,
@@ -206,15 +215,6 @@ func permissionDeniedError(action auth.Action, target string) *rpcError {
 		reason:  fanfarev1.ErrorReason_ERROR_REASON_PERMISSION_DENIED,
 		message: fmt.Sprintf("permission denied: token lacks %q %s", permissionNames[action], target),
 	}
-}
-
-// tokenExpiry returns a channel that fires when the caller's token expires.
-func (s *Server) tokenExpiry(ctx context.Context) <-chan time.Time {
-	deadline := s.caller(ctx).Deadline()
-	if deadline.IsZero() {
-		return nil
-	}
-	return time.After(time.Until(deadline))
 }
 
 // proxiedMethod is the method name logged for requests that Authenticate rejects.

@@ -92,6 +92,7 @@ var validRequests = map[string]proto.Message{
 	fanfarev1.FanfareService_GetPolicy_FullMethodName:    &fanfarev1.GetPolicyRequest{Channel: "chat"},
 	fanfarev1.FanfareService_ListPolicies_FullMethodName: &fanfarev1.ListPoliciesRequest{},
 	fanfarev1.FanfareService_SetPolicy_FullMethodName:    &fanfarev1.SetPolicyRequest{Policy: &fanfarev1.Policy{Channel: "chat", Backlog: new(uint64(1000))}},
+	fanfarev1.FanfareService_Revoke_FullMethodName:       &fanfarev1.RevokeRequest{Subject: "mallory"},
 	fanfarev1.TaskService_Work_FullMethodName:            workStartRequest(0),
 	fanfarev1.TaskService_Enqueue_FullMethodName:         &fanfarev1.EnqueueRequest{Channel: "chat", Group: "lobby"},
 	fanfarev1.TaskService_ListTasks_FullMethodName:       &fanfarev1.ListTasksRequest{},

@@ -81,6 +81,8 @@ type callWriter struct {
 	// caller holds the token whose expiry ends the call. The client of a Session call can
 	// replace the token. caller is nil if authentication is disabled.
 	caller *auth.Identity
+	// tokenErr is set once the token has expired or been revoked.
+	tokenErr *rpcError
 }
 
 // open initializes the writer. responseType is a nil pointer to the RPC's response
@@ -105,6 +107,10 @@ func (w *callWriter) open(s *Server, conn *grpcsend.Conn, stream grpc.ServerStre
 
 // wait blocks until the call ends and returns its status.
 func (w *callWriter) wait() error {
+	// A session cannot change its subject, so the first token's subject holds for the whole call.
+	if caller := auth.FromContext(w.stream.Context()); caller != nil {
+		defer w.server.cfg.Revocations.Watch(caller.Subject, w.onTimer)()
+	}
 	serverClosing := w.server.closing
 	for {
 		select {
@@ -161,8 +167,14 @@ func (w *callWriter) Flush(now time.Time) {
 		// and the timer never reset.
 		now = time.Now()
 		w.checkDeadlinesLocked(now)
+		if err := w.server.checkToken(w.caller); err != nil {
+			w.tokenErr = toAuthError(err)
+		}
 	}
-	if w.caller.Expired(now) {
+	if w.tokenErr == nil && w.caller.Expired(now) {
+		w.tokenErr = tokenExpiredError()
+	}
+	if w.tokenErr != nil {
 		w.handleTokenExpiryLocked(now)
 	}
 	for !w.ended && w.source.prepareNextLocked() && w.canSendLocked(now) {
@@ -257,8 +269,8 @@ func (w *callWriter) startClosingLocked(now time.Time) {
 	}
 }
 
-// handleTokenExpiryLocked ends a call whose token has expired, without sending more
-// frames. The client receives a Reconnect message only if that message can be sent
+// handleTokenExpiryLocked ends a call whose token has expired or been revoked, without sending
+// more frames. The client receives a Reconnect message only if that message can be sent
 // immediately.
 func (w *callWriter) handleTokenExpiryLocked(now time.Time) {
 	if w.ended || w.pendingIsFinal {
@@ -267,7 +279,7 @@ func (w *callWriter) handleTokenExpiryLocked(now time.Time) {
 	w.clearPendingLocked()
 	w.pendingBytes = 0
 	w.source.discardLocked()
-	w.closeErr = tokenExpiredError()
+	w.closeErr = w.tokenErr
 	if !w.source.startedLocked() || !w.canSendLocked(now) {
 		w.endLocked(w.closeErr)
 	}

@@ -73,6 +73,7 @@ type healthState struct {
 	ready, draining bool
 	since           time.Time // when ready or draining last changed
 	store, bus      dependencyState
+	revocations     dependencyState // unhealthy only until they are first loaded
 }
 
 // dependencyState is the health of the store or the bus.
@@ -245,7 +246,7 @@ func (h *healthService) updateState(change func(s *healthState)) {
 		return
 	}
 	now := time.Now()
-	ready := s.store.healthy() && s.bus.healthy()
+	ready := s.store.healthy() && s.bus.healthy() && s.revocations.healthy()
 	if s.ready {
 		// Brief outages are tolerated only once the server is ready.
 		ready = s.store.withinTolerance(now) && s.bus.withinTolerance(now)
@@ -283,7 +284,7 @@ func (h *healthService) setGRPCStatusLocked() {
 // reasons describes the unhealthy dependencies, omitting the database driver's error text.
 func (s *healthState) reasons() []string {
 	reasons := []string{}
-	for _, d := range []dependencyState{s.store, s.bus} {
+	for _, d := range []dependencyState{s.store, s.bus, s.revocations} {
 		if !d.healthy() {
 			reasons = append(reasons, d.err.message)
 		}

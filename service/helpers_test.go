@@ -111,6 +111,8 @@ func (s *fakeStore) SealStream(context.Context, backlog.StreamName) (backlog.Sea
 	return backlog.SealOutcome{}, s.err
 }
 
+func (s *fakeStore) Revoke(context.Context, string) (time.Time, error) { return time.Now(), s.err }
+
 func (s *fakeStore) Load(_ context.Context, _ uint64, requests []backlog.LoadRequest) (backlog.LoadResult, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

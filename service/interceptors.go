@@ -31,7 +31,8 @@ import (
 //  8. Unary only: the identity's limits on large queries and on the publish rate. All of
 //     the identity's connections share these limits, so they follow steps 6 and 7, in
 //     which a stalled client can keep a call waiting.
-//  9. Disabling response compression.
+//  9. Unary only: checking that the token has not expired or been revoked during steps 6 to 8.
+//  10. Disabling response compression.
 func (s *Server) unaryInterceptors() []grpc.UnaryServerInterceptor {
 	interceptors := append(slices.Clone(s.cfg.UnaryInterceptors),
 		grpcsend.LimitUnary,
@@ -41,7 +42,7 @@ func (s *Server) unaryInterceptors() []grpc.UnaryServerInterceptor {
 	if s.cfg.Verifier != nil {
 		interceptors = append(interceptors, s.authenticateUnary)
 	}
-	return append(interceptors, grpcsend.ReadRequest(waitUnthrottled), limitUnreadResponses, throttle, disableCompressionUnary)
+	return append(interceptors, grpcsend.ReadRequest(waitUnthrottled), limitUnreadResponses, throttle, s.recheckToken, disableCompressionUnary)
 }
 
 func (s *Server) streamInterceptors() []grpc.StreamServerInterceptor {
@@ -118,7 +119,8 @@ func (s *Server) closeOnDrainOrExpiry(srv any, stream grpc.ServerStream, info *g
 }
 
 func (s *Server) runUntilDrainOrExpiry(srv any, stream grpc.ServerStream, handler grpc.StreamHandler) error {
-	expired := s.tokenExpiry(stream.Context())
+	tokenEnded, stopWatching := s.watchToken(stream.Context())
+	defer stopWatching()
 	done := make(chan error, 1)
 	// When this function returns, grpc-go cancels the stream, which stops the handler.
 	s.goroutines.Go(func() {
@@ -127,8 +129,8 @@ func (s *Server) runUntilDrainOrExpiry(srv any, stream grpc.ServerStream, handle
 	select {
 	case err := <-done:
 		return err
-	case <-expired:
-		return tokenExpiredError()
+	case err := <-tokenEnded:
+		return err
 	case <-s.closing:
 		return drainingError(reconnectDelay())
 	}

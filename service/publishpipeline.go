@@ -344,7 +344,8 @@ func (s *Server) superviseSendLoop(w *responseSender, done <-chan error, request
 	stallTimer := time.NewTimer(timeout)
 	defer stallTimer.Stop()
 	maxAgeTimer := afterUnlessZero(s.jitteredMaxAge())
-	tokenExpired := s.tokenExpiry(w.stream.Context())
+	tokenEnded, stopWatching := s.watchToken(w.stream.Context())
+	defer stopWatching()
 	serverClosing := s.closing
 	var drainTimer <-chan time.Time
 	for {
@@ -361,8 +362,8 @@ func (s *Server) superviseSendLoop(w *responseSender, done <-chan error, request
 			// Unlike a drain, reaching MaxCallAge is not urgent, so the full write timeout
 			// still applies.
 			requestClose(maxAgeError(reconnectDelay()))
-		case <-tokenExpired:
-			requestClose(tokenExpiredError())
+		case err := <-tokenEnded:
+			requestClose(err)
 		case <-serverClosing:
 			// Ignore the maximum age from now on: the call must stay open until the server
 			// has sent the HTTP/2 GOAWAY frame, which stops the client from retrying on

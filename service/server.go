@@ -94,6 +94,9 @@ type Config struct {
 	// Verifier verifies the bearer token in each call's "authorization" metadata. Nil
 	// disables authentication and permits every call.
 	Verifier *auth.Verifier
+	// Revocations holds the revoked subjects. If it is set, [Server.FollowRevocations] must run,
+	// and the server is not ready until that has loaded them. Nil disables the checks.
+	Revocations *auth.Revocations
 	// Quotas limits the usage of each identity that Verifier authenticates. Default: the
 	// defaults of package limits.
 	Quotas *limits.Quotas
@@ -205,6 +208,9 @@ func New(store backlog.Store, h *hub.Hub, bus hub.Bus, tasks *work.Dispatcher, c
 	}
 	s.limiter = s.newLimiter()
 	s.health = newHealthService(store.Ping, bus, cfg.BusKind, cfg.Logger)
+	if !cfg.Revocations.Loaded() {
+		s.health.state.revocations.err = &rpcError{message: auth.ErrRevocationsNotLoaded.Error()}
+	}
 	return s
 }
 

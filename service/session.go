@@ -479,6 +479,10 @@ func (s *session) reauthenticate(ctx context.Context, r *fanfarev1.SessionAuthen
 	case s.caller.Subject != caller.Subject:
 		return subjectMismatchError()
 	}
+	// Check with the lock held, so that Flush tests any later revocation against the new token.
+	if err := s.server.checkToken(caller); err != nil {
+		return toAuthError(err)
+	}
 	s.caller = caller
 	s.setTimerLocked(time.Now())
 	s.queueControlLocked(authenticatedProto(caller))

@@ -81,7 +81,7 @@ func startAgent(t *testing.T, command []string, targets []string, session bool, 
 	if len(tokenLifetimes) > 0 {
 		tokens := make([]string, len(tokenLifetimes))
 		for i, lifetime := range tokenLifetimes {
-			tokens[i] = signToken(t, time.Duration(lifetime))
+			tokens[i] = signToken(t, "", time.Duration(lifetime))
 		}
 		a.send(message{"op": "tokens", "tokens": tokens})
 	}

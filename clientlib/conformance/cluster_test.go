@@ -42,7 +42,7 @@ func newCluster(t *testing.T, flags ...string) *cluster {
 	c := &cluster{databaseURL: pgtest.NewDatabase(t), flags: flags}
 	for range 2 {
 		address := pgtest.FreeAddress(t)
-		conn := clienttest.Connect(t, []string{address}, grpc.WithConnectParams(fastReconnect), grpc.WithPerRPCCredentials(bearerToken(signToken(t, time.Hour))))
+		conn := clienttest.Connect(t, []string{address}, grpc.WithConnectParams(fastReconnect), grpc.WithPerRPCCredentials(bearerToken(signToken(t, "", time.Hour))))
 		c.replicas = append(c.replicas, &replica{address: address, client: fanfarev1.NewFanfareServiceClient(conn)})
 	}
 	t.Cleanup(func() {
@@ -154,10 +154,12 @@ func authFlags(t *testing.T) []string {
 }
 
 // signToken returns a token with all permissions.
-func signToken(t *testing.T, lifetime time.Duration) string {
+func signToken(t *testing.T, subject string, lifetime time.Duration) string {
 	t.Helper()
 	allStreams := []map[string]string{{"channel": "*", "scope": "*"}}
 	token, err := jwt.NewWithClaims(jwt.SigningMethodHS256, jwt.MapClaims{
+		"sub":     subject,
+		"iat":     time.Now().Unix(),
 		"exp":     time.Now().Add(lifetime).Unix(),
 		"fanfare": map[string]any{"subscribe": allStreams, "publish": allStreams, "admin": true},
 	}).SignedString([]byte(jwtSecret))

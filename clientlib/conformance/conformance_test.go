@@ -90,6 +90,9 @@ func runCase(t *testing.T, c *cluster, command []string, tc testCase, session bo
 		disconnected: make(map[string]bool),
 	}
 	defer r.publishers.Wait()
+	if tc.ReissueTokens {
+		defer r.reissueTokens()()
+	}
 	for _, step := range tc.Steps {
 		r.runStep(step)
 	}
@@ -127,7 +130,10 @@ type testCase struct {
 	// Tokens lists the lifetimes of the agent's tokens. If set, servers require
 	// authentication.
 	Tokens []duration `json:"tokens"`
-	Steps  []step     `json:"steps"`
+	// ReissueTokens keeps replacing the agent's token with a new one, whose subject is the
+	// case's channel.
+	ReissueTokens bool   `json:"reissue_tokens"`
+	Steps         []step `json:"steps"`
 }
 
 // step is one action of a test case. Exactly one field is set.
@@ -182,7 +188,7 @@ type pipelineStep struct {
 	DrainAfter int `json:"drain_after"`
 }
 
-// callStep makes the agent seal, close, inspect or read a stream.
+// callStep makes the agent seal, close, inspect or read a stream, or revoke its own subject.
 type callStep struct {
 	Op    string `json:"op"`
 	Scope string `json:"scope"`

@@ -213,8 +213,44 @@ func (r *runner) sendPipelined(p publishStep) (wait func()) {
 	}
 }
 
+// reissueTokens gives the agent a newly issued token every 100 ms, until stop is called.
+func (r *runner) reissueTokens() (stop func()) {
+	issue := func() {
+		r.agent.send(message{"op": "tokens", "tokens": []string{signToken(r.t, r.channel, time.Hour)}})
+	}
+	issue()
+	done := make(chan struct{})
+	var issuer sync.WaitGroup
+	issuer.Go(func() {
+		for {
+			select {
+			case <-time.After(100 * time.Millisecond):
+				issue()
+			case <-done:
+				return
+			}
+		}
+	})
+	return func() {
+		close(done)
+		issuer.Wait()
+	}
+}
+
+func (r *runner) revoke() {
+	r.t.Helper()
+	id := r.nextCommandID()
+	r.agent.send(message{"op": "revoke", "id": id, "subject": r.channel})
+	response := r.agent.next(id)
+	require.InDelta(r.t, time.Now().Add(48*time.Hour).Unix(), response["until"], 60, response)
+}
+
 func (r *runner) call(c callStep) {
 	r.t.Helper()
+	if c.Op == "revoke" {
+		r.revoke()
+		return
+	}
 	command := message{"op": c.Op, "id": r.nextCommandID(), "channel": r.channel, "scope": c.Scope}
 	if c.After != "" {
 		command["after"] = r.resolvePosition(c.Scope, c.After)

@@ -14,6 +14,7 @@ import logging
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
 from typing import Any, Callable, Optional, Union
 
 from fanfare import (
@@ -39,7 +40,7 @@ from fanfare import (
 
 Message = dict[str, Any]
 
-UNARY_OPS = ("publish", "publish_batch", "seal_stream", "close_stream", "get_stream", "read_frames")
+UNARY_OPS = ("publish", "publish_batch", "seal_stream", "close_stream", "get_stream", "read_frames", "revoke")
 
 _output_lock = threading.Lock()
 
@@ -248,16 +249,20 @@ def call_client(client: Union[Client, aio.Client], command: Message) -> Any:
         return client.publish(**vars(parse_frame(command)))
     if command["op"] == "publish_batch":
         return client.publish_batch(map(parse_frame, command["frames"]))
-    arguments = {name: command[name] for name in ("channel", "scope", "after", "limit") if name in command}
+    arguments = {name: command[name] for name in ("channel", "scope", "after", "limit", "subject") if name in command}
     return getattr(client, command["op"])(**arguments)
 
 
-def emit_result(command: Message, result: Union[Published, list[Published], Position, StreamState, Page]) -> None:
+def emit_result(
+    command: Message, result: Union[Published, list[Published], Position, StreamState, Page, datetime]
+) -> None:
     id = command["id"]
     if isinstance(result, Published):
         emit("published", id=id, **encode_published(result))
     elif isinstance(result, list):
         emit("published_batch", id=id, results=[encode_published(published) for published in result])
+    elif isinstance(result, datetime):
+        emit("result", id=id, until=int(result.timestamp()))
     elif isinstance(result, Position):
         emit("result", id=id, last=str(result))
     else:

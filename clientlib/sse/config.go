@@ -99,6 +99,10 @@ type Config struct {
 type Grant struct {
 	// Expires is when the connection is closed. Zero means never.
 	Expires time.Time
+	// Watch, if not nil, is called before the event stream starts, and the returned stop
+	// function when it ends. Calling revoke, from any goroutine, ends the stream as if Expires
+	// had passed, and adds retryIn to the client's reconnect delay. revoke does not block.
+	Watch func(revoke func(retryIn time.Duration)) (stop func())
 	// Begin, if not nil, is called before the event stream starts. Use it to enforce quotas
 	// or limits shared with other handlers. If it fails, the client receives the error's
 	// text and is told to reconnect later (LIMIT_REACHED). Otherwise the returned end
@@ -118,6 +122,9 @@ type Rejection struct {
 	Reason string
 	// Message is the human-readable description sent to the client.
 	Message string
+	// RetryIn, if positive, is how long the client should wait before it gets a new
+	// credential. It is sent as retry_in_ms.
+	RetryIn time.Duration
 	// Cause, if not nil, is logged in place of Message and is not sent to the client. It
 	// must not contain the credential.
 	Cause error

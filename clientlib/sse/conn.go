@@ -61,6 +61,8 @@ type conn struct {
 	// writes. It is set only if batchIsCharged is true or a cursor is replaying the backlog,
 	// because other connections do not use the memory budget.
 	writingSince atomic.Int64
+	// revokedRetryIn is nil until the grant is revoked; see Grant.Watch.
+	revokedRetryIn atomic.Pointer[time.Duration]
 }
 
 func (h *Handler) newConn(w http.ResponseWriter, r *http.Request, req streamRequest, g Grant) *conn {
@@ -90,6 +92,9 @@ func (c *conn) serve(ctx context.Context) {
 	defer c.timer.Stop()
 	defer context.AfterFunc(ctx, c.wake)()
 	defer c.closeCursors()
+	if c.grant.Watch != nil {
+		defer c.grant.Watch(c.revoke)()
+	}
 	if !c.begin(ctx) {
 		return
 	}
@@ -242,7 +247,7 @@ func (c *conn) respondWithReconnect(reason string) { c.respondWithReconnectMessa
 func (c *conn) respondWithReconnectMessage(reason, message string) {
 	c.handler.toldToReconnect.Add(1)
 	c.writeHeader()
-	b := appendReconnect(nil, reason, message, c.handler.retryDelay())
+	b := appendReconnect(nil, reason, message, c.reconnectDelay())
 	if c.request.resuming {
 		b = insertID(b, c.id)
 	}
@@ -349,12 +354,27 @@ func (c *conn) armTimer() {
 }
 
 func (c *conn) expired() bool {
-	return !c.grant.Expires.IsZero() && !time.Now().Before(c.grant.Expires)
+	return c.revokedRetryIn.Load() != nil || !c.grant.Expires.IsZero() && !time.Now().Before(c.grant.Expires)
+}
+
+// revoke is safe for concurrent use and never blocks.
+func (c *conn) revoke(retryIn time.Duration) {
+	c.revokedRetryIn.Store(&retryIn)
+	c.wake()
+}
+
+// reconnectDelay returns the delay for a fanfare.reconnect event.
+func (c *conn) reconnectDelay() time.Duration {
+	delay := c.handler.retryDelay()
+	if retryIn := c.revokedRetryIn.Load(); retryIn != nil {
+		delay += *retryIn
+	}
+	return delay
 }
 
 // sendReconnect writes a final fanfare.reconnect event. It always returns false.
 func (c *conn) sendReconnect(reason string) bool {
-	b := appendReconnect(nil, reason, "", c.handler.retryDelay())
+	b := appendReconnect(nil, reason, "", c.reconnectDelay())
 	_ = c.write(insertID(b, c.id)) && c.flush()
 	return false
 }

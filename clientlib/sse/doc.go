@@ -104,7 +104,8 @@
 //	403       permission denied
 //	404, 405  wrong path or method
 //
-// Error bodies are JSON with code, message and, where applicable, reason and field.
+// Error bodies are JSON with code, message and, where applicable, reason, field and
+// retry_in_ms. With TOKEN_EXPIRED, wait for retry_in_ms before getting a new token.
 //
 // # Ephemeral frames
 //

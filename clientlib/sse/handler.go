@@ -310,7 +310,7 @@ func (h *Handler) logError(ctx context.Context, level slog.Level, msg string, er
 }
 
 func (h *Handler) writeRejection(w http.ResponseWriter, r *http.Request, rejection *Rejection) {
-	status, body := http.StatusForbidden, errorBody{Message: rejection.Message, Reason: rejection.Reason}
+	status, body := http.StatusForbidden, errorBody{Message: rejection.Message, Reason: rejection.Reason, RetryIn: rejection.RetryIn.Milliseconds()}
 	if rejection.Status == http.StatusUnauthorized {
 		status = http.StatusUnauthorized
 		w.Header().Set("WWW-Authenticate", "Bearer")
@@ -342,6 +342,7 @@ type errorBody struct {
 	Message string `json:"message"`
 	Reason  string `json:"reason,omitempty"`
 	Field   string `json:"field,omitempty"`
+	RetryIn int64  `json:"retry_in_ms,omitempty"`
 }
 
 // codeByStatus maps an HTTP status to errorBody.Code.

@@ -30,9 +30,11 @@ const (
 	signatureField = "signature"
 	identityField  = "identity"
 	quotaField     = "quota"
+	subjectField   = "subject"
+	issuedField    = "issued"
 )
 
-var signedURLFields = []string{expiresField, signatureField, identityField, quotaField}
+var signedURLFields = []string{expiresField, signatureField, identityField, quotaField, subjectField, issuedField}
 
 // Signer creates and verifies short-lived signed URLs. EventSource cannot send headers,
 // and a long-lived token in a URL would leak into logs and browser history. A Signer is
@@ -45,6 +47,10 @@ var signedURLFields = []string{expiresField, signatureField, identityField, quot
 // counts all URLs with the same identity against one subscription quota, so set
 // "identity" to the user's ID before signing. Do not set "quota"; it is reserved for URLs
 // that a Fanfare server signs itself.
+//
+// To make a URL revocable, also set "subject" to the user's subject and "issued" to the
+// current time in Unix seconds. Both are signed, and Fanfare's servers and edges treat them
+// like the "sub" and "iat" claims of a token. [Signer.Verify] does not check for revocations.
 type Signer struct {
 	// MaxStreams limits the streams in a URL and should match [Config.MaxStreams]. Zero
 	// or less means 50. Set it before calling Sign.
@@ -159,12 +165,14 @@ func signature(key []byte, streams []clientlib.Stream, query url.Values) string 
 		_ = binary.Write(h, binary.BigEndian, uint32(len(s)))
 		h.Write([]byte(s))
 	}
-	writeField("fanfare signed URL 2") // identifies the signature format and its version
+	writeField("fanfare signed URL 3") // identifies the signature format and its version
 	writeField(http.MethodGet)
 	writeField(basePath)
 	writeField(query.Get(expiresField))
 	writeField(query.Get(identityField))
 	writeField(query.Get(quotaField))
+	writeField(query.Get(subjectField))
+	writeField(query.Get(issuedField))
 	for _, stream := range sorted {
 		writeField(stream.Channel)
 		writeField(stream.Scope)

@@ -23,6 +23,7 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service"
+	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/gateway"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 	"github.com/fanfare-io/fanfare/service/internal/metrics"
@@ -50,7 +51,8 @@ type EdgeConfig struct {
 
 	// Logger is required.
 	Logger *slog.Logger
-	// OnReady is called once, when the first ready replica is connected. It is required.
+	// OnReady is called once, when the first ready replica is connected and any revocations
+	// have been read or refused. It is required.
 	OnReady func(Addresses)
 }
 
@@ -93,6 +95,10 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	cfg.Gateway.Quotas, cfg.Gateway.Rejections = limits.NewQuotas(cfg.Quota), limits.NewRecorder(cfg.Logger)
 	registry.AddRejections(cfg.Gateway.Rejections)
 	cfg.Gateway.Metrics = cfg.Monitoring.publicHandler(registry)
+	if cfg.Gateway.Verifier != nil || cfg.Gateway.Signer != nil {
+		cfg.Gateway.Revocations = auth.NewRevocations()
+	}
+	registry.AddRevocations(cfg.Gateway.Revocations)
 	now := time.Now()
 	e := &edge{cfg: cfg, conn: conn, gateway: newGateway(lis, cfg.Gateway, cfg.Logger), startedAt: now, changedAt: now}
 	client := clientlib.New(conn, clientlib.WithTokenSource(cfg.Token), clientlib.WithSession(), clientlib.WithLogger(cfg.Logger))
@@ -111,11 +117,19 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 		return nil
 	})
 	lifecycle.Start("token", e.watchToken)
+	started := connected
+	if cfg.Gateway.Revocations != nil {
+		started = make(chan struct{})
+		lifecycle.Start("revocations", func(ctx context.Context) error {
+			e.followRevocations(ctx, client, sync.OnceFunc(func() { close(started) }))
+			return nil
+		})
+	}
 
 	startupWarning := time.After(time.Second)
 	for {
 		select {
-		case <-connected:
+		case <-started:
 			cfg.OnReady(Addresses{HTTP: dialAddress(lis)})
 			return e.awaitShutdown(ctx, lifecycle.Failed())
 		case <-startupWarning:
@@ -144,6 +158,8 @@ type edgeState struct {
 	connected    bool
 	tokenProblem string // empty if the servers accept the token
 	draining     bool
+
+	revocationProblem string // empty unless reading revocations has failed
 }
 
 // updateState modifies the state and reports whether it changed.
@@ -279,6 +295,11 @@ func (e *edge) readiness() service.Readiness {
 	}
 	if e.state.tokenProblem != "" {
 		reasons = append(reasons, e.state.tokenProblem)
+	}
+	if e.state.revocationProblem != "" {
+		reasons = append(reasons, e.state.revocationProblem)
+	} else if !e.cfg.Gateway.Revocations.Loaded() {
+		reasons = append(reasons, auth.ErrRevocationsNotLoaded.Error())
 	}
 	if e.state.draining {
 		reasons = append(reasons, "edge is draining")

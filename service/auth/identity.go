@@ -71,6 +71,8 @@ func allPermissions() Permissions {
 type Identity struct {
 	// Subject is the "sub" claim, if any. A numeric claim is kept as written.
 	Subject string
+	// Issued is the "iat" claim, or zero.
+	Issued time.Time
 	// Expires is the "exp" claim. Zero means the identity never expires.
 	Expires time.Time
 

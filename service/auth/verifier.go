@@ -202,7 +202,11 @@ func (v *Verifier) verifyWithoutFetch(token string) (identity *Identity, keyMiss
 				return nil, false, err
 			}
 		}
-		return &Identity{Subject: c.Subject, Expires: c.ExpiresAt.Time, leeway: v.leeway, permissions: c.Fanfare, callerID: c.callerID()}, false, nil
+		identity = &Identity{Subject: c.Subject, Expires: c.ExpiresAt.Time, leeway: v.leeway, permissions: c.Fanfare, callerID: c.callerID()}
+		if c.IssuedAt != nil {
+			identity.Issued = c.IssuedAt.Time
+		}
+		return identity, false, nil
 	case errors.Is(err, errNoMatchingKey), errors.Is(err, jwt.ErrTokenSignatureInvalid):
 		return nil, keyMissing, err
 	default:

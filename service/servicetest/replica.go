@@ -108,6 +108,7 @@ func Start(t testing.TB, storeURL string, options ...func(*Config)) *Replica {
 	t.Cleanup(func() { assert.NoError(t, r.Stop(), "replica %s", r.Instance) })
 	_, err = r.Bus.Ensure(ctx)
 	require.NoError(t, err, "replica %s is not listening", r.Instance)
+	testenv.Eventually(t, "revocations are loaded", r.Server.Revocations().Loaded)
 	return r
 }
 

@@ -44,9 +44,11 @@ returns table (backlog bigint, retention_age interval, stream_retention interval
 language sql stable begin atomic
   select coalesce(case when p_channel = 'fanfare.feed' then _feed_backlog(p_scope) end,
                   (array_agg(p.backlog order by p.prefix, octet_length(p.channel) desc)
-                   filter (where p.backlog is not null))[1], 1000),
-         nullif((array_agg(p.retention_age order by p.prefix, octet_length(p.channel) desc)
-                 filter (where p.retention_age is not null))[1], '0'),
+                   filter (where p.backlog is not null))[1],
+                  case p_channel when 'fanfare.revocations' then 9223372036854775807 else 1000 end),
+         coalesce(nullif((array_agg(p.retention_age order by p.prefix, octet_length(p.channel) desc)
+                          filter (where p.retention_age is not null))[1], '0'),
+                  case p_channel when 'fanfare.revocations' then interval '48 hours' end),
          coalesce((array_agg(p.stream_retention order by p.prefix, octet_length(p.channel) desc)
                    filter (where p.stream_retention is not null))[1], '7 days')
     from (select p_channel as channel, false as prefix

@@ -312,6 +312,7 @@ begin
   if p_prefix is null then
     raise exception using errcode = '22023', message = 'fanfare: prefix must not be null';
   end if;
+  if p_channel collate "C" = 'fanfare.revocations' and not p_prefix then return; end if;
   if p_allow_presence and not p_prefix and starts_with(p_channel collate "C", 'fanfare.presence.') then
     p_channel := substr(p_channel, length('fanfare.presence.') + 1);
   end if;
@@ -347,6 +348,12 @@ begin
   perform _check_age('stream_retention', stream_retention);
   if extract(epoch from stream_retention) = 0 then
     raise exception using errcode = '22023', message = 'fanfare: stream_retention must not be 0';
+  end if;
+  if channel collate "C" = 'fanfare.revocations'
+     and (num_nonnulls(backlog, stream_retention, feed_backlog) > 0
+          or (extract(epoch from retention_age) > 0) is not true) then
+    raise exception using errcode = '22023',
+      message = 'fanfare: channel "fanfare.revocations" accepts only retention_age, which must not be 0';
   end if;
   perform _set_policy(channel collate "C", prefix, backlog, retention_age, stream_retention, feed_backlog, null, null);
 end $$;

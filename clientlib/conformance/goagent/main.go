@@ -91,6 +91,11 @@ func (a *agent) execute(ctx context.Context, c command) error {
 			result["event"], result["id"] = "result", c.ID
 			a.respond(c.ID, result, err)
 		})
+	case "revoke":
+		a.goroutines.Go(func() {
+			until, err := a.client.Revoke(ctx, c.Subject)
+			a.respond(c.ID, map[string]any{"event": "result", "id": c.ID, "until": until.Unix()}, err)
+		})
 	case "publish_batch":
 		a.goroutines.Go(func() { a.publishBatch(ctx, c) })
 	case "subscribe":
@@ -247,6 +252,7 @@ type command struct {
 	Targets []string    `json:"targets"`
 	Session bool        `json:"session"`
 	Tokens  tokensField `json:"tokens"`
+	Subject string      `json:"subject"`
 	Start   start       `json:"start"`
 	Frames  []command   `json:"frames"`
 

@@ -58,12 +58,17 @@ class AuthState:
         return (("authorization", "Bearer " + token),)
 
     def try_refresh(self, error: Optional[FanfareError]) -> bool:
-        """Reports whether to retry with a new token, and if so records the rejection."""
+        """Reports whether to retry with a new token, and if so records the rejection.
+
+        The caller must first wait for ``error.retry_in``. A retry time means that the token
+        was revoked so recently that its replacement may be rejected too. Such a rejection
+        does not use up the one refresh.
+        """
         if error is None or error.code is not grpc.StatusCode.UNAUTHENTICATED:
             return False
-        if not self._has_token or self._refresh_attempted:
+        if not self._has_token or (self._refresh_attempted and not error.retry_in):
             return False
-        self.rejected_token, self._refresh_attempted = self._sent_token, True
+        self.rejected_token, self._refresh_attempted = self._sent_token, not error.retry_in
         return True
 
     def mark_accepted(self) -> None:

@@ -138,6 +138,11 @@ def close_request(channel: str, scope: str, expected_epoch: Optional[int]) -> tu
     return request, expected_epoch is not None
 
 
+def revoke_request(subject: str) -> pb.RevokeRequest:
+    _check_text("subject", subject)
+    return pb.RevokeRequest(subject=subject)
+
+
 def seal_request(channel: str, scope: str) -> pb.SealStreamRequest:
     check_stream(channel, scope)
     return pb.SealStreamRequest(channel=channel, scope=scope)

@@ -131,9 +131,9 @@ class RetryState:
             )
         return min(seconds, remaining)
 
-    def record_failure(self, error: FanfareError) -> float:
+    def record_failure(self, error: FanfareError, refreshing_token: bool = False) -> float:
         """Returns the seconds to wait before retrying, or raises the call's final error."""
-        if retryable_without_effect(error):
+        if refreshing_token or retryable_without_effect(error):
             retry = True
         elif error.code in _AMBIGUOUS_CODES:
             self._maybe_executed = not self._read_only

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import datetime
 import inspect
 import time
 import weakref
@@ -45,6 +46,7 @@ from ._requests import (
     publish_request,
     published_from_proto,
     read_request,
+    revoke_request,
     seal_request,
     task_from_proto,
     work_start,
@@ -161,6 +163,12 @@ class Client(ClientBase[_Connection]):
         """Marks a stream as complete and returns its final position. See `fanfare.Client.seal_stream`."""
         response = await self._call("SealStream", seal_request(channel, scope), True, timeout)
         return position_from_proto(response.last)
+
+    async def revoke(self, subject: str, *, timeout: Optional[float] = None) -> datetime.datetime:
+        """Expires a subject's tokens and ends their connections. See `fanfare.Client.revoke`."""
+        response = await self._call("Revoke", revoke_request(subject), True, timeout)
+        until: datetime.datetime = response.until.ToDatetime(datetime.timezone.utc)
+        return until
 
     async def get_stream(self, channel: str, scope: str = "", *, timeout: Optional[float] = None) -> StreamState:
         """Returns a stream's state. Raises `StreamNotFound` if the stream does not exist."""
@@ -314,11 +322,12 @@ class Client(ClientBase[_Connection]):
                     raise
                 retries.record_failure(error)
                 raise retries.final_error(error)
-            if auth.try_refresh(error):
+            refreshing_token = auth.try_refresh(error)
+            if refreshing_token and not error.retry_in:
                 continue
             if should_fail_over(error):
                 self._targets.fail_over(index, affinity)
-            await asyncio.sleep(retries.record_failure(error))
+            await asyncio.sleep(retries.record_failure(error, refreshing_token))
 
     async def _auth_metadata(self, auth: AuthState) -> Metadata:
         """Returns the authorization metadata. Raises `FanfareError` if the callback fails."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
 import inspect
 import queue
 import threading
@@ -32,6 +33,7 @@ from ._requests import (
     publish_request,
     published_from_proto,
     read_request,
+    revoke_request,
     seal_request,
     task_from_proto,
     work_start,
@@ -208,6 +210,16 @@ class Client(ClientBase[_Connection]):
         """
         response = self._call("SealStream", seal_request(channel, scope), True, timeout)
         return position_from_proto(response.last)
+
+    def revoke(self, subject: str, *, timeout: Optional[float] = None) -> datetime.datetime:
+        """Expires the tokens issued so far with this ``sub`` claim, and ends their connections.
+
+        Returns the time until which the revocation holds; a token that is still valid then
+        works again. The call is safe to repeat and requires the admin permission.
+        """
+        response = self._call("Revoke", revoke_request(subject), True, timeout)
+        until: datetime.datetime = response.until.ToDatetime(datetime.timezone.utc)
+        return until
 
     def get_stream(self, channel: str, scope: str = "", *, timeout: Optional[float] = None) -> StreamState:
         """Returns a stream's state. Raises `StreamNotFound` if the stream does not exist."""
@@ -408,11 +420,12 @@ class Client(ClientBase[_Connection]):
                 if not self._closing.is_set():
                     raise
                 raise ClientClosed() if error is None else retries.final_error(error)
-            if auth.try_refresh(error):
+            refreshing_token = auth.try_refresh(error)
+            if refreshing_token and not error.retry_in:
                 continue
             if should_fail_over(error):
                 self._targets.fail_over(index, affinity)
-            self._wait_for_retry(retries.record_failure(error), affinity)
+            self._wait_for_retry(retries.record_failure(error, refreshing_token), affinity)
             if self._closing.is_set():
                 raise retries.final_error(error)
 

@@ -22,6 +22,7 @@ interface Command extends FrameCommand {
   op: string;
   id: string;
   targets: string[];
+  subject: string;
   tokens?: boolean | string[];
   frames: FrameCommand[];
   after?: string;
@@ -76,6 +77,9 @@ async function run(command: Command): Promise<void> {
       break;
     case 'seal_stream':
       emit('result', command.id, { last: await requireClient().sealStream(command) });
+      break;
+    case 'revoke':
+      emit('result', command.id, { until: (await requireClient().revoke(command.subject)).getTime() / 1000 });
       break;
     case 'close_stream':
       emit('result', command.id, { last: await requireClient().closeStream(command) });

@@ -103,13 +103,17 @@ export class AuthState {
   /**
    * Reports whether the failed call should be retried with a new token. If so, it marks the
    * current token as rejected, so that the next attempt fetches a replacement.
+   *
+   * The caller must first wait for `error.retryIn`. A retry time means that the token was
+   * revoked so recently that its replacement may be rejected too. Such a rejection does not use
+   * up the one refresh.
    */
   tryRefresh(error: FanfareError): boolean {
-    if (error.code !== 'UNAUTHENTICATED' || this.#tokens === undefined || this.#refreshAttempted) {
+    if (error.code !== 'UNAUTHENTICATED' || this.#tokens === undefined || (this.#refreshAttempted && !error.retryIn)) {
       return false;
     }
     this.#rejectedToken = this.#sentToken;
-    this.#refreshAttempted = true;
+    this.#refreshAttempted = !error.retryIn;
     return true;
   }
 

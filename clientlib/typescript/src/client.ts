@@ -1,9 +1,10 @@
 import { create, type DescMessage, type DescMethodUnary, type MessageInitShape, type MessageShape } from '@bufbuild/protobuf';
+import { timestampDate } from '@bufbuild/protobuf/wkt';
 import { credentials as grpcCredentials, type ChannelCredentials, type ChannelOptions } from '@grpc/grpc-js';
 
 import { AuthState, TokenCache, type TokenSource } from './auth.js';
 import { callBidiStreaming, callServerStreaming, callUnary, encode, http2StreamLimitHint, type CallOptions } from './calls.js';
-import { toFanfareError, FanfareError } from './errors.js';
+import { checkText, toFanfareError, FanfareError } from './errors.js';
 import { positionFromProto } from './events.js';
 import { FanfareService, SubscribeRequestSchema } from './gen/fanfare/v1/fanfare_pb.js';
 import { TaskService } from './gen/fanfare/v1/task_pb.js';
@@ -177,6 +178,17 @@ export class Client {
     const after = typeof request.after === 'string' ? Position.parse(request.after) : request.after;
     const wireRequest = { ...streamToProto(request), limit: request.limit ?? 0, ...(after && { after: { epoch: after.epoch, sequence: after.sequence } }) };
     return pageFromProto(await this.#callWithRetries(FanfareService.method.readFrames, wireRequest, true, { ...options, readOnly: true }), after);
+  }
+
+  /**
+   * Expires the tokens issued so far with this `sub` claim, and ends their connections. Returns
+   * the time until which the revocation holds; a token that is still valid then works again.
+   * The call is safe to repeat and requires the admin permission.
+   */
+  async revoke(subject: string, options: PublishOptions = {}): Promise<Date> {
+    checkText('subject', subject);
+    const response = await this.#callWithRetries(FanfareService.method.revoke, { subject }, true, options);
+    return timestampDate(response.until!);
   }
 
   /**

@@ -151,8 +151,13 @@ export async function withRetries<T>(attempt: Attempt<T>, { idempotent, readOnly
       } catch (thrown) {
         failure = toFanfareError(thrown);
       }
-      if (tryRefresh?.(failure) && !controller.signal.aborted) {
-        continue;
+      if (tryRefresh?.(failure)) {
+        if (failure.retryIn) {
+          await sleep(failure.retryIn, controller.signal);
+        }
+        if (!controller.signal.aborted) {
+          continue;
+        }
       }
       const ambiguous = sent && isAmbiguous(failure);
       maybeExecuted ||= ambiguous && !readOnly;

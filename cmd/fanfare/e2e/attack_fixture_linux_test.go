@@ -82,7 +82,7 @@ func deploy(t testing.TB, a attack, store string) *deployment {
 	d.target, d.grpcAddress = servicetest.Serve(t, append(flags, "--store", store)...)
 	if a.port == edgePort {
 		edge := command(t, "edge --http 127.0.0.1:0 --server", slices.Concat([]string{d.grpcAddress}, flags, edgeFlags)...)
-		edge.Env = append(edge.Env, "FANFARE_TOKEN="+token("--subject edge --subscribe * --quota-subscriptions 50000 --quota-calls 20000"))
+		edge.Env = append(edge.Env, "FANFARE_TOKEN="+token("--subject edge --edge --subscribe * --quota-subscriptions 50000 --quota-calls 20000"))
 		d.target = servicetest.Launch(t, edge)
 	}
 	d.httpURL = httpURL(t, d.target)

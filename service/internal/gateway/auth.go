@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/url"
 	"path"
+	"strconv"
 	"strings"
 	"time"
 
@@ -42,6 +43,8 @@ type authorizer struct {
 	cookieName string
 	// signer is nil if URLs are not signed.
 	signer *sse.Signer
+	// revocations may be nil.
+	revocations *auth.Revocations
 }
 
 // authorize is like [sse.Config.Authorize], but also returns the caller whose quota the
@@ -54,7 +57,13 @@ func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (gra
 		if grant, err = a.signer.Verify(r, streams); err != nil {
 			return grant, caller, err
 		}
-		caller = signedURLCaller(r.URL.Query())
+		query := r.URL.Query()
+		seconds, _ := strconv.ParseInt(query.Get("issued"), 10, 64) // 0 precedes every revocation
+		subject, issued := query.Get("subject"), time.Unix(seconds, 0)
+		if err := a.revocations.Check(subject, issued); err != nil {
+			return grant, caller, toRejection(err)
+		}
+		grant.Watch, caller = a.revocationWatcher(subject, issued), signedURLCaller(query)
 		markAuthenticated(r, caller)
 		return grant, caller, nil
 	}
@@ -67,7 +76,19 @@ func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (gra
 	if err != nil {
 		return grant, caller, err
 	}
-	return sse.Grant{Expires: identity.Deadline()}, identity.QuotaOwner(), checkSubscribePermission(identity, streams)
+	grant = sse.Grant{Expires: identity.Deadline(), Watch: a.revocationWatcher(identity.Subject, identity.Issued)}
+	return grant, identity.QuotaOwner(), checkSubscribePermission(identity, streams)
+}
+
+// revocationWatcher returns the [sse.Grant.Watch] of a credential.
+func (a *authorizer) revocationWatcher(subject string, issued time.Time) func(func(time.Duration)) func() {
+	return func(revoke func(retryIn time.Duration)) (stop func()) {
+		return a.revocations.Watch(subject, func() {
+			if revoked, ok := errors.AsType[*auth.RevokedError](a.revocations.Check(subject, issued)); ok {
+				revoke(revoked.RetryIn)
+			}
+		})
+	}
 }
 
 // signedURLCaller returns the caller whose quota applies to a verified URL. A URL without
@@ -109,15 +130,25 @@ func (a *authorizer) authenticate(r *http.Request) (*auth.Identity, error) {
 
 func (a *authorizer) verify(ctx context.Context, token string) (*auth.Identity, error) {
 	identity, err := a.verifier.Verify(ctx, token)
+	if err == nil {
+		err = a.revocations.Check(identity.Subject, identity.Issued)
+	}
+	return identity, toRejection(err)
+}
+
+// toRejection converts a permanent verification error to a *sse.Rejection. It returns other errors
+// unchanged.
+func toRejection(err error) error {
+	revoked, isRevoked := errors.AsType[*auth.RevokedError](err)
 	switch {
-	case err == nil:
-		return identity, nil
+	case isRevoked:
+		return &sse.Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "token revoked", RetryIn: revoked.RetryIn}
 	case errors.Is(err, auth.ErrExpired):
-		return nil, &sse.Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "token expired", Cause: err}
+		return &sse.Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "token expired", Cause: err}
 	case errors.Is(err, auth.ErrInvalid):
-		return nil, &sse.Rejection{Status: http.StatusUnauthorized, Message: "invalid token; see the server log for details", Cause: err}
+		return &sse.Rejection{Status: http.StatusUnauthorized, Message: "invalid token; see the server log for details", Cause: err}
 	default:
-		return nil, err
+		return err
 	}
 }
 
@@ -212,7 +243,7 @@ func (routes *router) signURL(w http.ResponseWriter, r *http.Request, identity *
 	if deadline := identity.Deadline(); !deadline.IsZero() && deadline.Before(expires) {
 		expires = deadline
 	}
-	signedURL, err := routes.access.signer.Sign(request.url(identity.QuotaOwner()), expires)
+	signedURL, err := routes.access.signer.Sign(request.url(identity), expires)
 	if err != nil {
 		transcode.RejectField(w, "streams", strings.TrimPrefix(err.Error(), "sse: "))
 		return
@@ -266,9 +297,15 @@ func (r *signRequest) lifetime() time.Duration {
 }
 
 // url returns the unsigned event stream URL. The URL includes the caller's ID, so that
-// all URLs issued to one caller share one quota.
-func (r *signRequest) url(caller limits.Caller) *url.URL {
+// all URLs issued to one caller share one quota. It also includes the token's subject and issue
+// time, so that revoking the token revokes the URL.
+func (r *signRequest) url(identity *auth.Identity) *url.URL {
+	caller := identity.QuotaOwner()
 	query := url.Values{"identity": {caller.ID}}
+	if identity.Subject != "" {
+		query.Set("subject", identity.Subject)
+		query.Set("issued", strconv.FormatInt(max(0, identity.Issued.Unix()), 10))
+	}
 	if quota := caller.Quota; quota != (limits.Quota{}) {
 		query.Set("quota", fmt.Sprintf(quotaFormat, quota.Subscriptions, quota.Calls, quota.PublishRate))
 	}

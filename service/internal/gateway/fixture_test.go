@@ -29,6 +29,7 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service"
+	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/gateway/transcode"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 	"github.com/fanfare-io/fanfare/service/internal/replica"
@@ -40,9 +41,10 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // fixture is a gateway in front of an in-process Fanfare server (a replica) that uses
 // SQLite.
 type fixture struct {
-	url  string
-	logs testenv.Logs
-	conn *grpc.ClientConn
+	revocations *auth.Revocations
+	url         string
+	logs        testenv.Logs
+	conn        *grpc.ClientConn
 	// drain drains the replica and the gateway, as SIGTERM does.
 	drain func() error
 	// stop shuts down the replica and the gateway. Call it after drain.
@@ -78,7 +80,7 @@ func newFixtureOn(t *testing.T, lis net.Listener, path string, config Config) *f
 	lifecycle.OnStop(server.Stop)
 	require.NoError(t, gateway.AttachServer(Backend{Service: server.Server, Serve: server.Serve, MaxFrameBytes: store.MaxFrameBytes()}))
 	lifecycle.OnStop(gateway.Detach)
-	f.conn = gateway.conn
+	f.conn, f.revocations = gateway.conn, server.Server.Revocations()
 	f.drain = sync.OnceValue(func() error {
 		var wg sync.WaitGroup
 		defer wg.Wait()

@@ -87,6 +87,9 @@ type Config struct {
 	TLS *tls.Config
 	// Verifier verifies bearer tokens. Nil disables token authentication.
 	Verifier *auth.Verifier
+	// Revocations applies to tokens and signed URLs on an edge. AttachServer replaces it with the
+	// server's. Nil revokes nothing.
+	Revocations *auth.Revocations
 	// Quotas limits the usage of each identity. Pass the same value to the gRPC service, so
 	// that HTTP and gRPC calls count against the same quotas. Nil disables quotas.
 	Quotas *limits.Quotas
@@ -374,6 +377,7 @@ type Backend struct {
 
 // AttachServer starts serving event streams, RPCs and the console from backend.
 func (g *Gateway) AttachServer(backend Backend) error {
+	g.config.Revocations = backend.Service.Revocations()
 	g.inProcessListener = bufconn.Listen(inProcessBufferBytes)
 	dial := func(ctx context.Context) (net.Conn, error) {
 		conn, err := g.inProcessListener.DialContext(ctx)
@@ -443,7 +447,7 @@ func (g *Gateway) AttachEdge(client *clientlib.Client, health http.Handler) {
 }
 
 func (g *Gateway) attach(client *clientlib.Client, maxRelays int, health http.Handler) {
-	access := &authorizer{verifier: g.config.Verifier, cookieName: g.config.Cookie, signer: g.config.Signer}
+	access := &authorizer{verifier: g.config.Verifier, cookieName: g.config.Cookie, signer: g.config.Signer, revocations: g.config.Revocations}
 	config := g.sseConfig()
 	config.Authorize = func(r *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
 		grant, caller, err := access.authorize(r, streams)

@@ -9,6 +9,7 @@ import (
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service"
+	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
 	"github.com/fanfare-io/fanfare/service/internal/replica"
 )
@@ -49,11 +50,21 @@ func (m *Server) ObserveGroupCommit(frames int) { m.batchFrames.Observe(float64(
 
 // AddReplica exports the statistics of the hub and the task dispatcher.
 func (m *Server) AddReplica(r *replica.Replica) {
+	m.AddRevocations(r.Server.Revocations())
 	m.add(func(s sampleWriter) {
 		s.reportHub(r.Hub.Stats())
 		tasks := r.Tasks.Stats()
 		s.gauge("fanfare_task_workers", "Open work subscriptions.", float64(tasks.Subscriptions))
 		s.counter("fanfare_task_claim_queries_total", "Claim queries for work subscriptions.", tasks.ClaimQueries)
+	})
+}
+
+// AddRevocations exports the statistics of revocations, which may be nil.
+func (r *Registry) AddRevocations(revocations *auth.Revocations) {
+	r.add(func(s sampleWriter) {
+		subjects, rejected := revocations.Stats()
+		s.gauge("fanfare_revoked_subjects", "Subjects with a revocation in memory.", float64(subjects))
+		s.counter("fanfare_revoked_token_rejections_total", "Calls and event streams rejected or ended because their token was revoked.", rejected)
 	})
 }
 

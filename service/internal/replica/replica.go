@@ -22,6 +22,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/service"
+	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
 	"github.com/fanfare-io/fanfare/service/internal/work"
 )
@@ -41,7 +42,8 @@ type Config struct {
 	// polling settings from the store.
 	Hub hub.Config
 	// Service configures the gRPC service. [Start] copies MaxFrameBytes and BusKind from
-	// the store. It also disables ephemeral frames if the store polls instead of using LISTEN.
+	// the store. It also disables ephemeral frames if the store polls instead of using LISTEN,
+	// and creates Revocations if there is a Verifier.
 	Service service.Config
 	// Work configures the delivery of tasks to workers. Start sets Work.Listen from the store.
 	Work work.Config
@@ -68,6 +70,9 @@ func Start(store *Store, cfg Config) *Replica {
 	cfg.Work.Logger, cfg.Work.Listen = logger, store.listenForTasks
 	cfg.Hub.StatusNotices = true
 	cfg.Service.MaxFrameBytes, cfg.Service.BusKind = store.MaxFrameBytes(), store.busKind
+	if cfg.Service.Verifier != nil && cfg.Service.Revocations == nil {
+		cfg.Service.Revocations = auth.NewRevocations()
+	}
 	if store.Listener != nil {
 		cfg.Service.NotificationQueueUsage = func() float64 { return store.Listener.State().QueueUsage }
 	}
@@ -99,6 +104,9 @@ func Start(store *Store, cfg Config) *Replica {
 	r.lifecycle.Start("bus", func(ctx context.Context) error { return store.Bus.Run(ctx, r.Hub) })
 	r.lifecycle.OnStop(r.Tasks.Close)
 	r.lifecycle.Start("health", r.Server.Run)
+	if cfg.Service.Revocations != nil {
+		r.lifecycle.Start("revocations", r.Server.FollowRevocations)
+	}
 	return r
 }
 

@@ -176,7 +176,7 @@ func (p *program) addCommands(root *cobra.Command) {
 		{taskGroup, "Run tasks:", []*cobra.Command{p.taskCommand()}},
 		{retentionGroup, "Manage retention:", []*cobra.Command{p.policyCommand()}},
 		{serverGroup, "Run a server:", []*cobra.Command{p.serveCommand(), p.edgeCommand(), p.healthCommand(), p.doctorCommand(), p.migrateCommand(), p.rotateOriginCommand(), p.benchCommand()}},
-		{otherGroup, "Other commands:", []*cobra.Command{p.tokenCommand(), p.versionCommand()}},
+		{otherGroup, "Other commands:", []*cobra.Command{p.tokenCommand(), p.revokeCommand(), p.versionCommand()}},
 	} {
 		root.AddGroup(&cobra.Group{ID: group.id, Title: group.title})
 		for _, command := range group.commands {

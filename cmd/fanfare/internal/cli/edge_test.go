@@ -120,7 +120,7 @@ func TestEdge_AuthorizesBrowsersAndRenewsToken(t *testing.T) {
 	t.Parallel()
 	secretFile := tempFile(t, testSecret)
 	s := startServer(t, "--jwt-secret-file", secretFile, "--jwt-leeway", "0s")
-	shortLivedToken := signToken(t, "--subscribe c --expires-in 3s")
+	shortLivedToken := signToken(t, "--edge --subscribe c --expires-in 3s")
 	tokenFile := tempFile(t, shortLivedToken)
 	url := s.start(edgeOnFreePort, "--token-file", tokenFile, "--jwt-secret-file", secretFile).url() + "/v1/events/c/"
 	token := signToken(t, "--subscribe c=s --publish c")
@@ -131,12 +131,12 @@ func TestEdge_AuthorizesBrowsersAndRenewsToken(t *testing.T) {
 	// with a new token.
 	var events eventStream
 	testenv.Eventually(t, "stream opens with a short-lived token", func() bool {
-		shortLivedToken = signToken(t, "--subscribe c --expires-in 3s")
+		shortLivedToken = signToken(t, "--edge --subscribe c --expires-in 3s")
 		replaceFile(t, tokenFile, shortLivedToken)
 		events = openEvents(t, url+"s", "Authorization", "Bearer "+token)
 		return events.await("^event: ") != "event: fanfare.reconnect"
 	})
-	replaceFile(t, tokenFile, signToken(t, "--subscribe c --subject renewed"))
+	replaceFile(t, tokenFile, signToken(t, "--edge --subscribe c --subject renewed"))
 	s.withToken(shortLivedToken).run("subscribe c s").expect(exitFailed, "TOKEN_EXPIRED") // blocks until the old token expires
 	s.withToken(token).mustRun("publish c s --data x")
 	events.await("^data: x$")

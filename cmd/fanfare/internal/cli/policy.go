@@ -456,6 +456,12 @@ type limitSources struct{ backlog, retentionAge, streamRetention limitSource }
 
 // sources finds the policy that supplies each of t's effective limits.
 func (s policySet) sources(t policyTarget) limitSources {
+	if t.channel == backlog.RevocationChannel { // it has built-in limits of its own and inherits nothing
+		if s.policy(t).RetentionAge == nil {
+			return limitSources{}
+		}
+		return limitSources{retentionAge: &t}
+	}
 	// effectiveLimits returns values, not the policies that they came from. To reuse its
 	// inheritance rules, run it on a copy in which every limit is replaced with its policy's
 	// index. Each resolved value is then the index of the policy that supplied it. The

@@ -1,0 +1,56 @@
+package gateway
+
+import (
+	"encoding/json"
+	"io"
+	"net/http"
+	"regexp"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/auth"
+)
+
+func TestRevocation_RetryTimeReachesBrowsers(t *testing.T) {
+	t.Parallel()
+	key, err := auth.ParseSecret("", []byte("a secret that has at least 32 bytes"))
+	require.NoError(t, err)
+	verifier, err := auth.NewVerifier(t.Context(), auth.Config{Keys: []auth.Key{key}})
+	require.NoError(t, err)
+	token, err := auth.Sign(key, auth.Grant{Subject: "alice", Lifetime: time.Hour, Permissions: auth.Permissions{Subscribe: []auth.Permission{{Channel: "c"}}}})
+	require.NoError(t, err)
+	f := newFixture(t, Config{Verifier: verifier})
+	open := func(path string) *http.Response {
+		request, err := http.NewRequestWithContext(t.Context(), http.MethodGet, f.url+path, nil)
+		require.NoError(t, err)
+		request.Header, request.Close = http.Header{"Authorization": {"Bearer " + token}}, true
+		response, err := http.DefaultClient.Do(request)
+		require.NoError(t, err)
+		return response
+	}
+	stream := open("/v1/events?channel=c")
+	defer stream.Body.Close()
+
+	// A cutoff in the future makes the retry time independent of the test's speed.
+	f.revocations.Add("alice", time.Now().Add(time.Hour), time.Now().Add(2*time.Hour))
+	events, err := io.ReadAll(stream.Body)
+	require.NoError(t, err)
+	match := regexp.MustCompile(`"reason":"TOKEN_EXPIRED","retry_in_ms":(\d+)`).FindSubmatch(events)
+	require.NotNil(t, match, "%s", events)
+	retryIn, err := strconv.Atoi(string(match[1]))
+	require.NoError(t, err)
+	require.InEpsilon(t, time.Hour.Milliseconds(), retryIn, 0.1)
+
+	for _, path := range []string{"/v1/events?channel=c", "/v1/streams"} {
+		response := open(path)
+		var body map[string]any
+		require.NoError(t, json.NewDecoder(response.Body).Decode(&body))
+		require.NoError(t, response.Body.Close())
+		require.Equal(t, http.StatusUnauthorized, response.StatusCode, path)
+		require.Equal(t, "TOKEN_EXPIRED", body["reason"], path)
+		require.InEpsilon(t, time.Hour.Milliseconds(), body["retry_in_ms"], 0.1, path)
+	}
+}
