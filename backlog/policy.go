@@ -165,6 +165,8 @@ func BoundsOf(policies []Policy, channel string, prefix bool) Bounds {
 	b := DefaultBounds
 	if channel == RevocationChannel {
 		b.Backlog, b.RetentionAge = MaxPositionValue, DefaultRevocationAge
+	} else if strings.HasPrefix(channel, PresencePrefix) {
+		b = PresenceBounds
 	}
 	if backlogPolicy != nil {
 		b.Backlog = *backlogPolicy.Backlog

@@ -14,6 +14,7 @@ import (
 // context's error is returned.
 type Store interface {
 	Reader
+	PresenceStore
 
 	// Submit queues a publication without blocking. done is called exactly once, after
 	// the commit or failure and possibly before Submit returns; it must not block.

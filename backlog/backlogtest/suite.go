@@ -31,6 +31,9 @@ type Hooks struct {
 	Age func(t *testing.T, s backlog.Store, stream backlog.StreamName, d time.Duration)
 	// AgeTasks moves the timestamps of all tasks back by d.
 	AgeTasks func(t *testing.T, s backlog.Store, d time.Duration)
+	// ExpireHolder ends a presence holder's lease, and runs one transaction of the removal of
+	// expired holders.
+	ExpireHolder func(t *testing.T, s backlog.Store, holder uint64)
 	// SetHead moves an existing stream's head to sequence, as if all frames up to it had
 	// been published and trimmed.
 	SetHead func(t *testing.T, s backlog.Store, stream backlog.StreamName, sequence uint64)
@@ -53,6 +56,7 @@ func Run(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) {
 		{"Closing", closingTests}, {"Bounds", retentionLimitTests}, {"Policies", policyTests}, {"Loads", loadTests}, {"Changes", changedTests},
 		{"Sealing", sealingTests}, {"Pages", pageTests}, {"Lists", listTests}, {"Deadlines", deadlineTests},
 		{"Revocations", revocationTests},
+		{"Presence", presenceTests},
 	} {
 		runGroup(t, group.name, group.tests, open, hooks)
 	}

@@ -229,6 +229,7 @@ const objectsSQL = `
 	    from (values ('streams', 'select update delete'), ('channel_frames', 'select delete'), ('retired_streams', 'select insert update delete'),
 	                 ('idempotency_keys', 'select delete'), ('late_commits', 'select delete'), ('policies', 'select'), ('settings', 'select'),
 	                 ('retention_rescans', 'select insert delete'), ('announcement_keys', 'select'), ('announcement_config', 'select'), ('stream_states', 'select'),
+	                 ('members', 'select'), ('rooms', 'select'),
 	                 ('tasks', 'select update delete'), ('outbox', 'select'), ('dead_letters', 'select update delete'), ('janitor_lock', 'update')) v(name, privileges)
 	    left join pg_class c on c.relname = v.name and c.relnamespace = (select oid from pg_namespace where nspname = $1)),
 	func as (
@@ -236,7 +237,8 @@ const objectsSQL = `
 	    from unnest(array['_origin()', '_try_lock(regclass)', '_publish(text,int,text[],text[],bytea[],text[],text[],text[],text[],boolean[],bigint[],bigint[],boolean[],boolean[],boolean[],boolean)',
 	                      '_publish_one(text,int,text,text,bytea,text,text,text,text,boolean,bigint,bigint,boolean,boolean)', '_seal(text,text,int)',
 	                      '_close(text,text,bigint,int)', '_await_stream(text,text,int)', '_first_locked_stream(text[],text[])', '_trim(text,text)', '_earliest_recent_tx_start(text,text,timestamptz)', '_policy(text,text)', '_feed_backlog(text)', '_last_used_update_interval()',
-	                      '_clean_streams(int,timestamptz)', '_rescan_streams(int)',
+	                      '_clean_streams(int,timestamptz)', '_rescan_streams(int)', '_presence_retention(text)',
+	                      '_report_presence(bigint,bigint,interval,text[],text[],text[],text[],int)', '_probe_presence(int)', '_expire_holder(bigint,timestamptz,int,int)',
 	                      '_set_policy(text,boolean,bigint,interval,interval,bigint,text[],int)', '_sequence(jsonb,bigint,int,boolean)', '_flush_stream(text,text,int)',
 	                      '_enqueue_tasks(text[],text[],bytea[],text[],text[],interval[],int[],text[],boolean[])', '_claim_tasks(text,text,int,int,interval)',
 	                      '_update_claims(bigint[],text[],text[],text[],text[],interval[],text[])', '_change_task(bigint,text,interval)', '_task_group(bigint)', '_header_bytes(jsonb)']) signature)`

@@ -83,6 +83,9 @@ type Config struct {
 	ConnectTimeout time.Duration
 	// JanitorInterval is the pause after a cleanup sweep that left no work; default 5 s.
 	JanitorInterval time.Duration
+	// PresenceLease is how long a holder's members stay after its last batch; default
+	// backlog.DefaultPresenceLease. Holders assume the default, so change it only in tests.
+	PresenceLease time.Duration
 
 	// TaskRetention is how long completed and canceled tasks are kept, and
 	// DeadTaskRetention is how long dead tasks are kept. They are stored in the database and
@@ -106,6 +109,7 @@ func (c Config) withDefaults() Config {
 	setDefault(&c.PageConns, 4)
 	setDefault(&c.ConnectTimeout, 5*time.Second)
 	setDefault(&c.JanitorInterval, 5*time.Second)
+	setDefault(&c.PresenceLease, backlog.DefaultPresenceLease)
 	if c.Logger == nil {
 		c.Logger = slog.Default()
 	}
@@ -134,7 +138,7 @@ func (c Config) validate() error {
 		{"Replicas", int64(c.Replicas)}, {"MaxFrameBytes", int64(c.MaxFrameBytes)}, {"MaxQueuedFrames", int64(c.MaxQueuedFrames)},
 		{"MaxQueuedBytes", c.MaxQueuedBytes}, {"Lanes", int64(c.Lanes)}, {"BatchConns", int64(c.BatchConns)},
 		{"LoadConns", int64(c.LoadConns)}, {"PageConns", int64(c.PageConns)},
-		{"ConnectTimeout", int64(c.ConnectTimeout)}, {"JanitorInterval", int64(c.JanitorInterval)},
+		{"ConnectTimeout", int64(c.ConnectTimeout)}, {"JanitorInterval", int64(c.JanitorInterval)}, {"PresenceLease", int64(c.PresenceLease)},
 		{"TaskRetention", int64(c.TaskRetention)}, {"DeadTaskRetention", int64(c.DeadTaskRetention)},
 	} {
 		if f.value < 0 {

@@ -214,6 +214,7 @@ func openStoreOn(t testing.TB, cfg Config, tune ...func(*committerConfig)) *test
 	t.Helper()
 	cfg.Logger = discardLogger
 	cfg.JanitorInterval = 1000 * time.Hour
+	setDefault(&cfg.PresenceLease, 1000*time.Hour)
 	cfg.ConnectTimeout = testenv.Timeout
 	store, err := Open(t.Context(), cfg)
 	require.NoError(t, err)

@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/internal/holderexpiry"
 )
 
 // Store is a backlog.Store and backlog.TaskStore on PostgreSQL. Create one with [Open].
@@ -37,6 +38,7 @@ type Store struct {
 	committer    *committer
 	janitor      *janitor
 	tasks        *taskQueues
+	presenceSlot slots // see runPresence
 	started      atomic.Bool
 	behindPooler atomic.Bool // if set, new connections avoid named prepared statements
 
@@ -70,6 +72,7 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 	s.committer = newCommitter(s.publishPool, cfg.committerConfig(), s.logger)
 	s.janitor = newJanitor(s.publishPool, s.sql, cfg)
 	s.tasks = newTaskQueues(s)
+	s.presenceSlot = make(slots, 1)
 	return s, nil
 }
 
@@ -223,6 +226,10 @@ func (s *Store) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.committer.run(ctx) })
 	g.Go(func() error { return s.janitor.run(ctx) })
+	g.Go(func() error {
+		holderexpiry.Run(ctx, holderexpiry.Config{Lease: s.cfg.PresenceLease, Probe: s.probePresence, Expire: s.expireHolder, Logger: s.logger})
+		return nil
+	})
 	g.Go(func() error {
 		s.runTaskQueues(ctx)
 		return nil

@@ -540,6 +540,13 @@ func TestStore_Conformance(t *testing.T) {
 				            where channel = $1 and scope = $2 returning stream_id)
 				delete from fanfare.channel_frames f using s where f.stream_id = s.stream_id`, stream.Channel, stream.Scope, int64(sequence))
 		},
+		ExpireHolder: func(t *testing.T, store backlog.Store, holder uint64) {
+			s := store.(*testStore)
+			s.execute(t, `update fanfare.holders set expires = '-infinity' where id = $1`, holder)
+			probe, err := s.probePresence(t.Context())
+			require.NoError(t, err)
+			require.NoError(t, s.expireHolder(t.Context(), probe))
+		},
 		Reopen: func(t *testing.T, s backlog.Store) backlog.Store {
 			s.(*testStore).stop()
 			return openStoreOn(t, s.(*testStore).cfg)

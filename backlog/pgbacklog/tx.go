@@ -265,7 +265,15 @@ func (c *committer) commitPublish(ctx context.Context, conn *pgxpool.Conn, mode 
 	if mode == modeBatch {
 		defer func() { c.lockWaitMicros.Store(waitMicros.Int64) }()
 	}
-	if mode == modeBatch && timeouts == (lockTimeouts{}) && !c.needsBegin.Load() {
+	if mode == modeBatch && timeouts == (lockTimeouts{}) {
+		return c.autocommitReadCommitted(ctx, conn, dest, sql, args...)
+	}
+	return c.transact(ctx, conn, timeouts, dest, sql, args...)
+}
+
+// autocommitReadCommitted is like autocommit, for a SQL function that requires READ COMMITTED.
+func (c *committer) autocommitReadCommitted(ctx context.Context, conn *pgxpool.Conn, dest []any, sql string, args ...any) error {
+	if !c.needsBegin.Load() {
 		err := c.autocommit(ctx, conn, dest, sql, args...)
 		if !hasCode(err, codeSerializationFailure) {
 			return err
@@ -274,7 +282,7 @@ func (c *committer) commitPublish(ctx context.Context, conn *pgxpool.Conn, mode 
 		// READ COMMITTED. Use an explicit BEGIN from now on.
 		c.needsBegin.Store(true)
 	}
-	return c.transact(ctx, conn, timeouts, dest, sql, args...)
+	return c.transact(ctx, conn, lockTimeouts{}, dest, sql, args...)
 }
 
 func position(epoch, sequence int64) backlog.Position {

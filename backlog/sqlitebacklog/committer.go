@@ -21,8 +21,9 @@ import (
 // never has to be set aside because another transaction has locked its stream.
 type committer struct {
 	store *Store
-	// claimUpdates holds workers' updates to the tasks that they have claimed, and queue holds
-	// all other items. Workers can therefore finish tasks even when queue is full.
+	// claimUpdates holds workers' updates to the tasks that they have claimed, and presence
+	// batches. queue holds all other items. Tasks can therefore finish, and leases can be
+	// renewed, even when queue is full.
 	queue, claimUpdates *commitqueue.Queue[*item]
 	// Only the goroutine that holds the store's single write connection may use tx. Every
 	// transaction reuses tx to avoid allocations.

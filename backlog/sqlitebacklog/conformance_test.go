@@ -4,6 +4,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/backlogtest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
@@ -39,6 +41,13 @@ var suiteHooks = backlogtest.Hooks{
 	},
 	SetHead: func(t *testing.T, s backlog.Store, stream backlog.StreamName, sequence uint64) {
 		s.(*runningStore).setHead(t, stream, sequence)
+	},
+	ExpireHolder: func(t *testing.T, store backlog.Store, holder uint64) {
+		s := store.(*runningStore)
+		s.execute(t, `update holders set expires = 0 where id = ?`, holder)
+		probe, err := s.probePresence(t.Context())
+		require.NoError(t, err)
+		require.NoError(t, s.expireHolder(t.Context(), probe))
 	},
 	Reopen: func(t *testing.T, s backlog.Store) backlog.Store { return s.(*runningStore).reopen(t) },
 }

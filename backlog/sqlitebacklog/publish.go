@@ -32,10 +32,14 @@ func (s *Store) Submit(ctx context.Context, p backlog.Publication, done func(bac
 
 // submitAndWait submits an item and returns its error.
 func (s *Store) submitAndWait(ctx context.Context, it *item) error {
+	return submitAndWait(ctx, s.committer.queue, it)
+}
+
+func submitAndWait(ctx context.Context, q *commitqueue.Queue[*item], it *item) error {
 	// Buffered, so that the callback never blocks.
 	done := make(chan error, 1)
 	it.done = func(_ *item, err error) { done <- err }
-	s.committer.queue.Submit(ctx, it)
+	q.Submit(ctx, it)
 	return <-done
 }
 
@@ -99,7 +103,8 @@ func (s *Store) Revoke(ctx context.Context, subject string) (time.Time, error) {
 	return until, s.submitAndWait(ctx, it)
 }
 
-// item is a queued request: a publication, an atomic batch, a close, a seal or a task change.
+// item is a queued request: a publication, an atomic batch, a close, a seal, or a change to
+// tasks or presence.
 type item struct {
 	commitqueue.Entry[*item]
 	publications []publication
@@ -107,6 +112,7 @@ type item struct {
 	close        *closeRequest
 	seal         *sealRequest
 	task         taskFunc
+	presence     presenceFunc
 	// done is called when the item has finished. The item's outcome fields are safe to read
 	// only if the error is nil.
 	done func(*item, error)

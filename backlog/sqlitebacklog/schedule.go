@@ -15,7 +15,10 @@ const never = math.MaxInt64
 const (
 	selectCandidatesSQL = `select s.channel, s.scope, s.head, s.floor, s.closed_at, s.updated, s.ephemeral, s.sealed,
 		coalesce((select f.created from channel_frames f where f.stream_id = s.stream_id and f.sequence = s.floor + 1), s.created),
-		coalesce(s.cleanup_at, 9223372036854775807), s.cleanup_head, (select grace from settings) from streams s `
+		coalesce(s.cleanup_at, 9223372036854775807), s.cleanup_head, (select grace from settings),
+		s.channel glob 'fanfare.presence.*' and exists (
+			select 1 from rooms r where r.channel = substr(s.channel, length('fanfare.presence.') + 1) and r.scope = s.scope)
+		from streams s `
 	dueStreamsSQL = selectCandidatesSQL + `where s.cleanup_at <= ?1 order by s.cleanup_at limit ?2`
 	oneStreamSQL  = selectCandidatesSQL + `where s.channel = ?1 and s.scope = ?2`
 	rescanPageSQL = selectCandidatesSQL + `where (s.channel, s.scope) >= (?1, ?2) and s.channel < ?3 order by s.channel, s.scope limit ?4`
@@ -60,6 +63,7 @@ type candidate struct {
 	ephemeral, sealed      bool
 	cleanupAt, cleanupHead int64
 	grace                  int64
+	hasMembers             bool // see backlog.PresenceBounds
 }
 
 func findCandidates(ctx context.Context, conn *sql.Conn, query string, args ...any) ([]candidate, error) {
@@ -72,7 +76,7 @@ func findCandidates(ctx context.Context, conn *sql.Conn, query string, args ...a
 	for rows.Next() {
 		var c candidate
 		if err := rows.Scan(&c.name.Channel, &c.name.Scope, &c.head, &c.floor, &c.closedAt, &c.updated, &c.ephemeral, &c.sealed,
-			&c.oldestCreated, &c.cleanupAt, &c.cleanupHead, &c.grace); err != nil {
+			&c.oldestCreated, &c.cleanupAt, &c.cleanupHead, &c.grace, &c.hasMembers); err != nil {
 			return nil, err
 		}
 		found = append(found, c)
@@ -110,7 +114,7 @@ func (j *janitor) scheduleOf(c *candidate) schedule {
 	if c.closedAt.Valid && !empty {
 		s.trimAt = min(s.trimAt, max(c.closedAt.Int64, c.oldestCreated)+c.grace+1)
 	}
-	if empty || c.sealed {
+	if (empty || c.sealed) && !c.hasMembers {
 		s.removeAt = c.idleSince() + bounds.StreamRetention.Microseconds() + 1
 	}
 	return s

@@ -24,7 +24,7 @@ type readStatements struct {
 	newestSizes, oldestSizes, frames                 *sql.Stmt
 	listAll, listChannel, retentionLag, ping         *sql.Stmt
 	taskGroup, listTasks, listGroupTasks, listGroups *sql.Stmt
-	nextGroupDue, lastDeadTaskTime                   *sql.Stmt
+	nextGroupDue, lastDeadTaskTime, members          *sql.Stmt
 }
 
 // initReads prepares the read statements and loads policies. The schema must be migrated
@@ -39,7 +39,7 @@ func (s *Store) initReads(ctx context.Context) error {
 		{&r.newestSizes, newestSizesSQL}, {&r.oldestSizes, oldestSizesSQL}, {&r.frames, framesSQL},
 		{&r.listAll, listAllSQL}, {&r.listChannel, listChannelSQL}, {&r.retentionLag, oldestCleanupSQL}, {&r.ping, pingSQL},
 		{&r.taskGroup, taskGroupSQL}, {&r.listTasks, listTasksSQL}, {&r.listGroupTasks, listGroupTasksSQL}, {&r.listGroups, listGroupsSQL},
-		{&r.nextGroupDue, nextGroupDueSQL}, {&r.lastDeadTaskTime, lastDeadTaskTimeSQL},
+		{&r.nextGroupDue, nextGroupDueSQL}, {&r.lastDeadTaskTime, lastDeadTaskTimeSQL}, {&r.members, membersSQL},
 	} {
 		var err error
 		if *p.statement, err = s.reader.PrepareContext(ctx, p.sql); err != nil {

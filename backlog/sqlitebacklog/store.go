@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/internal/holderexpiry"
 )
 
 // Store implements backlog.Store and backlog.TaskStore on SQLite. Create one with [Open].
@@ -78,6 +79,10 @@ func (s *Store) Run(ctx context.Context) error {
 	}
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.runCommitter(ctx) })
+	g.Go(func() error {
+		holderexpiry.Run(ctx, holderexpiry.Config{Lease: s.cfg.PresenceLease, Probe: s.probePresence, Expire: s.expireHolder, Logger: s.logger})
+		return nil
+	})
 	for _, step := range sweepSteps {
 		g.Go(func() error { return s.runJanitor(ctx, step) })
 	}
@@ -142,6 +147,9 @@ type Config struct {
 	ReadConns int
 	// JanitorInterval is the delay between retention sweeps. Default 10 s.
 	JanitorInterval time.Duration
+	// PresenceLease is how long a holder's members stay after its last batch; default
+	// backlog.DefaultPresenceLease. Holders assume the default, so change it only in tests.
+	PresenceLease time.Duration
 	// TaskRetention is how long completed and canceled tasks are kept, and
 	// DeadTaskRetention is how long dead tasks are kept. They are saved in the settings table.
 	// Zero keeps the saved value, initially 24 hours and 14 days.
@@ -162,6 +170,7 @@ func (c Config) withDefaults() Config {
 	setDefault(&c.MaxBusQueueBytes, 16<<20)
 	setDefault(&c.ReadConns, 4)
 	setDefault(&c.JanitorInterval, 10*time.Second)
+	setDefault(&c.PresenceLease, backlog.DefaultPresenceLease)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -189,7 +198,7 @@ func (c Config) validate() error {
 	}{
 		{"MaxFrameBytes", int64(c.MaxFrameBytes)}, {"MaxBatchFrames", int64(c.MaxBatchFrames)}, {"MaxBatchBytes", c.MaxBatchBytes},
 		{"MaxQueuedFrames", int64(c.MaxQueuedFrames)}, {"MaxQueuedBytes", c.MaxQueuedBytes}, {"MaxBusQueueBytes", c.MaxBusQueueBytes},
-		{"ReadConns", int64(c.ReadConns)}, {"JanitorInterval", int64(c.JanitorInterval)},
+		{"ReadConns", int64(c.ReadConns)}, {"JanitorInterval", int64(c.JanitorInterval)}, {"PresenceLease", int64(c.PresenceLease)},
 		{"TaskRetention", int64(c.TaskRetention)}, {"DeadTaskRetention", int64(c.DeadTaskRetention)},
 	} {
 		if f.value < 0 {

@@ -86,6 +86,8 @@ func (t *transaction) apply(ctx context.Context, it *item) (err error) {
 	case it.task != nil:
 		it.Err, err = it.task(ctx, taskTx{t.conn, timeFromMicros(t.now)})
 		t.changedTasks = t.changedTasks || it.Err == nil
+	case it.presence != nil:
+		it.Err, err = it.presence(ctx, t)
 	case it.close != nil:
 		it.Err, err = t.applyClose(ctx, it.close)
 	case it.seal != nil:

@@ -29,6 +29,11 @@ language sql stable begin atomic
   select p.feed_backlog from policies p where p.channel = p_channel and not p.prefix;
 end;
 
+-- Returns the default retention age and stream retention for a channel of presence changes, and
+-- null for any other channel.
+create or replace function _presence_retention(p_channel text) returns interval language sql immutable
+  return case when starts_with(p_channel collate "C", 'fanfare.presence.') then interval '1 hour' end;
+
 -- Returns a channel's effective policy. Each field comes from the most specific policy
 -- that sets it: the exact channel, the longest prefix, then the built-in default. A null
 -- retention_age means unlimited. No prefix matches a reserved channel. p_scope matters only
@@ -48,9 +53,10 @@ language sql stable begin atomic
                   case p_channel when 'fanfare.revocations' then 9223372036854775807 else 1000 end),
          coalesce(nullif((array_agg(p.retention_age order by p.prefix, octet_length(p.channel) desc)
                           filter (where p.retention_age is not null))[1], '0'),
-                  case p_channel when 'fanfare.revocations' then interval '48 hours' end),
+                  case p_channel when 'fanfare.revocations' then interval '48 hours' end,
+                  _presence_retention(p_channel)),
          coalesce((array_agg(p.stream_retention order by p.prefix, octet_length(p.channel) desc)
-                   filter (where p.stream_retention is not null))[1], '7 days')
+                   filter (where p.stream_retention is not null))[1], _presence_retention(p_channel), '7 days')
     from (select p_channel as channel, false as prefix
           union all
           select left(p_channel, l.n), true

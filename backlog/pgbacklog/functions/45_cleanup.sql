@@ -19,7 +19,12 @@ language sql stable as $$
               else least(s.closed_at + p_grace,
                          oldest.created + case when p.retention_age < p_grace then p_grace else p.retention_age end)
          end,
-         case when s.sealed or s.floor = s.head
+         -- See backlog.PresenceBounds. The last member's leave makes the stream due again.
+         case when starts_with(s.channel, 'fanfare.presence.')
+               and (select true from rooms r
+                     where r.channel = substr(s.channel, length('fanfare.presence.') + 1) and r.scope = s.scope)
+              then null
+              when s.sealed or s.floor = s.head
               then coalesce(s.closed_at, s.updated) + p.stream_retention
                    + case when s.ephemeral and not s.sealed then _last_used_update_interval() else '0' end
          end,

@@ -263,6 +263,36 @@ create table dead_letters (
 );
 create index dead_letters_rejected on dead_letters (rejected);
 
+-- The replicas and edges that report presence; see 78_presence.sql. "expires" has no index, so
+-- that a renewal is a HOT update. The table has about one row per process.
+create table holders (
+  id       bigint primary key,
+  sequence bigint, -- of the last batch; null once the removal of the holder's members has begun
+  expires  timestamptz not null
+) with (fillfactor = 50);
+
+-- A member has one row for each holder that has a connection of it. All have the same info.
+create table members (
+  channel text   collate "C" not null,
+  scope   text   collate "C" not null,
+  member  text   collate "C" not null,
+  holder  bigint not null,
+  info    text   collate "C" not null,
+  primary key (channel, scope, member, holder)
+) with (vacuum_truncate = false);
+-- The predicate is always true. Without it, the planner could choose this index to look up one
+-- member, and would then scan all members of the holder.
+create index members_holder on members (holder) where holder > 0;
+
+-- The streams that have members, and how many. Counting them would make each change as costly
+-- as the room is large.
+create table rooms (
+  channel text collate "C" not null,
+  scope   text collate "C" not null,
+  size    int  not null,
+  primary key (channel, scope)
+) with (fillfactor = 50, vacuum_truncate = false);
+
 -- These views exist only to be locked, in SHARE UPDATE EXCLUSIVE mode. Any role could take an
 -- advisory lock, but locking a view needs privileges on it. Unlike a row lock, the lock writes
 -- no WAL, and unlike a table, a view is never locked by VACUUM or ANALYZE.
@@ -270,6 +300,7 @@ create view batch_lock as select;     -- one group commit at a time; see _begin_
 create view sequencer_lock as select; -- one sequencer round at a time
 create view janitor_lock as select;   -- one cleanup transaction at a time
 create view policy_lock as select;    -- one policy change at a time
+create view presence_lock as select;  -- one presence transaction at a time
 
 -- The result of publishing one frame. The position that is returned with it is in parentheses.
 create type publish_status as enum (

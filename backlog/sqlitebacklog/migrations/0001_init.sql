@@ -148,3 +148,29 @@ create table task_contents (
 create trigger tasks_delete after delete on tasks begin
   delete from task_contents where id = old.id;
 end;
+
+-- The processes that report presence.
+create table holders (
+  id       integer primary key,
+  sequence integer, -- of the last batch; null once the removal of the holder's members has begun
+  expires  integer not null
+) strict;
+
+-- A member has one row for each holder that has a connection of it. All have the same info.
+create table members (
+  channel text    not null,
+  scope   text    not null,
+  member  text    not null,
+  holder  integer not null,
+  info    text    not null,
+  primary key (channel, scope, member, holder)
+) strict, without rowid;
+create index members_holder on members (holder);
+
+-- The streams that have members, and how many.
+create table rooms (
+  channel text    not null,
+  scope   text    not null,
+  size    integer not null,
+  primary key (channel, scope)
+) strict, without rowid;

@@ -1,0 +1,163 @@
+-- Presence: which members are on which streams. A holder is the process that has a member's
+-- connection. Each change to a stream's members is also published, in the same transaction,
+-- to the stream with the same scope in the channel fanfare.presence.CHANNEL.
+
+-- Takes the lock that serializes all presence transactions, and returns the origin. Whether a
+-- row is a member's first or last depends on other holders' rows, so each later statement must
+-- see all earlier transactions. That requires READ COMMITTED; see _begin_publish.
+create or replace function _lock_presence(p_lock_timeout_ms int) returns bigint
+language plpgsql volatile as $$
+declare
+  v_origin bigint;
+begin
+  if current_setting('transaction_isolation') <> 'read committed' then
+    raise exception using errcode = '40001', message = 'fanfare: presence needs an isolation level of READ COMMITTED';
+  end if;
+  perform _pin_settings(p_lock_timeout_ms);
+  v_origin := _lock_origin();
+  lock table presence_lock in share update exclusive mode;
+  return v_origin;
+end $$;
+
+-- Applies a holder's changes to one stream, in order. A null p_info[i] removes the member.
+-- Returns the frame's payload, or null if no member joined, left or changed. "rejected" has
+-- the elements of p_index whose joins did not fit.
+create or replace function _change_room(p_holder bigint, p_channel text, p_scope text, p_member text[], p_info text[],
+  p_index int[], out diff bytea, out rejected int[])
+language plpgsql volatile as $$
+declare
+  c_max_members constant int := 1000;
+  v_count    int := coalesce((select r.size from rooms r where r.channel = p_channel and r.scope = p_scope), 0);
+  v_joined   json[] := '{}';
+  v_updated  json[] := '{}';
+  v_left     text[] := '{}';
+  v_member   json;
+  v_old_info text; -- null if the member is absent
+begin
+  for i in 1 .. cardinality(p_member) loop
+    if p_info[i] is null then
+      delete from members m
+       where (m.channel, m.scope, m.member, m.holder) = (p_channel, p_scope, p_member[i], p_holder);
+      continue when not found;
+    end if;
+    select m.info into v_old_info from members m
+     where (m.channel, m.scope, m.member) = (p_channel, p_scope, p_member[i]) limit 1;
+    v_member := format('{"name":%s,"info":%s}', to_json(p_member[i]), to_json(coalesce(p_info[i], '')));
+    if p_info[i] is null then
+      continue when v_old_info is not null;
+      v_left := v_left || p_member[i];
+      v_count := v_count - 1;
+      continue;
+    elsif v_old_info is null and v_count >= c_max_members then
+      rejected := rejected || p_index[i];
+      continue;
+    elsif v_old_info is null then
+      v_joined := v_joined || v_member;
+      v_count := v_count + 1;
+    elsif v_old_info <> p_info[i] then
+      v_updated := v_updated || v_member;
+      update members m set info = p_info[i] where (m.channel, m.scope, m.member) = (p_channel, p_scope, p_member[i]);
+    end if;
+    insert into members values (p_channel, p_scope, p_member[i], p_holder, p_info[i]) on conflict do nothing;
+  end loop;
+  if cardinality(v_joined) + cardinality(v_updated) + cardinality(v_left) = 0 then return; end if;
+
+  if v_count = 0 then
+    delete from rooms r where r.channel = p_channel and r.scope = p_scope;
+  elsif cardinality(v_joined) <> cardinality(v_left) then
+    insert into rooms values (p_channel, p_scope, v_count) on conflict (channel, scope) do update set size = v_count;
+  end if;
+  diff := convert_to(format('{"joined":%s,"updated":%s,"left":%s,"count":%s}',
+                            to_json(v_joined), to_json(v_updated), to_json(v_left), v_count), 'UTF8');
+end $$;
+
+-- Applies a holder's changes and publishes a frame for each stream that they affect. Removals
+-- come first, so that they make room for the joins. Returns the ascending 0-based indexes of the
+-- rejected joins. The caller must hold the presence lock.
+create or replace function _change_members(p_holder bigint, p_channel text[], p_scope text[], p_member text[],
+  p_info text[], p_lock_timeout_ms int) returns int[]
+language plpgsql volatile as $$
+declare
+  v_channel  text[];
+  v_scope    text[];
+  v_payload  bytea[];
+  v_rejected int[];
+  v_room     record;
+  v_result   record;
+  n          int := 0;
+begin
+  for v_room in
+    select c.channel, c.scope, array_agg(c.member order by c.info is not null, c.i) as member,
+           array_agg(c.info order by c.info is not null, c.i) as info,
+           array_agg(c.i::int - 1 order by c.info is not null, c.i) as i
+      from unnest(p_channel, p_scope, p_member, p_info) with ordinality c(channel, scope, member, info, i)
+     group by c.channel, c.scope
+  loop
+    v_result := _change_room(p_holder, v_room.channel, v_room.scope, v_room.member, v_room.info, v_room.i);
+    v_rejected := v_rejected || v_result.rejected;
+    continue when v_result.diff is null;
+    n := n + 1;
+    v_channel[n] := 'fanfare.presence.' || v_room.channel;
+    v_scope[n] := v_room.scope;
+    v_payload[n] := v_result.diff;
+  end loop;
+  if n > 0 then
+    perform _publish('atomic', p_lock_timeout_ms, v_channel, v_scope, v_payload,
+                     array_fill('application/json'::text, array[n]), array_fill('presence'::text, array[n]), null);
+  end if;
+  return array(select unnest(v_rejected) order by 1);
+end $$;
+
+-- Renews a holder's lease and applies a batch that the caller has validated; see _change_members.
+-- Returns null, and changes nothing, unless the batch follows the holder's previous one. _publish
+-- explains the planner settings.
+create or replace function _report_presence(p_holder bigint, p_sequence bigint, p_lease interval, p_channel text[],
+  p_scope text[], p_member text[], p_info text[], p_lock_timeout_ms int) returns int[]
+language plpgsql volatile security definer set search_path from current
+  set random_page_cost = 0 set enable_seqscan = off set jit = off set plan_cache_mode = force_generic_plan as $$
+begin
+  perform _lock_presence(p_lock_timeout_ms);
+  if p_sequence = 1 then
+    insert into holders values (p_holder, 1, clock_timestamp() + p_lease) on conflict do nothing;
+  else
+    update holders h set sequence = p_sequence, expires = clock_timestamp() + p_lease
+     where h.id = p_holder and h.sequence = p_sequence - 1;
+  end if;
+  if not found then return null; end if;
+  return _change_members(p_holder, p_channel, p_scope, p_member, p_info, p_lock_timeout_ms);
+end $$;
+
+-- Returns the origin, the time, and whether a holder's lease has ended. It writes nothing, but
+-- takes the lock so that it stalls whenever renewals do.
+create or replace function _probe_presence(p_lock_timeout_ms int, out origin bigint, out probed timestamptz,
+  out overdue boolean)
+language plpgsql volatile security definer set search_path from current as $$
+begin
+  origin := _lock_presence(p_lock_timeout_ms);
+  probed := clock_timestamp();
+  overdue := exists (select from holders h where h.expires < probed);
+end $$;
+
+-- Removes up to p_limit members of one holder whose lease ended before p_cutoff, and the holder
+-- once it has none left. Does nothing if the origin has changed. Returns whether it found a holder.
+create or replace function _expire_holder(p_origin bigint, p_cutoff timestamptz, p_limit int, p_lock_timeout_ms int)
+returns boolean
+language plpgsql volatile security definer set search_path from current
+  set random_page_cost = 0 set enable_seqscan = off set jit = off set plan_cache_mode = force_generic_plan as $$
+declare
+  v_holder bigint;
+  v        record;
+begin
+  if _lock_presence(p_lock_timeout_ms) <> p_origin then return false; end if;
+  select h.id into v_holder from holders h where h.expires < p_cutoff order by h.expires limit 1;
+  if not found then return false; end if;
+  select array_agg(m.channel) as channel, array_agg(m.scope) as scope, array_agg(m.member) as member, count(*) into v
+    from (select * from members m where m.holder = v_holder and m.holder > 0 limit p_limit) m;
+  perform _change_members(v_holder, v.channel, v.scope, v.member, null, p_lock_timeout_ms);
+  if v.count < p_limit then
+    delete from holders h where h.id = v_holder;
+  else
+    update holders h set sequence = null where h.id = v_holder;
+  end if;
+  return true;
+end $$;
