@@ -21,6 +21,7 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
+	"github.com/fanfare-io/fanfare/service/internal/presence"
 )
 
 // ErrorDomain is the domain of the google.rpc.ErrorInfo in the server's error statuses.
@@ -275,6 +276,14 @@ var storeErrors = []struct {
 	{
 		sentinel: backlog.ErrTooManyPolicies, code: codes.ResourceExhausted,
 		reason: fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED, omitCause: true,
+	},
+	{
+		sentinel: presence.ErrStreamFull, code: codes.ResourceExhausted,
+		reason: fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED, omitCause: true,
+	},
+	{
+		sentinel: backlog.ErrBatchOutOfOrder, code: codes.Aborted,
+		reason: fanfarev1.ErrorReason_ERROR_REASON_EXPECTATION_FAILED, omitCause: true,
 	},
 	{
 		sentinel: backlog.ErrPublishQueueFull, code: codes.ResourceExhausted, limit: limitPublishQueue,

@@ -58,7 +58,7 @@ var methods = map[string]Method{
 	fanfarev1.FanfareService_ListPolicies_FullMethodName:    {action: auth.Admin, largeResponse: true},
 	fanfarev1.FanfareService_SetPolicy_FullMethodName:       {action: auth.Admin},
 	fanfarev1.FanfareService_Revoke_FullMethodName:          {action: auth.Admin},
-	fanfarev1.FanfareService_GetPresence_FullMethodName:     {action: auth.Presence, largeResponse: true},
+	fanfarev1.FanfareService_GetPresence_FullMethodName:     {action: auth.Subscribe, largeResponse: true},
 	fanfarev1.FanfareService_ReportPresence_FullMethodName:  {action: auth.Edge, Publishes: true},
 
 	fanfarev1.TaskService_Enqueue_FullMethodName:      {action: auth.Enqueue, Publishes: true},

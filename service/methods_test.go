@@ -31,14 +31,14 @@ func TestMethods_MatchServiceDescriptors(t *testing.T) {
 			assert.Equal(t, desc.IsClientStream || desc.IsServerStream, m.Streaming, "%s: Streaming", name)
 			assert.Equal(t, service == grpc_health_v1.Health_ServiceDesc.ServiceName, m.Public, "%s: Public", name)
 			assert.Equal(t, m.Public || m.anyToken, m.action == 0, "%s: action", name)
-			assert.Equal(t, m.action == auth.Publish || m.action == auth.Enqueue, m.Publishes, "%s: Publishes", name)
+			assert.Equal(t, m.action == auth.Publish || m.action == auth.Enqueue || m.action == auth.Edge, m.Publishes, "%s: Publishes", name)
 			assert.Equal(t, desc.Name == "CloseStream" || desc.Name == "SealStream", m.EndsStream, "%s: EndsStream", name)
 			assert.Equal(t, desc.IsClientStream, m.GRPCOnly, "%s: GRPCOnly", name)
 			isFanfare := strings.HasPrefix(service, "fanfare.")
 			assert.Equal(t, isFanfare && m.Streaming, m.handlesDrainAndExpiry, "%s: handlesDrainAndExpiry", name)
 			isPaginated := strings.HasPrefix(desc.Name, "List") || strings.HasPrefix(desc.Name, "Read")
 			returnsTask := desc.Name == "ClaimTask" || desc.Name == "RequeueTask" || desc.Name == "CancelTask"
-			assert.Equal(t, isFanfare && isPaginated || returnsTask, m.largeResponse, "%s: largeResponse", name)
+			assert.Equal(t, isFanfare && isPaginated || returnsTask || desc.Name == "GetPresence", m.largeResponse, "%s: largeResponse", name)
 		}
 	}
 	require.Empty(t, remainingMethods, "the table lists methods that are not registered")

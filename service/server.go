@@ -23,6 +23,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
+	"github.com/fanfare-io/fanfare/service/internal/presence"
 	"github.com/fanfare-io/fanfare/service/internal/work"
 )
 
@@ -91,6 +92,8 @@ type Config struct {
 	// NotificationQueueUsage returns the used fraction of PostgreSQL's notification queue,
 	// from 0 to 1, for /healthz. It must not block. Default: always 0.
 	NotificationQueueUsage func() float64
+	// Presence configures the holder of the server's members. Its Logger is replaced by Logger.
+	Presence presence.Config
 	// Verifier verifies the bearer token in each call's "authorization" metadata. Nil
 	// disables authentication and permits every call.
 	Verifier *auth.Verifier
@@ -131,6 +134,7 @@ type Config struct {
 
 func (c Config) withDefaults() Config {
 	c.Logger = cmp.Or(c.Logger, slog.Default())
+	c.Presence.Logger = c.Logger
 	c.Quotas = cmp.Or(c.Quotas, limits.NewQuotas(limits.Quota{}))
 	c.Rejections = cmp.Or(c.Rejections, limits.NewRecorder(c.Logger))
 	c.Budgets = cmp.Or(c.Budgets, limits.NewBudgets(c.Rejections))
@@ -160,15 +164,16 @@ type Server struct {
 	fanfarev1.UnimplementedFanfareServiceServer
 	fanfarev1.UnimplementedTaskServiceServer
 
-	store   backlog.Store
-	hub     *hub.Hub
-	bus     hub.Bus
-	tasks   *work.Dispatcher
-	cfg     Config
-	logger  *slog.Logger
-	callLog *callLog
-	health  *healthService
-	limiter *grpcsend.Limiter
+	store    backlog.Store
+	hub      *hub.Hub
+	bus      hub.Bus
+	tasks    *work.Dispatcher
+	presence *presence.Holder
+	cfg      Config
+	logger   *slog.Logger
+	callLog  *callLog
+	health   *healthService
+	limiter  *grpcsend.Limiter
 
 	// closing is closed when Drain starts to close streaming calls.
 	closing     chan struct{}
@@ -190,8 +195,8 @@ type Server struct {
 	sendPool grpcsend.Pool
 }
 
-// New returns a Server. The store and the hub must be running while it serves calls, and
-// bus must be the hub's bus.
+// New returns a Server. The store, the hub and [Server.Presence] must be running while it serves
+// calls, and bus must be the hub's bus.
 func New(store backlog.Store, h *hub.Hub, bus hub.Bus, tasks *work.Dispatcher, cfg Config) *Server {
 	cfg = cfg.withDefaults()
 	s := &Server{
@@ -199,6 +204,7 @@ func New(store backlog.Store, h *hub.Hub, bus hub.Bus, tasks *work.Dispatcher, c
 		hub:      h,
 		bus:      bus,
 		tasks:    tasks,
+		presence: presence.New(store, cfg.Presence),
 		cfg:      cfg,
 		logger:   cfg.Logger,
 		callLog:  newCallLog(cfg.Logger, cfg.OnError, cfg.Rejections),
@@ -318,6 +324,7 @@ var ErrDrainIncomplete = errors.New("drain incomplete: calls are still running a
 // must keep running until Drain returns. Call it only once.
 func (s *Server) Drain(ctx context.Context, g *grpc.Server) error {
 	s.health.drain()
+	s.presence.Drain()
 	s.logger.Info("draining", "delay", s.cfg.DrainDelay, "grace", s.cfg.DrainGrace)
 	sleep(ctx, s.cfg.DrainDelay)
 

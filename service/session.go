@@ -17,6 +17,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
+	"github.com/fanfare-io/fanfare/service/internal/presence"
 )
 
 // maxControlQueueSize limits the size of the session.control queue, as measured by
@@ -100,6 +101,7 @@ func (s *session) closeAll() {
 	s.server.usedSlots.Add(-int64(len(s.members.entries)))
 	for _, m := range s.members.entries {
 		m.sub.Close()
+		m.membership.Leave()
 		m.account.Release(limits.QuotaSubscriptions)
 	}
 	s.members, s.control, s.current = shrinkingMap[uint32, *member]{}, nil, memberDelivery{}
@@ -382,6 +384,10 @@ func (s *session) addMemberLocked(r *fanfarev1.SessionSubscribe) error {
 			return err
 		}
 	}
+	joining, err := parseJoin(s.caller, name, r.GetRequest().GetJoin())
+	if err != nil {
+		return prefixField("request", err)
+	}
 	account, err := s.server.cfg.Quotas.Acquire(s.caller.QuotaOwner(), limits.QuotaSubscriptions)
 	if err != nil {
 		return err
@@ -390,13 +396,20 @@ func (s *session) addMemberLocked(r *fanfarev1.SessionSubscribe) error {
 		account.Release(limits.QuotaSubscriptions)
 		return serverLimitError(s.server.cfg.MaxSubscriptions)
 	}
+	membership, err := s.server.join(name, joining, account)
+	if err != nil {
+		s.server.usedSlots.Add(-1)
+		account.Release(limits.QuotaSubscriptions)
+		return err
+	}
 	m := &member{
-		session: s, sub: s.server.hub.Subscribe(name, start), account: account,
+		session: s, sub: s.server.hub.Subscribe(name, start), account: account, membership: membership,
 		id: r.GetSubscriptionId(), encodedID: encodeSubscriptionID(r.GetSubscriptionId()),
 		flowControlled: r.Credit != nil, credit: int64(r.GetCredit()),
 	}
 	s.members.set(m.id, m)
 	m.sub.SetWake(m.wake)
+	membership.SetWake(m.wake)
 	m.wake()
 	return nil
 }
@@ -495,6 +508,8 @@ func (s *session) endForbiddenSubscriptionsLocked() {
 	for _, m := range s.members.entries {
 		if stream := m.sub.Stream(); !s.caller.Allows(auth.Subscribe, stream.Channel, stream.Scope) {
 			s.failMemberLocked(m, streamDeniedError(auth.Subscribe, stream))
+		} else if source := presence.Source(stream); m.membership != nil && !s.caller.Allows(auth.Presence, source.Channel, source.Scope) {
+			s.failMemberLocked(m, streamDeniedError(auth.Presence, source))
 		}
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
+	"github.com/fanfare-io/fanfare/service/internal/presence"
 )
 
 // member is one subscription in a session. The session's mutex guards all fields except
@@ -18,6 +19,8 @@ type member struct {
 	session *session
 	sub     *hub.Subscription
 	id      uint32
+	// membership is nil unless the subscriber joins the stream.
+	membership *presence.Membership
 	// encodedID is appended to each of the member's responses; see encodeSubscriptionID.
 	encodedID []byte
 	// account is the quota that the member counts against, even if the session later
@@ -53,6 +56,9 @@ func (m *member) wake() {
 }
 
 func (m *member) nextDelivery() (hub.Delivery, bool, error) {
+	if confirmed, err := m.membership.Status(); !confirmed {
+		return hub.Delivery{}, false, err
+	}
 	if m.flowControlled && m.credit <= 0 {
 		return m.sub.TryNotice()
 	}
@@ -63,6 +69,7 @@ func (m *member) nextDelivery() (hub.Delivery, bool, error) {
 func (s *session) removeMemberLocked(m *member) {
 	m.removed = true
 	m.sub.Close()
+	m.membership.Leave()
 	s.members.remove(m.id)
 	s.server.usedSlots.Add(-1)
 	m.account.Release(limits.QuotaSubscriptions)

@@ -9,6 +9,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
+	"github.com/fanfare-io/fanfare/service/internal/presence"
 )
 
 // Subscribe implements FanfareService.
@@ -21,13 +22,24 @@ func (s *Server) Subscribe(req *fanfarev1.SubscribeRequest, stream fanfarev1.Fan
 	if err := s.authorize(ctx, auth.Subscribe, name); err != nil {
 		return err
 	}
+	joining, err := parseJoin(auth.FromContext(ctx), name, req.GetJoin())
+	if err != nil {
+		return toRPCError(err)
+	}
 	conn, err := s.admitCall(ctx)
 	if err != nil {
 		return err
 	}
-	c := &subscribeCall{sub: s.hub.Subscribe(name, start)}
+	membership, err := s.join(name, joining, quotaFromContext(ctx).account)
+	if err != nil {
+		s.usedSlots.Add(-1)
+		return toRPCError(err)
+	}
+	defer membership.Leave()
+	c := &subscribeCall{sub: s.hub.Subscribe(name, start), membership: membership}
 	c.open(s, conn, stream, c, (*fanfarev1.SubscribeResponse)(nil))
 	c.sub.SetWake(c.wake)
+	membership.SetWake(c.wake)
 	c.wake()
 
 	err = c.wait()
@@ -42,7 +54,8 @@ func (s *Server) Subscribe(req *fanfarev1.SubscribeRequest, stream fanfarev1.Fan
 // way, so this type does not distinguish them.
 type subscribeCall struct {
 	callWriter
-	sub *hub.Subscription
+	sub        *hub.Subscription
+	membership *presence.Membership // nil unless the subscriber joins
 
 	// callWriter.mu guards the fields below. The pending message is the next message to
 	// send.
@@ -65,6 +78,12 @@ func (c *subscribeCall) prepareNextLocked() bool {
 		return true
 	case c.closeErr != nil:
 		return c.queueReconnectLocked()
+	}
+	if confirmed, err := c.membership.Status(); !confirmed {
+		if err != nil {
+			c.endLocked(c.finalStatus(err))
+		}
+		return false
 	}
 	next, ok, err := c.sub.TryNext(grpcsend.MaxMessageBytes)
 	if err != nil {

@@ -108,6 +108,9 @@ type Grant struct {
 	// text and is told to reconnect later (LIMIT_REACHED). Otherwise the returned end
 	// function is called when the event stream ends. Begin must not block.
 	Begin func() (end func(), err error)
+	// Presence handles the request's "join" parameters. If it is nil, a request that has such
+	// parameters is rejected with 403.
+	Presence Presence
 }
 
 // Rejection is a [Config.Authorize] error that denies a request permanently.

@@ -43,6 +43,8 @@ type conn struct {
 	http2   bool
 	wakeup  chan struct{}
 	cursors []*cursor
+	// memberships has one element per join that has started.
+	memberships []Membership
 	// id is the current event ID, with one element per requested stream.
 	id        []streamProgress
 	lastWrite time.Time
@@ -92,6 +94,7 @@ func (c *conn) serve(ctx context.Context) {
 	defer c.timer.Stop()
 	defer context.AfterFunc(ctx, c.wake)()
 	defer c.closeCursors()
+	defer c.leave()
 	if c.grant.Watch != nil {
 		defer c.grant.Watch(c.revoke)()
 	}
@@ -113,11 +116,16 @@ func (c *conn) begin(ctx context.Context) bool {
 		c.respondWithReconnect(reconnectReason(err))
 		return false
 	}
+	if err := c.join(); err != nil {
+		c.respondToJoinError(err)
+		return false
+	}
 	deadline := time.Now().Add(c.handler.config.SubscribeTimeout)
 	timeout := time.AfterFunc(time.Until(deadline), c.wake)
 	defer timeout.Stop()
 	for {
 		ready, err := c.resolveStarts()
+		joined, joinErr := c.joined()
 		switch {
 		case ctx.Err() != nil:
 			return false
@@ -130,7 +138,10 @@ func (c *conn) begin(ctx context.Context) bool {
 		case c.expired():
 			c.respondWithReconnect(reasonTokenExpired)
 			return false
-		case ready:
+		case joinErr != nil:
+			c.respondToJoinError(joinErr)
+			return false
+		case ready && joined:
 			return c.open()
 		case !time.Now().Before(deadline):
 			c.respondWithReconnect(reasonUnavailable)
@@ -269,6 +280,7 @@ func (c *conn) writePending(ctx context.Context) bool {
 	b := batchPool.Get().(*batch)
 	defer b.release()
 	for {
+		_, joinErr := c.joined()
 		switch {
 		case ctx.Err() != nil, c.handler.isClosed():
 			return false
@@ -276,6 +288,8 @@ func (c *conn) writePending(ctx context.Context) bool {
 			return c.sendReconnect(reasonDraining)
 		case c.expired():
 			return c.sendReconnect(reasonTokenExpired)
+		case joinErr != nil:
+			return c.sendReconnect(reasonLimitReached) // only a full stream ends a confirmed join
 		case !c.heartbeatIfDue():
 			return false
 		}

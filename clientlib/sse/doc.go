@@ -26,6 +26,13 @@
 // request for a closed stream normally waits for the stream to reopen. It does not wait if
 // its position is in the epoch that was closed most recently.
 //
+// These parameters make the client a member of streams while it is connected, if
+// [Grant.Presence] allows it. The response starts only when the joins are confirmed.
+//
+//	join=INFO        join every stream; INFO may be empty
+//	join.N=INFO      join the N-th stream, counted from 0 in URL order
+//	member=NAME      the member's name, unless the credential determines it
+//
 // # The event stream
 //
 // The response starts only when all streams are subscribed, so once the client has

@@ -242,6 +242,13 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	grant, err := h.authorize(r, req.streams)
+	if err == nil {
+		err = grant.authorizeJoins(req.joins)
+		if e, ok := errors.AsType[*clientlib.Error](err); ok && e.Reason == clientlib.ReasonInvalidField {
+			h.writeError(w, http.StatusBadRequest, errorBody{Message: e.Message, Reason: e.Reason, Field: e.Field})
+			return
+		}
+	}
 	if rejection := (*Rejection)(nil); errors.As(err, &rejection) {
 		h.writeRejection(w, r, rejection)
 		return

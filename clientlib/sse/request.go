@@ -41,6 +41,7 @@ type streamRequest struct {
 	streams []clientlib.Stream
 	// starts has one element per stream.
 	starts []start
+	joins  []Join
 	// resuming is true if the request has a Last-Event-ID.
 	resuming bool
 	json     bool
@@ -97,6 +98,9 @@ func parseRequest(r *http.Request, maxStreams int, extra []string) (streamReques
 	if req.streams, err = parseStreams(r.URL.EscapedPath(), query, maxStreams); err != nil {
 		return streamRequest{}, err
 	}
+	if req.joins, err = parseJoins(query, req.streams); err != nil {
+		return streamRequest{}, err
+	}
 	if req.json, err = wantsJSON(query, req.streams); err != nil {
 		return streamRequest{}, err
 	}
@@ -108,7 +112,7 @@ func parseRequest(r *http.Request, maxStreams int, extra []string) (streamReques
 }
 
 // streamParameters lists the query parameters that select the streams and how they are sent.
-var streamParameters = []string{"channel", "scope", "stream", "after", "last", "from", "format", "heartbeat"}
+var streamParameters = []string{"channel", "scope", "stream", "after", "last", "from", "format", "heartbeat", joinField, memberField}
 
 // lastEventIDParameters lists the query parameters that EventSource polyfills send instead
 // of the Last-Event-ID header.
@@ -135,7 +139,7 @@ func lastEventIDs(header http.Header, query url.Values) []string {
 // silently select the wrong stream.
 func checkParameters(query url.Values, extra []string) error {
 	for _, name := range slices.Sorted(maps.Keys(query)) {
-		if !strings.HasPrefix(name, "_") && !slices.Contains(acceptedParameters, name) && !slices.Contains(extra, name) {
+		if !strings.HasPrefix(name, "_") && !strings.HasPrefix(name, joinField+".") && !slices.Contains(acceptedParameters, name) && !slices.Contains(extra, name) {
 			validNames := strings.Join(append(slices.Clone(streamParameters), extra...), ", ")
 			return &fieldError{name, fmt.Sprintf("unknown query parameter %.64q (start its name with an underscore to have it ignored); valid parameters are %s", name, validNames)}
 		}

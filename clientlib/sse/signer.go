@@ -41,7 +41,7 @@ var signedURLFields = []string{expiresField, signatureField, identityField, quot
 // safe for concurrent use.
 //
 // The signature covers the method (GET, also valid for HEAD), base path, streams and expiry
-// time. Clients may change the start, format and heartbeat parameters.
+// time, and the parameters "join", "join.N" and "member". Clients may change the start, format and heartbeat parameters.
 //
 // The signature also covers the optional parameters "identity" and "quota". Fanfare
 // counts all URLs with the same identity against one subscription quota, so set
@@ -94,9 +94,13 @@ func (s *Signer) Sign(u *url.URL, expires time.Time) (*url.URL, error) {
 	if err != nil {
 		return nil, fmt.Errorf("sse: %w", err)
 	}
+	joins, err := parseJoins(query, streams)
+	if err != nil {
+		return nil, fmt.Errorf("sse: %w", err)
+	}
 	expiry := strconv.FormatInt(expires.Unix(), 10)
 	query.Set(expiresField, expiry)
-	query.Set(signatureField, signature(s.keys[0], streams, query))
+	query.Set(signatureField, signature(s.keys[0], streams, joins, query))
 	signed := *u
 	signed.RawQuery = query.Encode()
 	return &signed, nil
@@ -133,10 +137,14 @@ func (s *Signer) Verify(r *http.Request, streams []clientlib.Stream) (Grant, err
 			return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: err.Error()}
 		}
 	}
+	joins, err := parseJoins(query, streams)
+	if err != nil {
+		return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: err.Error()}
+	}
 	expiry, gotSignature := query.Get(expiresField), []byte(query.Get(signatureField))
 	valid := false
 	for _, k := range s.keys { // try all keys, so that timing does not reveal which matched
-		valid = hmac.Equal([]byte(signature(k, streams, query)), gotSignature) || valid
+		valid = hmac.Equal([]byte(signature(k, streams, joins, query)), gotSignature) || valid
 	}
 	unixSeconds, err := strconv.ParseInt(expiry, 10, 64)
 	if !valid || err != nil {
@@ -155,7 +163,7 @@ func (s *Signer) Verify(r *http.Request, streams []clientlib.Stream) (Grant, err
 // signature returns a base64url HMAC. Callers compare signatures in encoded form. Several
 // base64 strings decode to the same bytes, so comparing decoded bytes would accept an altered
 // signature. Fields are length-prefixed so that different stream lists cannot collide.
-func signature(key []byte, streams []clientlib.Stream, query url.Values) string {
+func signature(key []byte, streams []clientlib.Stream, joins []Join, query url.Values) string {
 	sorted := slices.SortedFunc(slices.Values(streams), func(a, b clientlib.Stream) int {
 		// Sort by channel, then scope. Doubling gives the channel comparison precedence.
 		return strings.Compare(a.Channel, b.Channel)*2 + strings.Compare(a.Scope, b.Scope)
@@ -176,6 +184,12 @@ func signature(key []byte, streams []clientlib.Stream, query url.Values) string 
 	for _, stream := range sorted {
 		writeField(stream.Channel)
 		writeField(stream.Scope)
+	}
+	for _, join := range joins {
+		// No channel is empty, so the empty field tells a join from a stream.
+		for _, field := range []string{"", join.Stream.Channel, join.Stream.Scope, join.Member, join.Info} {
+			writeField(field)
+		}
 	}
 	return base64.RawURLEncoding.EncodeToString(h.Sum(nil))
 }

@@ -3,6 +3,7 @@ package app
 import (
 	"github.com/fanfare-io/fanfare/service/internal/gateway"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
+	"github.com/fanfare-io/fanfare/service/internal/presence"
 	"github.com/fanfare-io/fanfare/service/internal/replica"
 	"github.com/fanfare-io/fanfare/service/internal/work"
 )
@@ -14,6 +15,8 @@ type (
 	GatewayConfig = gateway.Config
 	// PostgreSQLConfig configures the PostgreSQL store and its listener.
 	PostgreSQLConfig = replica.PostgreSQLConfig
+	// PresenceConfig configures the presence holder.
+	PresenceConfig = presence.Config
 	// Quota limits the resources that one identity may use.
 	Quota = limits.Quota
 	// WorkConfig configures the task dispatcher.
@@ -23,6 +26,7 @@ type (
 // Defaults and limits of the fields of those types.
 const (
 	DefaultHTTPConnections    = gateway.DefaultMaxConnections
+	DefaultPresenceGrace      = presence.DefaultGrace
 	DefaultQuotaCalls         = limits.DefaultCalls
 	DefaultQuotaPublishRate   = limits.DefaultPublishRate
 	DefaultQuotaSubscriptions = limits.DefaultSubscriptions

@@ -27,6 +27,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/internal/gateway"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 	"github.com/fanfare-io/fanfare/service/internal/metrics"
+	"github.com/fanfare-io/fanfare/service/internal/presence"
 	"github.com/fanfare-io/fanfare/service/internal/replica"
 )
 
@@ -41,6 +42,7 @@ type EdgeConfig struct {
 	// HTTPAddress is HOST:PORT or unix:///PATH.
 	HTTPAddress string
 	Gateway     gateway.Config
+	Presence    presence.Config
 	Monitoring  MonitoringConfig
 	// Quota is the default quota of each authenticated identity.
 	Quota limits.Quota
@@ -103,7 +105,11 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	e := &edge{cfg: cfg, conn: conn, gateway: newGateway(lis, cfg.Gateway, cfg.Logger), startedAt: now, changedAt: now}
 	client := clientlib.New(conn, clientlib.WithTokenSource(cfg.Token), clientlib.WithSession(), clientlib.WithLogger(cfg.Logger))
 	lifecycle.OnStop(func() { _ = client.Close() })
-	e.gateway.AttachEdge(client, e.healthHandler())
+	cfg.Presence.Logger = cfg.Logger
+	holder := presence.New(presence.RemoteStore{Conn: conn, Token: cfg.Token}, cfg.Presence)
+	lifecycle.Start("presence", holder.Run)
+	registry.AddPresence(holder)
+	e.gateway.AttachEdge(client, holder, e.healthHandler())
 	registry.AddReadiness(func() bool { return len(e.readiness().Reasons) == 0 })
 	registry.AddEventStreams(e.gateway.Stats)
 	lifecycle.Start("http", e.gateway.Run)

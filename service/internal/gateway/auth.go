@@ -14,6 +14,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -48,36 +49,36 @@ type authorizer struct {
 }
 
 // authorize is like [sse.Config.Authorize], but also returns the caller whose quota the
-// request counts against.
-func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (grant sse.Grant, caller limits.Caller, err error) {
+// request counts against, and the identity if the request has a token.
+func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (grant sse.Grant, caller limits.Caller, identity *auth.Identity, err error) {
 	switch {
 	case a.verifier == nil && a.signer == nil:
-		return grant, caller, nil
+		return grant, caller, nil, nil
 	case a.signer != nil && (a.verifier == nil || r.URL.Query().Has("signature")):
 		if grant, err = a.signer.Verify(r, streams); err != nil {
-			return grant, caller, err
+			return grant, caller, nil, err
 		}
 		query := r.URL.Query()
 		seconds, _ := strconv.ParseInt(query.Get("issued"), 10, 64) // 0 precedes every revocation
 		subject, issued := query.Get("subject"), time.Unix(seconds, 0)
 		if err := a.revocations.Check(subject, issued); err != nil {
-			return grant, caller, toRejection(err)
+			return grant, caller, nil, toRejection(err)
 		}
 		grant.Watch, caller = a.revocationWatcher(subject, issued), signedURLCaller(query)
 		markAuthenticated(r, caller)
-		return grant, caller, nil
+		return grant, caller, nil, nil
 	}
-	identity, err := a.authenticate(r)
+	identity, err = a.authenticate(r)
 	if errors.Is(err, auth.ErrUnknownKey) {
 		// The token may be signed with a new key that the verifier has not fetched yet. Return
 		// a retryable error, because an EventSource never reconnects after a 401.
-		return grant, caller, auth.ErrUnknownKey
+		return grant, caller, nil, auth.ErrUnknownKey
 	}
 	if err != nil {
-		return grant, caller, err
+		return grant, caller, nil, err
 	}
 	grant = sse.Grant{Expires: identity.Deadline(), Watch: a.revocationWatcher(identity.Subject, identity.Issued)}
-	return grant, identity.QuotaOwner(), checkSubscribePermission(identity, streams)
+	return grant, identity.QuotaOwner(), identity, checkSubscribePermission(identity, streams)
 }
 
 // revocationWatcher returns the [sse.Grant.Watch] of a credential.
@@ -183,7 +184,11 @@ func (a *authorizer) extractTokens(r *http.Request) (tokens []string, err error)
 func checkSubscribePermission(identity *auth.Identity, streams []clientlib.Stream) error {
 	for _, s := range streams {
 		if !identity.Allows(auth.Subscribe, s.Channel, s.Scope) {
-			return &sse.Rejection{Status: http.StatusForbidden, Message: fmt.Sprintf("permission denied: token lacks \"subscribe\" on %s", s)}
+			permission := "subscribe"
+			if source, ok := strings.CutPrefix(s.Channel, backlog.PresencePrefix); ok {
+				permission, s.Channel = "presence", source
+			}
+			return &sse.Rejection{Status: http.StatusForbidden, Message: fmt.Sprintf("permission denied: token lacks %q on %s", permission, s)}
 		}
 	}
 	return nil
@@ -199,6 +204,8 @@ type signRequest struct {
 type signedStream struct {
 	Channel string `json:"channel"`
 	Scope   string `json:"scope"`
+	// Join, if not nil, is the info with which the caller joins the stream.
+	Join *string `json:"join"`
 }
 
 // serveSignedURL handles POST /v1/signed-url. A signed URL must not grant more access than
@@ -243,7 +250,16 @@ func (routes *router) signURL(w http.ResponseWriter, r *http.Request, identity *
 	if deadline := identity.Deadline(); !deadline.IsZero() && deadline.Before(expires) {
 		expires = deadline
 	}
-	signedURL, err := routes.access.signer.Sign(request.url(identity), expires)
+	unsigned := request.url(identity)
+	if err := request.addJoins(unsigned, identity); err != nil {
+		if invalid, ok := errors.AsType[*clientlib.Error](err); ok {
+			transcode.RejectField(w, "streams", invalid.Message)
+		} else {
+			routes.events.Reject(w, r, err)
+		}
+		return
+	}
+	signedURL, err := routes.access.signer.Sign(unsigned, expires)
 	if err != nil {
 		transcode.RejectField(w, "streams", strings.TrimPrefix(err.Error(), "sse: "))
 		return

@@ -272,9 +272,9 @@ func TestAuthorizer_UnknownKeyIsRetryableUntilJWKSRefresh(t *testing.T) {
 	a, streams := &authorizer{verifier: verifier}, []clientlib.Stream{{Channel: "c"}}
 
 	var rejection *sse.Rejection
-	_, _, err = a.authorize(r, streams)
+	_, _, _, err = a.authorize(r, streams)
 	require.ErrorAs(t, err, &rejection, "the first request refreshes the JWKS, so the key is known to be invalid and the error must not be retryable")
-	_, _, err = a.authorize(r, streams)
+	_, _, _, err = a.authorize(r, streams)
 	require.ErrorIs(t, err, auth.ErrUnknownKey)
 	require.NotErrorAs(t, err, &rejection)
 }

@@ -32,6 +32,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/gateway/transcode"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
+	"github.com/fanfare-io/fanfare/service/internal/presence"
 	"github.com/fanfare-io/fanfare/service/internal/replica"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -103,7 +104,9 @@ func (f *fixture) startEdge(t *testing.T, config Config) string {
 	lifecycle.Start("http", edge.Run)
 	client := clientlib.New(f.conn, clientlib.WithSession())
 	lifecycle.OnStop(func() { _ = client.Close() })
-	edge.AttachEdge(client, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
+	holder := presence.New(presence.RemoteStore{Conn: f.conn}, presence.Config{Logger: config.Logger})
+	lifecycle.Start("presence", holder.Run)
+	edge.AttachEdge(client, holder, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
 	lifecycle.OnStop(edge.Detach)
 	return "http://" + lis.Addr().String()
 }

@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"golang.org/x/net/netutil"
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -35,6 +36,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/internal/gateway/transcode"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 	"github.com/fanfare-io/fanfare/service/internal/logsample"
+	"github.com/fanfare-io/fanfare/service/internal/presence"
 )
 
 // serverTimeouts protects the server from slow clients. Event streams and streaming RPCs
@@ -138,8 +140,9 @@ type Gateway struct {
 	connQuotas sync.Map
 
 	// Set by AttachServer and AttachEdge.
-	health http.Handler
-	events *sse.Handler
+	health   http.Handler
+	events   *sse.Handler
+	presence *presence.Holder
 	// Set by AttachServer only.
 	inProcessListener *bufconn.Listener
 	conn              *grpc.ClientConn
@@ -425,7 +428,7 @@ func (g *Gateway) AttachServer(backend Backend) error {
 	}
 	g.client = clientlib.New(g.conn, options...)
 	backend.Serve(g.inProcessListener)
-	g.attach(g.client, backend.MaxRelays, backend.Service.HTTPHandler())
+	g.attach(g.client, backend.Service.Presence(), backend.MaxRelays, backend.Service.HTTPHandler())
 	attached = true
 	return nil
 }
@@ -440,17 +443,18 @@ func transcodeMethods() map[string]transcode.Method {
 
 // AttachEdge makes the gateway an edge: a relay that uses client to subscribe to remote
 // Fanfare servers and serves the frames as event streams. An edge serves no RPCs. The health
-// handler serves /healthz and /livez and may call Stats. The caller closes client after
-// Detach.
-func (g *Gateway) AttachEdge(client *clientlib.Client, health http.Handler) {
-	g.attach(client, 0, health)
+// handler serves /healthz and /livez and may call Stats. The caller runs holder, and closes
+// client after Detach.
+func (g *Gateway) AttachEdge(client *clientlib.Client, holder *presence.Holder, health http.Handler) {
+	g.attach(client, holder, 0, health)
 }
 
-func (g *Gateway) attach(client *clientlib.Client, maxRelays int, health http.Handler) {
+func (g *Gateway) attach(client *clientlib.Client, holder *presence.Holder, maxRelays int, health http.Handler) {
 	access := &authorizer{verifier: g.config.Verifier, cookieName: g.config.Cookie, signer: g.config.Signer, revocations: g.config.Revocations}
 	config := g.sseConfig()
 	config.Authorize = func(r *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
-		grant, caller, err := access.authorize(r, streams)
+		grant, caller, identity, err := access.authorize(r, streams)
+		grant.Presence = joiner{gateway: g, request: r, caller: caller, identity: identity}
 		count := len(streams)
 		grant.Begin = func() (func(), error) { return g.beginEventStream(r, caller, count) }
 		return grant, err
@@ -460,11 +464,12 @@ func (g *Gateway) attach(client *clientlib.Client, maxRelays int, health http.Ha
 	config.OnMaxRelays = func(ctx context.Context, limit int) {
 		g.config.Rejections.Record(ctx, limitUpstreamSubscriptions, "value", limit)
 	}
-	g.events, g.health = sse.New(client, config), health
+	g.events, g.health, g.presence = sse.New(client, config), health, holder
 	routes := &router{
 		health: health, events: g.events, transcoder: g.transcoder, access: access, origins: g.config.AllowedOrigins,
 		quotas: g.config.Quotas, rejections: g.config.Rejections,
 	}
+	routes.snapshots = &snapshotHandler{routes: routes, store: holder.Store(), reads: semaphore.NewWeighted(maxSnapshotReads), logger: g.config.Logger}
 	g.setHandler(routes.handler())
 }
 
@@ -485,6 +490,7 @@ func (g *Gateway) SetUnavailable(health http.Handler, reason, message string) {
 // Drain tells SSE clients to reconnect to another server, and waits up to five seconds for
 // their event streams to end.
 func (g *Gateway) Drain(ctx context.Context) {
+	g.presence.Drain()
 	if g.transcoder != nil {
 		// Unlike grpc-go, the transcoder's HTTP/2 client keeps idle connections open
 		// after a GOAWAY, which would delay the server's shutdown by a second.

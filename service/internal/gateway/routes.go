@@ -29,6 +29,7 @@ type router struct {
 	// transcoder serves REST, Connect, gRPC-Web and gRPC. It is nil in "fanfare edge",
 	// which serves only event streams.
 	transcoder *transcode.Handler
+	snapshots  http.Handler
 	access     *authorizer
 	origins    []string
 	quotas     *limits.Quotas
@@ -42,7 +43,8 @@ func (routes *router) handler() http.Handler {
 	mux.Handle("/fanfare.js", browser.Handler())
 	registerEventRoutes(mux, routes.events, routes.rawPublishHandler())
 	mux.Handle(signPath, corsMiddleware(routes.origins, true)(requireMethod(http.MethodPost, routes.serveSignedURL)))
-	notFoundMessage := "path not found; an edge serves only event streams, so use the HTTP port of \"fanfare serve\" for other requests"
+	mux.Handle(presencePath, corsMiddleware(routes.origins, true)(routes.snapshots))
+	notFoundMessage := "path not found; an edge serves only event streams and presence, so use the HTTP port of \"fanfare serve\" for other requests"
 	if routes.transcoder != nil {
 		notFoundMessage = "path not found; see /openapi.json"
 		mux.HandleFunc("GET /openapi.json", serveOpenAPI)

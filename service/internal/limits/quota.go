@@ -158,6 +158,17 @@ func (q *Quotas) acquire(caller Caller, limit Limit, ceiling int) (*Account, err
 	return a, nil
 }
 
+// Account returns the account that the caller has already acquired, or nil for an exempt caller.
+func (q *Quotas) Account(caller Caller) *Account {
+	if q == nil {
+		return nil
+	}
+	caller.Quota = caller.Quota.Max(q.defaults)
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.accounts[caller]
+}
+
 // Throttled returns the number of requests that had to wait for Quota.PublishRate.
 func (q *Quotas) Throttled() uint64 {
 	if q == nil {
@@ -263,6 +274,15 @@ func (a *Account) BeginPublish(ctx context.Context, count, size int) (done func(
 	maxWrites := a.caller.Quota.maxQueuedWrites()
 	weight := max(size, min(count, maxWrites)*(bytesPerSecond/maxWrites))
 	return acquire(ctx, a.uncommittedBytes, int64(min(weight, bytesPerSecond)))
+}
+
+// TryPublish counts size bytes against the publish rate, or returns an [*Error] if the rate does
+// not allow them now.
+func (a *Account) TryPublish(size int) error {
+	if a == nil || a.rate.AllowN(time.Now(), min(max(size, minPublishBytes), a.rate.Burst())) {
+		return nil
+	}
+	return &Error{Limit: QuotaPublishRate, Value: a.caller.Quota.PublishRate, Identity: a.caller.ID}
 }
 
 // BeginUpdate waits until the identity may queue another update of a claimed task. Call done

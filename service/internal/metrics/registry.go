@@ -20,6 +20,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
+	"github.com/fanfare-io/fanfare/service/internal/presence"
 )
 
 // Registry holds the metrics of one process and serves them over HTTP. It is safe for
@@ -122,6 +123,18 @@ func (r *Registry) AddEventStreams(read func() sse.Stats) {
 		s.counter("fanfare_sse_sent_bytes_total", "Bytes sent on event streams.", stats.Bytes)
 		s.counter("fanfare_sse_gaps_total", "Gaps sent on event streams.", stats.Gaps)
 		s.counter("fanfare_sse_evictions_total", "Event streams closed because the client read too slowly.", stats.Slow)
+	})
+}
+
+// AddPresence exports the statistics of a presence holder.
+func (r *Registry) AddPresence(holder *presence.Holder) {
+	r.add(func(s sampleWriter) {
+		stats := holder.Stats()
+		s.gauge("fanfare_presence_members", "Members that this process holds, counted once for each stream.", float64(stats.Members))
+		s.counter("fanfare_presence_rejected_joins_total", "Members that found their stream full.", stats.Rejected)
+		for result, n := range map[string]uint64{"applied": stats.Applied, "failed": stats.Failed, "out_of_order": stats.OutOfOrder} {
+			s.counter("fanfare_presence_batches_total", "Batches of presence changes, including lease renewals.", n, "result", result)
+		}
 	})
 }
 

@@ -48,9 +48,10 @@ func NewServer(cfg *service.Config, readStats func() service.Stats) *Server {
 // the OnGroupCommit hook in the store's configuration.
 func (m *Server) ObserveGroupCommit(frames int) { m.batchFrames.Observe(float64(frames)) }
 
-// AddReplica exports the statistics of the hub and the task dispatcher.
+// AddReplica exports the statistics of the hub, the task dispatcher and the presence holder.
 func (m *Server) AddReplica(r *replica.Replica) {
 	m.AddRevocations(r.Server.Revocations())
+	m.AddPresence(r.Server.Presence())
 	m.add(func(s sampleWriter) {
 		s.reportHub(r.Hub.Stats())
 		tasks := r.Tasks.Stats()

@@ -103,6 +103,7 @@ func Start(store *Store, cfg Config) *Replica {
 	r.lifecycle.Start("hub", r.Hub.Run)
 	r.lifecycle.Start("bus", func(ctx context.Context) error { return store.Bus.Run(ctx, r.Hub) })
 	r.lifecycle.OnStop(r.Tasks.Close)
+	r.lifecycle.Start("presence", r.Server.Presence().Run)
 	r.lifecycle.Start("health", r.Server.Run)
 	if cfg.Service.Revocations != nil {
 		r.lifecycle.Start("revocations", r.Server.FollowRevocations)

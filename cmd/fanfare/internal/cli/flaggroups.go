@@ -22,7 +22,7 @@ type flagGroup struct {
 var serverFlagGroups = []flagGroup{
 	{"Store", "store data-dir schema migrate replicas listen-store poll-interval backlog"},
 	{"Upstream server", "server token-file tls tls-ca-file tls-server-name tls-client-cert-file tls-client-key-file"},
-	{"Network", "grpc http http-allowed-origin http-retry drain-delay"},
+	{"Network", "grpc http http-allowed-origin http-retry drain-delay presence-grace"},
 	{"TLS", "tls-*"},
 	{"Authentication", "jwt-* http-cookie signed-url-* insecure-*"},
 	{"Limit", "*max-* quota-*"},

@@ -280,6 +280,7 @@ func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.
 			MaxCallAge:       o.maxCallAge,
 			MaxSubscriptions: o.maxSubscriptions,
 			Instance:         o.instance,
+			Presence:         o.presence,
 		},
 		Work:    app.WorkConfig{PollInterval: o.taskPollInterval},
 		Gateway: o.gatewayConfig(verifier),

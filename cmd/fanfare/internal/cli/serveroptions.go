@@ -46,6 +46,7 @@ type serverOptions struct {
 	retry           time.Duration
 	allowRemote     bool
 	drainDelay      time.Duration
+	presence        app.PresenceConfig
 	logLevel        string
 	logFormat       string
 	monitoring      app.MonitoringConfig
@@ -70,6 +71,7 @@ func (o *serverOptions) addFlags(cmd *cobra.Command) {
 	f.IntVar(&o.quota.Subscriptions, "quota-subscriptions", app.DefaultQuotaSubscriptions, "maximum subscriptions, including SSE, per user (JWT subject), unless the user's token allows more")
 	f.BoolVar(&o.allowRemote, "insecure-allow-remote", false, "allow listening on non-loopback addresses without authentication, exposing all streams to the network")
 	f.DurationVar(&o.drainDelay, "drain-delay", 5*time.Second, "time to keep serving after a shutdown signal, so that load balancers can move traffic away")
+	f.DurationVar(&o.presence.Grace, "presence-grace", app.DefaultPresenceGrace, "how long a member stays on a stream after its last connection has ended")
 	f.StringVar(&o.monitoring.Address, "metrics-addr", "", "serve /metrics on `ADDRESS` (HOST:PORT or unix:///PATH) instead of the HTTP port; this address also serves /healthz and /livez, and has no TLS or authentication")
 	f.BoolVar(&o.monitoring.Pprof, "pprof", false, "serve Go profiles under /debug/pprof/ on --metrics-addr")
 	f.StringVar(&o.logLevel, "log-level", "info", "minimum log level: debug, info, warn or error")
@@ -92,6 +94,8 @@ func (o *serverOptions) check(ctx context.Context, flags *pflag.FlagSet) error {
 		return usagef("--pprof requires --metrics-addr")
 	case o.quota.Subscriptions < 1:
 		return usagef("--quota-subscriptions must be at least 1")
+	case o.presence.Grace <= 0:
+		return usagef("--presence-grace must be positive")
 	case o.drainDelay < 0:
 		return usagef("--drain-delay must not be negative")
 	}
