@@ -36,7 +36,7 @@ func newQuotaFixture(t *testing.T, quota limits.Quota) *authFixture {
 func tenantContext(t *testing.T, subject string) context.Context {
 	grant := subscribeGrant(subject, "*")
 	wildcard := grant.Permissions.Subscribe
-	grant.Permissions = auth.Permissions{Subscribe: wildcard, Publish: wildcard, Seal: wildcard, Enqueue: wildcard, Work: wildcard, Admin: true}
+	grant.Permissions = auth.Permissions{Subscribe: wildcard, Publish: wildcard, Seal: wildcard, Enqueue: wildcard, Work: wildcard, Admin: true, Edge: true}
 	return withAuthorization(t.Context(), "Bearer "+signToken(t, grant))
 }
 

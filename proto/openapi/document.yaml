@@ -54,6 +54,8 @@ paths:
         - $ref: '#/components/parameters/from'
         - $ref: '#/components/parameters/format'
         - $ref: '#/components/parameters/heartbeat'
+        - $ref: '#/components/parameters/join'
+        - $ref: '#/components/parameters/member'
         - $ref: '#/components/parameters/lastEventID'
       security: &subscriberSecurity
         - {}
@@ -126,6 +128,8 @@ paths:
         - $ref: '#/components/parameters/from'
         - $ref: '#/components/parameters/format'
         - $ref: '#/components/parameters/heartbeat'
+        - $ref: '#/components/parameters/join'
+        - $ref: '#/components/parameters/member'
         - $ref: '#/components/parameters/lastEventID'
       security: *subscriberSecurity
       responses: *events
@@ -172,6 +176,9 @@ paths:
                     properties:
                       channel: {type: string}
                       scope: {type: string}
+                      join:
+                        type: string
+                        description: If present, the URL joins the stream with this info. Requires the presence permission.
                 seconds:
                   type: integer
                   description: The lifetime in seconds of the URL and its connections, at most 3600. If it is 0 or omitted, the lifetime is 60 seconds.
@@ -258,6 +265,16 @@ components:
         heartbeat and M is the value of the SSE retry field. Treat the connection as dead
         after two or three missed heartbeats.
       schema: {type: string, enum: [comment, event], default: comment}
+    join:
+      name: join
+      in: query
+      description: Be a member of every stream in the request, with this info, which may be empty. The parameter join.N joins only the N-th stream, counted from 0. Requires the presence permission.
+      schema: {type: string}
+    member:
+      name: member
+      in: query
+      description: The name under which to join. With a token, the name is the token's subject.
+      schema: {type: string}
     eventType:
       name: event_type
       in: query

@@ -58,6 +58,8 @@ func TestMetrics_CountActivity(t *testing.T) {
 
 			edge := s.start(edgeOnFreePort)
 			awaitMetrics(t, edge.url(), "fanfare_ready 1", "fanfare_sse_connections 0")
+			openEvents(t, edge.url()+"/v1/events/c/s?join=&member=ann").await("^event: fanfare.subscribed")
+			awaitMetrics(t, edge.url(), "fanfare_presence_members 1")
 		})
 	}
 }
