@@ -31,7 +31,10 @@ func TestRecurringQueries_AreCheap(t *testing.T) {
 			c as (insert into fanfare.tasks (channel, group_name, state, finished) select 'c', 'g', 'completed', now() from generate_series(1, $1) n),
 			l as (insert into fanfare.late_commits select 'filler', n, now() + '1 day', now() from generate_series(1, $1) n)
 			insert into fanfare.idempotency_keys select gen_random_uuid(), '', 1, n, now() + interval '1 day' from generate_series(1, $1) n`
-		analyzeSQL = `analyze fanfare.streams, fanfare.channel_frames, fanfare.retired_streams, fanfare.late_commits, fanfare.idempotency_keys, fanfare.policies, fanfare.tasks`
+		fillPresenceSQL = `
+			with m as (insert into fanfare.members select 'c', '0', -n, 1, '' from generate_series(1, $1::int) n)
+			insert into fanfare.rooms select 'filler', n, 1 from generate_series(1, $1) n`
+		analyzeSQL = `analyze fanfare.streams, fanfare.channel_frames, fanfare.retired_streams, fanfare.late_commits, fanfare.idempotency_keys, fanfare.policies, fanfare.tasks, fanfare.members, fanfare.rooms`
 	)
 	for _, tt := range []struct{ name, beforeFill, afterFill string }{
 		{"no statistics", "", ""},
@@ -47,6 +50,7 @@ func TestRecurringQueries_AreCheap(t *testing.T) {
 				s.runRecurringQueries(t)
 			}
 			s.execute(t, fillSQL, rows)
+			s.execute(t, fillPresenceSQL, rows)
 			s.execute(t, tt.afterFill)
 			s.runRecurringQueries(t)
 
@@ -88,6 +92,7 @@ func (s *testStore) runRecurringQueries(t *testing.T) {
 		require.NoError(t, err)
 	}
 	s.runTaskQueries(t)
+	s.runPresenceQueries(t)
 	_, err = s.TaskSummary(ctx)
 	require.NoError(t, err)
 	_, err = s.RetentionLag(ctx)

@@ -302,7 +302,7 @@ func TestSQL_UnprivilegedLocksDoNotBlock(t *testing.T) {
 	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	attacker := dialAsApp(t, fx.testStore)
 	pgtest.Exec(t, attacker, "select pg_advisory_lock(hashtextextended('fanfare', seed)) from generate_series(0, 15) seed")
-	views := []string{"batch_lock", "sequencer_lock", "janitor_lock", "policy_lock"}
+	views := []string{"batch_lock", "sequencer_lock", "janitor_lock", "policy_lock", "presence_lock"}
 	for _, view := range views {
 		_, err := attacker.Exec(t.Context(), "do $$ begin lock table fanfare."+view+" in share update exclusive mode; end $$")
 		requireCode(t, err, codeInsufficientPrivilege)
