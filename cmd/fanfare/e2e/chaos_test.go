@@ -43,12 +43,13 @@ func TestStreamChaos(t *testing.T) {
 	seed, length := chaosSettings(t)
 	c := newChaosRun(t, seed, length)
 	c.causeRequiredEvents()
+	presence := c.startPresence()
 	for i, round := range planChaos(seed, length) {
 		c.runRound(i, round)
 	}
 	c.finish()
 	run := c.recorder.History()
-	results := servicetest.Validate(run, servicetest.GaplessExcept(mayHaveGaps))
+	results := servicetest.Validate(run, servicetest.GaplessExcept(mayHaveGaps), c.finishPresence(presence))
 	c.printReport(run, results)
 	servicetest.Report(t, results)
 	c.checkCoverage(run)
