@@ -67,6 +67,11 @@
 // [Client.CloseStream] discards them. [Client.GetStream] and [Client.ReadFrames] read a
 // stream's state and backlog without subscribing.
 //
+// # Presence
+//
+// A subscription with [WithJoin] makes its user a member of the stream. [Client.GetPresence]
+// returns the members, and [Client.WatchPresence] yields them after each change.
+//
 // # Tasks
 //
 // [Client.Enqueue] stores a task, which is delivered to one of the workers in a named

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
 // Defaults of a [Client].
@@ -141,6 +143,7 @@ type SubscribeOption func(*subscribeConfig)
 
 type subscribeConfig struct {
 	readAheadBytes int
+	join           *fanfarev1.Member
 }
 
 // WithReadAhead sets how many bytes of encoded frames a subscription buffers before it

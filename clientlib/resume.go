@@ -43,6 +43,7 @@ type bufferedEvent struct {
 type resumeState struct {
 	stream Stream
 	start  Start
+	join   *fanfarev1.Member // nil unless the subscription joins the stream
 	// position is the position after the last emitted event. It is valid once started is
 	// true.
 	position Position
@@ -85,7 +86,9 @@ func (s *resumeState) beginCall() *fanfarev1.SubscribeRequest {
 	}
 	s.requested, s.resuming = start.position, start.kind == startAfter
 	s.subscribed, s.expectGap, s.retryIn = false, false, 0
-	return start.request(s.stream)
+	request := start.request(s.stream)
+	request.Join = s.join
+	return request
 }
 
 // handle converts a response to events, which are valid until handle is called again.

@@ -1,6 +1,7 @@
 package clientlib
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -60,8 +61,10 @@ func (c *Client) Subscribe(ctx context.Context, stream Stream, start Start, opti
 		resume: newResumeState(stream, start),
 		done:   make(chan struct{}),
 	}
+	s.resume.join = cfg.join
 	ctx, s.cancel = context.WithCancelCause(ctx)
-	if e := stream.validateUTF8(); e != nil {
+	joinErr := validateUTF8("join", stringField{"name", cfg.join.GetName()}, stringField{"info", cfg.join.GetInfo()})
+	if e := cmp.Or(stream.validateUTF8(), joinErr); e != nil {
 		s.abort(e)
 		return s
 	}

@@ -147,6 +147,8 @@ type step struct {
 	Close           *scopeStep     `json:"close,omitempty"`
 	LimitBacklog    *backlogStep   `json:"limit_backlog,omitempty"`
 	Subscribe       *subscribeStep `json:"subscribe,omitempty"`
+	WatchPresence   *subscribeStep `json:"watch_presence,omitempty"`
+	ChangePresence  *presenceStep  `json:"change_presence,omitempty"`
 	Unsubscribe     *string        `json:"unsubscribe,omitempty"`
 	Expect          *expectStep    `json:"expect,omitempty"`
 	Kill            *replicaStep   `json:"kill,omitempty"`
@@ -222,6 +224,7 @@ type subscribeStep struct {
 	ID    string          `json:"id"`
 	Scope string          `json:"scope"`
 	Start json.RawMessage `json:"start"`
+	Join  map[string]any  `json:"join"`
 }
 
 // replicaStep selects all replicas, or the replica that serves the subscription to the
@@ -250,6 +253,7 @@ type expectation struct {
 	Frames   string         `json:"frames,omitempty"`
 	CaughtUp string         `json:"caught_up,omitempty"`
 	Gap      map[string]any `json:"gap,omitempty"`
+	Presence map[string]any `json:"presence,omitempty"`
 	Closed   string         `json:"closed,omitempty"`
 	Sealed   string         `json:"sealed,omitempty"`
 	Ended    bool           `json:"ended,omitempty"`

@@ -51,6 +51,8 @@ type runner struct {
 	disconnected           map[string]bool   // by subscription ID; while true, repeated "interrupted" events are ignored
 	lastCommandID          int
 	lastPosition           string // the position in the "last" or "head" field of the latest call step's result
+
+	presenceHolder, presenceSequence uint64 // of the latest change_presence step
 }
 
 func (r *runner) runStep(s step) {
@@ -78,6 +80,10 @@ func (r *runner) runStep(s step) {
 		r.setBacklog(s.LimitBacklog.Frames)
 	case s.Subscribe != nil:
 		r.subscribe(*s.Subscribe)
+	case s.WatchPresence != nil:
+		r.watchPresence(*s.WatchPresence)
+	case s.ChangePresence != nil:
+		r.changePresence(*s.ChangePresence)
 	case s.Unsubscribe != nil:
 		r.agent.send(message{"op": "unsubscribe", "id": *s.Unsubscribe})
 	case s.Expect != nil:
@@ -375,7 +381,7 @@ func (r *runner) subscribe(s subscribeStep) {
 	r.t.Helper()
 	r.scopes[s.ID] = s.Scope
 	r.awaitReplicas(s.Scope)
-	r.agent.send(message{"op": "subscribe", "id": s.ID, "channel": r.channel, "scope": s.Scope, "start": r.resolveStart(s)})
+	r.agent.send(message{"op": "subscribe", "id": s.ID, "channel": r.channel, "scope": s.Scope, "start": r.resolveStart(s), "join": s.Join})
 }
 
 // resolveStart replaces "@N" in the step's start point with the position of frame N.
@@ -495,6 +501,8 @@ func (m *matcher) expect(want expectation) {
 		m.checkFields(m.next("caught_up"), map[string]any{"position": want.CaughtUp})
 	case want.Gap != nil:
 		m.checkFields(m.next("gap"), want.Gap)
+	case want.Presence != nil:
+		m.checkFields(m.next("presence"), want.Presence)
 	case want.Closed != "":
 		m.checkFields(m.next("closed"), map[string]any{"last": want.Closed, "sealed": false})
 	case want.Sealed != "":

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import dataclasses
 import json
 import logging
 import sys
@@ -27,8 +28,11 @@ from fanfare import (
     FrameInput,
     Gap,
     Interrupted,
+    Member,
     Page,
     Position,
+    PresenceUpdate,
+    PresenceWatch,
     Published,
     Start,
     Status,
@@ -40,7 +44,16 @@ from fanfare import (
 
 Message = dict[str, Any]
 
-UNARY_OPS = ("publish", "publish_batch", "seal_stream", "close_stream", "get_stream", "read_frames", "revoke")
+UNARY_OPS = (
+    "publish",
+    "publish_batch",
+    "seal_stream",
+    "close_stream",
+    "get_stream",
+    "read_frames",
+    "get_presence",
+    "revoke",
+)
 
 _output_lock = threading.Lock()
 
@@ -73,7 +86,7 @@ class Agent:
 
     def __init__(self) -> None:
         self.client: Client
-        self.subscriptions: dict[str, Subscription] = {}
+        self.subscriptions: dict[str, Union[Subscription, PresenceWatch]] = {}
         self.readers: dict[str, threading.Thread] = {}
         self.tokens = Tokens()
         # A single thread runs the unary commands, so frames are published in command order.
@@ -100,8 +113,8 @@ class Agent:
         elif op == "publish_pipelined":
             future = self.publisher.publish(parse_frame(command))
             future.add_done_callback(lambda _: emit_outcome(command, future.result))
-        elif op == "subscribe":
-            subscription = self.client.subscribe(command["channel"], command["scope"], parse_start(command["start"]))
+        elif op in ("subscribe", "watch_presence"):
+            subscription = start_subscription(self.client, command)
             reader = threading.Thread(target=emit_events, args=(id, subscription))
             self.subscriptions[id], self.readers[id] = subscription, reader
             reader.start()
@@ -129,7 +142,7 @@ def emit_outcome(command: Message, get_result: Callable[[], Any]) -> None:
         emit("error", id=command["id"], code="INTERNAL", reason="")
 
 
-def emit_events(id: str, subscription: Subscription) -> None:
+def emit_events(id: str, subscription: Union[Subscription, PresenceWatch]) -> None:
     try:
         for event in subscription:
             emit_event(id, event)
@@ -144,7 +157,7 @@ class AioAgent:
 
     def __init__(self) -> None:
         self.client: aio.Client
-        self.subscriptions: dict[str, aio.Subscription] = {}
+        self.subscriptions: dict[str, Union[aio.Subscription, aio.PresenceWatch]] = {}
         self.tasks: list[asyncio.Task[None]] = []
         self.tokens = Tokens()
         # asyncio.Lock is FIFO, so frames are published in command order.
@@ -174,8 +187,8 @@ class AioAgent:
         elif op == "publish_pipelined":
             future = await self.publisher.publish(parse_frame(command))
             future.add_done_callback(lambda _: emit_outcome(command, future.result))
-        elif op == "subscribe":
-            subscription = self.client.subscribe(command["channel"], command["scope"], parse_start(command["start"]))
+        elif op in ("subscribe", "watch_presence"):
+            subscription = start_subscription(self.client, command)
             self.subscriptions[id] = subscription
             self.tasks.append(asyncio.create_task(self.emit_events(id, subscription)))
         elif op == "unsubscribe":
@@ -193,7 +206,7 @@ class AioAgent:
         except FanfareError as error:
             emit_error(error, id=command["id"])
 
-    async def emit_events(self, id: str, subscription: aio.Subscription) -> None:
+    async def emit_events(self, id: str, subscription: Union[aio.Subscription, aio.PresenceWatch]) -> None:
         try:
             async for event in subscription:
                 emit_event(id, event)
@@ -203,8 +216,10 @@ class AioAgent:
             emit("ended", id=id)
 
 
-def emit_event(id: str, event: Event) -> None:
-    if isinstance(event, Frame):
+def emit_event(id: str, event: Union[Event, PresenceUpdate]) -> None:
+    if isinstance(event, PresenceUpdate):
+        emit("presence", id=id, **dataclasses.asdict(event))
+    elif isinstance(event, Frame):
         emit("frame", id=id, **encode_frame(event))
     elif isinstance(event, Subscribed):
         emit(
@@ -243,6 +258,14 @@ def format_position(position: Optional[Position]) -> Optional[str]:
     return None if position is None else str(position)
 
 
+def start_subscription(client: Union[Client, aio.Client], command: Message) -> Any:
+    """Returns the subscription or presence watch that a command describes."""
+    join = Member(**command["join"]) if command.get("join") else None
+    if command["op"] == "watch_presence":
+        return client.watch_presence(command["channel"], command["scope"], join=join)
+    return client.subscribe(command["channel"], command["scope"], parse_start(command["start"]), join=join)
+
+
 def call_client(client: Union[Client, aio.Client], command: Message) -> Any:
     """Calls the client method named by a command. For the asyncio client, the result is an awaitable."""
     if command["op"] == "publish":
@@ -253,12 +276,12 @@ def call_client(client: Union[Client, aio.Client], command: Message) -> Any:
     return getattr(client, command["op"])(**arguments)
 
 
-def emit_result(
-    command: Message, result: Union[Published, list[Published], Position, StreamState, Page, datetime]
-) -> None:
+def emit_result(command: Message, result: Union[Published, list[Any], Position, StreamState, Page, datetime]) -> None:
     id = command["id"]
     if isinstance(result, Published):
         emit("published", id=id, **encode_published(result))
+    elif isinstance(result, list) and command["op"] == "get_presence":
+        emit("result", id=id, members=[dataclasses.asdict(member) for member in result])
     elif isinstance(result, list):
         emit("published_batch", id=id, results=[encode_published(published) for published in result])
     elif isinstance(result, datetime):

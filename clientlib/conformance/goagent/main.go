@@ -29,7 +29,7 @@ func main() { os.Exit(run(context.Background(), os.Stdin, os.Stdout, os.Stderr))
 
 func run(ctx context.Context, stdin io.Reader, stdout, stderr io.Writer) int {
 	ctx, cancel := context.WithCancel(ctx)
-	a := &agent{out: stdout, subscriptions: map[string]*clientlib.Subscription{}}
+	a := &agent{out: stdout, subscriptions: map[string]context.CancelFunc{}}
 	err := a.serve(ctx, stdin)
 	cancel()
 	a.close()
@@ -44,8 +44,9 @@ type agent struct {
 	client     *clientlib.Client
 	publisher  *clientlib.Publisher
 	goroutines sync.WaitGroup
-	// subscriptions is keyed by ID and used only by the serve goroutine.
-	subscriptions map[string]*clientlib.Subscription
+	// subscriptions holds the function that ends each subscription or presence watch, by ID. Only
+	// the serve goroutine uses it.
+	subscriptions map[string]context.CancelFunc
 
 	mu  sync.Mutex // guards the fields below
 	out io.Writer
@@ -85,7 +86,7 @@ func (a *agent) execute(ctx context.Context, c command) error {
 		a.goroutines.Go(func() { a.publish(ctx, c) })
 	case "publish_pipelined":
 		a.publishPipelined(ctx, c)
-	case "seal_stream", "close_stream", "get_stream", "read_frames":
+	case "seal_stream", "close_stream", "get_stream", "read_frames", "get_presence":
 		a.goroutines.Go(func() {
 			result, err := a.runStreamCommand(ctx, c)
 			result["event"], result["id"] = "result", c.ID
@@ -103,13 +104,17 @@ func (a *agent) execute(ctx context.Context, c command) error {
 		if err != nil {
 			return err
 		}
-		s := a.client.Subscribe(ctx, c.stream(), start)
-		a.subscriptions[c.ID] = s
+		s := a.client.Subscribe(ctx, c.stream(), start, c.subscribeOptions()...)
+		a.subscriptions[c.ID] = func() { _ = s.Close() }
 		a.goroutines.Go(func() { a.forwardEvents(ctx, c.ID, s) })
+	case "watch_presence":
+		ctx, cancel := context.WithCancel(ctx)
+		a.subscriptions[c.ID] = cancel
+		a.goroutines.Go(func() { a.watchPresence(ctx, c) })
 	case "unsubscribe":
-		if s := a.subscriptions[c.ID]; s != nil {
+		if end := a.subscriptions[c.ID]; end != nil {
 			delete(a.subscriptions, c.ID)
-			return s.Close()
+			end()
 		}
 	default:
 		a.emit(errorEvent{ID: c.ID, Event: "error", Code: "UNIMPLEMENTED"})
@@ -176,8 +181,8 @@ func (a *agent) publishPipelined(ctx context.Context, c command) {
 	})
 }
 
-// runStreamCommand runs seal_stream, close_stream, get_stream or read_frames and returns
-// the JSON fields of the result. The map is never nil, even if the command fails.
+// runStreamCommand runs seal_stream, close_stream, get_stream, get_presence or read_frames and
+// returns the JSON fields of the result. The map is never nil, even if the command fails.
 func (a *agent) runStreamCommand(ctx context.Context, c command) (map[string]any, error) {
 	switch c.Op {
 	case "seal_stream":
@@ -186,6 +191,9 @@ func (a *agent) runStreamCommand(ctx context.Context, c command) (map[string]any
 	case "close_stream":
 		last, err := a.client.CloseStream(ctx, c.stream(), clientlib.CloseOptions{})
 		return map[string]any{"last": last}, err
+	case "get_presence":
+		members, err := a.client.GetPresence(ctx, c.stream())
+		return map[string]any{"members": members}, err
 	case "get_stream":
 		s, err := a.client.GetStream(ctx, c.stream())
 		return map[string]any{"head": s.Head, "oldest": strconv.FormatUint(s.Oldest, 10), "closed": s.Closed, "sealed": s.Sealed}, err
@@ -232,6 +240,16 @@ func (a *agent) forwardEvents(ctx context.Context, id string, s *clientlib.Subsc
 	a.emit(notice{ID: id, Event: "ended"})
 }
 
+func (a *agent) watchPresence(ctx context.Context, c command) {
+	for u, err := range a.client.WatchPresence(ctx, c.stream(), c.subscribeOptions()...) {
+		if errors.Is(err, context.Canceled) {
+			a.emit(notice{ID: c.ID, Event: "ended"})
+			return
+		}
+		a.respond(c.ID, map[string]any{"id": c.ID, "event": "presence", "members": u.Members, "joined": u.Joined, "updated": u.Updated, "left": u.Left}, err)
+	}
+}
+
 // emit writes an event. It ignores write errors, which mean that the test process has
 // exited. In that case stdin is closed too, so the agent is about to stop.
 func (a *agent) emit(event any) {
@@ -258,6 +276,7 @@ type command struct {
 
 	After *clientlib.Position `json:"after"`
 	Limit uint32              `json:"limit"`
+	Join  *clientlib.Member   `json:"join"`
 
 	Channel          string            `json:"channel"`
 	Scope            string            `json:"scope"`
@@ -287,6 +306,13 @@ func (t *tokensField) UnmarshalJSON(raw []byte) error {
 
 func (c *command) stream() clientlib.Stream {
 	return clientlib.Stream{Channel: c.Channel, Scope: c.Scope}
+}
+
+func (c *command) subscribeOptions() []clientlib.SubscribeOption {
+	if c.Join == nil {
+		return nil
+	}
+	return []clientlib.SubscribeOption{clientlib.WithJoin(*c.Join)}
 }
 
 func (c *command) frameInput() clientlib.FrameInput {

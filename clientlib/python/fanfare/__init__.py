@@ -12,7 +12,7 @@ A stream is identified by a channel and a scope. Subscriptions reconnect automat
 yield each durable frame once, in order. `fanfare.aio` provides the same API for asyncio.
 """
 
-from .client import Client, Publisher, Subscription, Worker
+from .client import Client, PresenceWatch, Publisher, Subscription, Worker
 from .errors import (
     ExpectationFailed,
     FanfareError,
@@ -35,6 +35,7 @@ from .events import (
     Subscribed,
 )
 from .frames import FEED_CHANNEL, Frame, FrameInput, Position, Published, Source, Start
+from .presence import Member, PresenceUpdate
 from .streams import Page, StreamState
 from .tasks import Enqueued, PermanentFailure, RetryAfter, Task
 
@@ -57,10 +58,13 @@ __all__ = [
     "Interrupted",
     "InvalidField",
     "KeyConflict",
+    "Member",
     "OutcomeUnknown",
     "Page",
     "PermanentFailure",
     "Position",
+    "PresenceUpdate",
+    "PresenceWatch",
     "Published",
     "Publisher",
     "RetryAfter",

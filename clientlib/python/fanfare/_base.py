@@ -14,12 +14,14 @@ from typing import Any, Callable, Generic, Optional, TypeVar, Union
 import grpc
 
 from ._auth import AuthState, TokenCache
-from ._requests import check_stream, frames_in_request
+from ._presence import PresenceTracker
+from ._requests import check_join, check_stream, frames_in_request
 from ._resumption import BufferedEvent, Resumption, SequenceError
 from ._retry import Backoff, RetryState
 from .errors import FanfareError, should_fail_over
 from .events import Event, Gap, GapError, GapReason
 from .frames import Position, Start
+from .presence import Member
 from .v1 import fanfare_pb2 as pb
 from .v1.fanfare_pb2_grpc import FanfareServiceStub
 from .v1.task_pb2_grpc import TaskServiceStub
@@ -219,7 +221,7 @@ class ClientBase(Generic[Connection]):
             timeout = self._timeout
         check_seconds("timeout", timeout)
         has_generated_key = any(frame.generated_key for frame in frames_in_request(request))
-        read_only = isinstance(request, (pb.GetStreamRequest, pb.ReadFramesRequest))
+        read_only = isinstance(request, (pb.GetStreamRequest, pb.ReadFramesRequest, pb.GetPresenceRequest))
         return RetryState(
             idempotent,
             timeout,
@@ -229,11 +231,15 @@ class ClientBase(Generic[Connection]):
             read_only=read_only,
         )
 
-    def _new_resumption(self, channel: str, scope: str, start: Start) -> Resumption:
+    def _new_resumption(self, channel: str, scope: str, start: Start, join: Optional[Member]) -> Resumption:
         if not isinstance(start, Start):
             raise TypeError(f"start must be a Start, such as Start.after(position), not {type(start).__name__}")
         check_stream(channel, scope)
-        return Resumption(channel, scope, start, Backoff(*self._backoff))
+        check_join(join)
+        return Resumption(channel, scope, start, Backoff(*self._backoff), join=join)
+
+    def _new_presence_tracker(self, channel: str, scope: str, join: Optional[Member]) -> PresenceTracker:
+        return PresenceTracker(channel, scope, join, Backoff(*self._backoff))
 
 
 class SubscriptionBase(Generic[Connection]):

@@ -12,6 +12,7 @@ from google.protobuf.duration_pb2 import Duration
 
 from .errors import InvalidField
 from .frames import FrameInput, Payload, Position, Published, Start, position_from_proto
+from .presence import Member
 from .tasks import MAX_DELAY_SECONDS, Task
 from .v1 import fanfare_pb2 as pb
 from .v1 import task_pb2
@@ -106,6 +107,15 @@ def check_stream(channel: str, scope: str) -> None:
     _check_text("scope", scope)
 
 
+def check_join(join: Optional[Member]) -> None:
+    if join is None:
+        return
+    if not isinstance(join, Member):
+        raise TypeError(f"join must be a Member, such as Member(info=text), not {type(join).__name__}")
+    _check_text("join.name", join.name)
+    _check_text("join.info", join.info)
+
+
 def _check_text(path: str, value: object) -> None:
     if not isinstance(value, str):
         raise TypeError(f"{path} must be a str, not {type(value).__name__}")
@@ -161,8 +171,14 @@ def read_request(channel: str, scope: str, after: Union[Position, str, None], li
     return pb.ReadFramesRequest(channel=channel, scope=scope, after=position, limit=limit)
 
 
-def subscribe_request(channel: str, scope: str, start: Start) -> pb.SubscribeRequest:
-    return pb.SubscribeRequest(channel=channel, scope=scope, **{start._kind: _start_value(start)})
+def presence_request(channel: str, scope: str) -> pb.GetPresenceRequest:
+    check_stream(channel, scope)
+    return pb.GetPresenceRequest(channel=channel, scope=scope)
+
+
+def subscribe_request(channel: str, scope: str, start: Start, join: Optional[Member]) -> pb.SubscribeRequest:
+    member = None if join is None else pb.Member(name=join.name, info=join.info)
+    return pb.SubscribeRequest(channel=channel, scope=scope, join=member, **{start._kind: _start_value(start)})
 
 
 def _start_value(start: Start) -> Any:

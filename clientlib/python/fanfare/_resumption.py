@@ -17,6 +17,7 @@ from ._retry import Backoff
 from .errors import FanfareError, is_permanent
 from .events import CaughtUp, Closed, Event, Gap, GapReason, Interrupted, Status, Subscribed, gap_from_proto
 from .frames import Position, Start, frame_from_proto, position_from_proto
+from .presence import Member
 from .v1 import fanfare_pb2 as pb
 
 logger = logging.getLogger("fanfare")
@@ -54,10 +55,12 @@ class Resumption:
         start: Start,
         backoff: Backoff,
         clock: Callable[[], float] = time.monotonic,
+        join: Optional[Member] = None,
     ) -> None:
         self._channel = channel
         self._scope = scope
         self._start = start
+        self._join = join
         self._backoff = backoff
         self._clock = clock
         # None until the server reports the start position.
@@ -93,7 +96,7 @@ class Resumption:
         """Resets the per-call state and returns the next request."""
         self._begin_call()
         start = self._start if self._position is None else Start.after(self._position)
-        return subscribe_request(self._channel, self._scope, start)
+        return subscribe_request(self._channel, self._scope, start, self._join)
 
     def handle(self, response: pb.SubscribeResponse) -> list[BufferedEvent]:
         """Converts a response to events. Raises `SequenceError` if frames were skipped."""

@@ -32,6 +32,7 @@ import grpc.aio
 from ._auth import AuthState, Metadata, expires_soon, token_error
 from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_non_connection_errors
 from ._pipeline import Batch, Call, PipelineBase
+from ._presence import PresenceTracker, members_from_proto
 from ._publisher import PublisherBase
 from ._requests import (
     batch_from_proto,
@@ -43,6 +44,7 @@ from ._requests import (
     extend_request,
     fail_request,
     get_stream_request,
+    presence_request,
     publish_request,
     published_from_proto,
     read_request,
@@ -56,6 +58,7 @@ from ._worker import Lease, WorkerBase
 from .errors import AttemptFailed, FanfareError, from_rpc_error, should_fail_over
 from .events import Event
 from .frames import Frame, FrameInput, Payload, Position, Published, Start, position_from_proto
+from .presence import Member, PresenceUpdate
 from .streams import Page, StreamState, page_from_proto, state_from_proto
 from .tasks import Enqueued, Task
 from .v1.task_pb2 import WorkRequest, WorkStart
@@ -103,7 +106,7 @@ class Client(ClientBase[_Connection]):
         # loop.
         self._token_lock: Optional[asyncio.Lock] = None
         self._closed = False
-        self._consumers: weakref.WeakSet[Union[Subscription, Worker]] = weakref.WeakSet()
+        self._consumers: weakref.WeakSet[Union[Subscription, PresenceWatch, Worker]] = weakref.WeakSet()
 
     async def publish(
         self,
@@ -188,13 +191,27 @@ class Client(ClientBase[_Connection]):
         request = read_request(channel, scope, after, limit)
         return page_from_proto(request, await self._call("ReadFrames", request, True, timeout))
 
-    def subscribe(self, channel: str, scope: str = "", start: Start = Start.oldest()) -> Subscription:
+    def subscribe(
+        self, channel: str, scope: str = "", start: Start = Start.oldest(), *, join: Optional[Member] = None
+    ) -> Subscription:
         """Subscribes to a stream. See `fanfare.Client.subscribe`."""
         if self._closed:
             raise ClientClosed
-        subscription = Subscription(self, self._new_resumption(channel, scope, start), self._new_auth_state())
+        subscription = Subscription(self, self._new_resumption(channel, scope, start, join), self._new_auth_state())
         self._consumers.add(subscription)
         return subscription
+
+    async def get_presence(self, channel: str, scope: str = "", *, timeout: Optional[float] = None) -> list[Member]:
+        """Returns a stream's members, sorted by name. It requires the presence permission."""
+        return members_from_proto(await self._call("GetPresence", presence_request(channel, scope), True, timeout))
+
+    def watch_presence(self, channel: str, scope: str = "", *, join: Optional[Member] = None) -> PresenceWatch:
+        """Watches a stream's members. See `fanfare.Client.watch_presence`."""
+        if self._closed:
+            raise ClientClosed
+        watch = PresenceWatch(self, self._new_presence_tracker(channel, scope, join))
+        self._consumers.add(watch)
+        return watch
 
     async def enqueue(
         self,
@@ -610,6 +627,69 @@ class Subscription(SubscriptionBase[_Connection]):
 
         timer = loop.call_later(timeout, on_timeout)
         read.add_done_callback(done)
+
+
+class PresenceWatch:
+    """An asynchronous iterator of `PresenceUpdate` values. See `fanfare.PresenceWatch`.
+
+    Canceling a wait loses no updates. Only one task may iterate at a time; any task may call `close`.
+    """
+
+    def __init__(self, client: Client, tracker: PresenceTracker) -> None:
+        self._client = client
+        self._tracker = tracker
+        self._changes: Optional[Subscription] = None
+        self._closing = asyncio.Event()
+
+    def close(self) -> None:
+        """Ends the watch. A waiting iterator stops at once, or after a reload that is in progress."""
+        self._closing.set()
+        if self._changes is not None:
+            self._changes.close()
+
+    def __aiter__(self) -> AsyncIterator[PresenceUpdate]:
+        return self
+
+    async def __anext__(self) -> PresenceUpdate:
+        try:
+            while not self._closing.is_set():
+                if (update := await self._advance()) is not None:
+                    return update
+        except ClientClosed:
+            pass
+        except FanfareError:
+            self.close()
+            raise
+        raise StopAsyncIteration
+
+    async def __aenter__(self) -> PresenceWatch:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+    async def _advance(self) -> Optional[PresenceUpdate]:
+        tracker = self._tracker
+        if tracker.reload_at is None:
+            assert self._changes is not None
+            return tracker.handle_event(await self._changes.__anext__())
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(self._closing.wait(), tracker.reload_at - time.monotonic())
+            return None
+        try:
+            response = await self._client._call("GetPresence", tracker.request, True, None)
+        except FanfareError as error:
+            tracker.handle_load_error(error)
+            return None
+        if self._closing.is_set():
+            return None
+        update = tracker.handle_snapshot(response)
+        # The old subscription stays open until now, so that a caller who has joined does not
+        # leave during a slow reload.
+        if self._changes is not None:
+            self._changes.close()
+        self._changes = self._client.subscribe(tracker.channel, tracker.scope, tracker.start, join=tracker.join)
+        return update
 
 
 class Worker(WorkerBase):

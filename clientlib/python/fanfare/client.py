@@ -19,6 +19,7 @@ import grpc
 from ._auth import AuthState, Metadata, expires_soon, token_error
 from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_non_connection_errors
 from ._pipeline import Batch, Call, PipelineBase
+from ._presence import PresenceTracker, members_from_proto
 from ._publisher import PublisherBase
 from ._requests import (
     batch_from_proto,
@@ -30,6 +31,7 @@ from ._requests import (
     extend_request,
     fail_request,
     get_stream_request,
+    presence_request,
     publish_request,
     published_from_proto,
     read_request,
@@ -43,6 +45,7 @@ from ._worker import Lease, WorkerBase
 from .errors import AttemptFailed, FanfareError, from_rpc_error, should_fail_over
 from .events import Event
 from .frames import Frame, FrameInput, Payload, Position, Published, Start, position_from_proto
+from .presence import Member, PresenceUpdate
 from .streams import Page, StreamState, page_from_proto, state_from_proto
 from .tasks import Enqueued, Task
 from .v1.task_pb2 import WorkRequest, WorkStart
@@ -129,7 +132,7 @@ class Client(ClientBase[_Connection]):
         self._senders = _SenderThreads()
         self._closing = threading.Event()
         self._lock = threading.Lock()  # guards _consumers against a concurrent close
-        self._consumers: weakref.WeakSet[Union[Subscription, Worker]] = weakref.WeakSet()
+        self._consumers: weakref.WeakSet[Union[Subscription, PresenceWatch, Worker]] = weakref.WeakSet()
 
     def publish(
         self,
@@ -243,19 +246,42 @@ class Client(ClientBase[_Connection]):
         request = read_request(channel, scope, after, limit)
         return page_from_proto(request, self._call("ReadFrames", request, True, timeout))
 
-    def subscribe(self, channel: str, scope: str = "", start: Start = Start.oldest()) -> Subscription:
+    def subscribe(
+        self, channel: str, scope: str = "", start: Start = Start.oldest(), *, join: Optional[Member] = None
+    ) -> Subscription:
         """Subscribes to a stream, which need not exist yet.
 
         This method runs the token callback but does not wait for the server. Server errors
         are raised during iteration.
+
+        With ``join``, the caller is a member of the stream from before `Subscribed` until a grace
+        period (10 s by default) after the subscription ends. Keep iterating, because only then
+        does the subscription reconnect. Joining requires the presence permission, and fails with
+        the reason LIMIT_REACHED if the stream has 1,000 other members.
         """
-        subscription = Subscription(self, self._new_resumption(channel, scope, start), self._new_auth_state())
+        subscription = Subscription(self, self._new_resumption(channel, scope, start, join), self._new_auth_state())
         with self._lock:
             if self._closing.is_set():
                 raise ClientClosed
             self._consumers.add(subscription)
         subscription._start_call()
         return subscription
+
+    def get_presence(self, channel: str, scope: str = "", *, timeout: Optional[float] = None) -> list[Member]:
+        """Returns a stream's members, sorted by name. It requires the presence permission."""
+        return members_from_proto(self._call("GetPresence", presence_request(channel, scope), True, timeout))
+
+    def watch_presence(self, channel: str, scope: str = "", *, join: Optional[Member] = None) -> PresenceWatch:
+        """Returns an iterator that yields a stream's members, and then an update for each change.
+
+        It requires only the presence permission, even with ``join``, which is as for `subscribe`.
+        """
+        watch = PresenceWatch(self, self._new_presence_tracker(channel, scope, join))
+        with self._lock:
+            if self._closing.is_set():
+                raise ClientClosed
+            self._consumers.add(watch)
+        return watch
 
     def enqueue(
         self,
@@ -653,6 +679,70 @@ class Subscription(SubscriptionBase[_Connection]):
                 self._handle_end(self._idle_error(watchdog.timeout) if timed_out else from_rpc_error(rpc_error))
         else:
             self._handle_response(response)
+
+
+class PresenceWatch:
+    """A blocking iterator of `PresenceUpdate` values, returned by `Client.watch_presence`.
+
+    If the watch misses changes, it reloads the members and yields the difference as one update.
+    Permanent errors raise `FanfareError`, and others are retried.
+
+    Only one thread may iterate at a time; any thread may call `close`.
+    """
+
+    def __init__(self, client: Client, tracker: PresenceTracker) -> None:
+        self._client = client
+        self._tracker = tracker
+        self._changes: Optional[Subscription] = None
+        self._closing = threading.Event()
+
+    def close(self) -> None:
+        """Ends the watch. A blocked iterator stops at once, or after a reload that is in progress."""
+        self._closing.set()
+        if self._changes is not None:
+            self._changes.close()
+
+    def __iter__(self) -> Iterator[PresenceUpdate]:
+        return self
+
+    def __next__(self) -> PresenceUpdate:
+        try:
+            while not self._closing.is_set():
+                if (update := self._advance()) is not None:
+                    return update
+        except ClientClosed:
+            pass
+        except FanfareError:
+            self.close()
+            raise
+        self.close()  # a reload may have subscribed after another thread called close
+        raise StopIteration
+
+    def __enter__(self) -> PresenceWatch:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _advance(self) -> Optional[PresenceUpdate]:
+        tracker = self._tracker
+        if tracker.reload_at is None:
+            assert self._changes is not None
+            return tracker.handle_event(next(self._changes))
+        if self._closing.wait(tracker.reload_at - time.monotonic()):
+            return None
+        try:
+            response = self._client._call("GetPresence", tracker.request, True, None)
+        except FanfareError as error:
+            tracker.handle_load_error(error)
+            return None
+        update = tracker.handle_snapshot(response)
+        # The old subscription stays open until now, so that a caller who has joined does not
+        # leave during a slow reload.
+        if self._changes is not None:
+            self._changes.close()
+        self._changes = self._client.subscribe(tracker.channel, tracker.scope, tracker.start, join=tracker.join)
+        return None if self._closing.is_set() else update
 
 
 class Worker(WorkerBase):

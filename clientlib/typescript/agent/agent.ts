@@ -3,7 +3,7 @@
 // one JSON object per line. See clientlib/conformance/README.md for the protocol.
 import { createInterface } from 'node:readline';
 
-import { Client, FanfareError, Position, type Event, type FrameInput, type Published, type Publisher, type Start, type Subscription } from '@fanfare/client';
+import { Client, FanfareError, Position, type Event, type FrameInput, type Published, type Publisher, type Start } from '@fanfare/client';
 
 interface FrameCommand {
   channel: string;
@@ -27,6 +27,7 @@ interface Command extends FrameCommand {
   frames: FrameCommand[];
   after?: string;
   limit?: number;
+  join?: { name: string; info: string } | null;
   start: { oldest?: boolean; live?: boolean; after?: string; last?: string };
 }
 
@@ -34,7 +35,7 @@ let client: Client | undefined;
 let publisher: Publisher | undefined;
 /** The tokens supplied by the test, in order of use. */
 let tokens: string[] = [];
-const subscriptions = new Map<string, Subscription>();
+const subscriptions = new Map<string, { close(): unknown }>();
 
 for await (const line of createInterface({ input: process.stdin })) {
   if (line.trim() === '') {
@@ -94,6 +95,12 @@ async function run(command: Command): Promise<void> {
       emit('result', command.id, { ...page, frames: page.frames.map(encodeEvent), gap: page.gap?.reason ?? '' });
       break;
     }
+    case 'get_presence':
+      emit('result', command.id, { members: await requireClient().getPresence(command) });
+      break;
+    case 'watch_presence':
+      await runWatch(command);
+      break;
     case 'subscribe':
       await runSubscription(command);
       break;
@@ -120,12 +127,21 @@ function requireClient(): Client {
   return client;
 }
 
-async function runSubscription({ id, channel, scope, start }: Command): Promise<void> {
-  const subscription = requireClient().subscribe({ channel, scope, start: parseStart(start) });
+async function runSubscription({ id, channel, scope, start, join }: Command): Promise<void> {
+  const subscription = requireClient().subscribe({ channel, scope, start: parseStart(start), join: join ?? undefined });
   subscriptions.set(id, subscription);
   for await (const event of subscription) {
     const { name, ...fields } = encodeEvent(event);
     emit(name, id, fields);
+  }
+  emit('ended', id, {});
+}
+
+async function runWatch({ id, channel, scope, join }: Command): Promise<void> {
+  const controller = new AbortController();
+  subscriptions.set(id, { close: () => controller.abort() });
+  for await (const update of requireClient().watchPresence({ channel, scope, join: join ?? undefined, signal: controller.signal })) {
+    emit('presence', id, { ...update });
   }
   emit('ended', id, {});
 }

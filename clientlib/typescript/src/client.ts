@@ -9,6 +9,7 @@ import { positionFromProto } from './events.js';
 import { FanfareService, SubscribeRequestSchema } from './gen/fanfare/v1/fanfare_pb.js';
 import { TaskService } from './gen/fanfare/v1/task_pb.js';
 import { Position } from './position.js';
+import { watchPresence, type Member, type PresenceUpdate, type WatchPresenceOptions } from './presence.js';
 import { isIdempotent, frameToProto, publishedFromProto, type FrameInput, type Published, type PublishOptions } from './publish.js';
 import { Publisher } from './publisher.js';
 import { Replicas, type Replica } from './replicas.js';
@@ -231,6 +232,30 @@ export class Client {
       backoff: this.#backoff,
       onStart: (subscription) => this.#subscriptions.add(subscription),
       onEnd: (subscription) => this.#subscriptions.delete(subscription),
+    });
+  }
+
+  /** Returns a stream's members, sorted bytewise by name. It requires the presence permission. */
+  async getPresence(stream: StreamName, options: PublishOptions = {}): Promise<Member[]> {
+    const { members } = await this.#callWithRetries(FanfareService.method.getPresence, streamToProto(stream), true, { ...options, readOnly: true });
+    return members.map(({ name, info }) => ({ name, info }));
+  }
+
+  /**
+   * Yields a stream's members, and then an update for each change. If the watch misses changes,
+   * it reloads the members and yields the difference as one update. It requires only the presence
+   * permission, even with `join`.
+   *
+   * Iteration ends when the caller leaves the loop, aborts the signal or closes the client. A
+   * permanent failure is thrown as a {@link FanfareError}, and other failures are retried.
+   */
+  async *watchPresence(options: WatchPresenceOptions): AsyncGenerator<PresenceUpdate, void, undefined> {
+    this.#checkOpen();
+    yield* watchPresence(options, {
+      load: (signal) => this.#callWithRetries(FanfareService.method.getPresence, streamToProto(options), true, { signal, readOnly: true }),
+      subscribe: (subscribeOptions) => this.subscribe(subscribeOptions),
+      backoff: new Backoff(this.#backoff),
+      clientClosed: this.#closed.signal,
     });
   }
 

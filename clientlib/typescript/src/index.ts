@@ -9,6 +9,7 @@ export { FanfareError, GapError, type Code, type ErrorDetails, type Reason } fro
 export type { CaughtUp, Closed, DurableFrame, EphemeralFrame, Event, Frame, FrameContent, Gap, GapReason, Interrupted, Source, Status, Subscribed } from './events.js';
 export { FEED_CHANNEL } from './events.js';
 export { Position } from './position.js';
+export type { Member, PresenceUpdate, WatchPresenceOptions } from './presence.js';
 export type { FrameInput, Published, PublishOptions } from './publish.js';
 export { Publisher } from './publisher.js';
 export type { BackoffOptions } from './retry.js';

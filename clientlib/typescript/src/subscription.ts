@@ -5,6 +5,7 @@ import { checkText, toFanfareError, FanfareError, GapError } from './errors.js';
 import { frameFromProto, gapFromProto, positionFromProto, subscribedFromProto, type Event, type Frame, type Gap, type Subscribed } from './events.js';
 import { SubscribeRequestSchema, type Frame as WireFrame, type SubscribeRequest, type SubscribeResponse } from './gen/fanfare/v1/fanfare_pb.js';
 import { Position } from './position.js';
+import { joinToProto } from './presence.js';
 import { Backoff, backoffResetMs, isPermanent, sleep, type BackoffOptions } from './retry.js';
 import { onAbort } from './signals.js';
 
@@ -22,6 +23,15 @@ export interface SubscribeOptions {
   scope?: string | undefined;
   /** Where to begin. Default: `'oldest'`. */
   start?: Start | undefined;
+  /**
+   * Makes the caller a member of the stream from before the `subscribed` event until a grace
+   * period (10 s by default) after the subscription ends. Keep iterating, because only then does
+   * the subscription reconnect. See {@link Member} for the limits; with authentication, omit the name.
+   *
+   * Joining requires the presence permission, and fails with `LIMIT_REACHED` if the stream has
+   * 1,000 other members. Default: do not join.
+   */
+  join?: { readonly name?: string | undefined; readonly info?: string | undefined } | undefined;
   /** Ends the subscription when it is aborted, as {@link Subscription.close} does. */
   signal?: AbortSignal | undefined;
 }
@@ -64,6 +74,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
   readonly scope: string;
 
   readonly #start: SubscribeRequest['start'];
+  readonly #join: SubscribeOptions['join'];
   readonly #signal: AbortSignal | undefined;
   readonly #deps: SubscriptionDeps;
   readonly #backoff: Backoff;
@@ -94,6 +105,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
     if (this.#start.case === 'after') {
       this.#position = positionFromProto(this.#start.value);
     }
+    this.#join = options.join;
     this.#signal = options.signal;
     this.#deps = deps;
     this.#backoff = new Backoff(deps.backoff);
@@ -229,6 +241,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
       channel: this.channel,
       scope: this.scope,
       start: after === undefined ? this.#start : afterPosition(after),
+      ...(this.#join && { join: joinToProto(this.#join) }),
     });
   }
 
