@@ -58,7 +58,7 @@ var (
 func (p *program) addCompletion(root *cobra.Command) {
 	for _, command := range root.Commands() {
 		switch command.Name() {
-		case "publish", "subscribe", "seal", "close":
+		case "publish", "subscribe", "presence", "seal", "close":
 			command.ValidArgsFunction = p.completeStream
 		case "health":
 			command.ValidArgsFunction = cobra.FixedCompletions([]cobra.Completion{"liveness", fanfarev1.FanfareService_ServiceDesc.ServiceName}, cobra.ShellCompDirectiveNoFileComp)

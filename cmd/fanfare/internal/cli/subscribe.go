@@ -40,6 +40,7 @@ type subscribeOptions struct {
 	last  uint64
 	count uint64
 	json  bool
+	join  joinOptions
 }
 
 func (p *program) subscribeCommand() *cobra.Command {
@@ -112,6 +113,7 @@ When its token expires, it rereads --token-file.`,
 		}),
 	}
 	o.addFlags(cmd)
+	o.join.addFlags(cmd)
 	f := cmd.Flags()
 	f.StringVar(&o.feed, "feed", "", "follow all scopes of `CHANNEL` through its feed")
 	f.StringVar(&o.from, "from", "oldest", "where to `START`: \"oldest\" (all stored frames), \"live\" (new frames only), or a position (EPOCH-SEQUENCE) to resume after")
@@ -167,7 +169,7 @@ func (p *program) subscribe(ctx context.Context, o *subscribeOptions, stream cli
 
 	bar := p.progressBar(p.stdout)
 	printer := &eventPrinter{
-		sub:           client.Subscribe(ctx, stream, start),
+		sub:           client.Subscribe(ctx, stream, start, o.join.subscribeOptions()...),
 		out:           bufio.NewWriterSize(p.stdout, 64<<10),
 		outDisplay:    p.display(p.stdout),
 		notices:       bar.Wrap(p.stderr),
