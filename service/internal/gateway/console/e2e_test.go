@@ -235,6 +235,17 @@ func TestConsole_SealTrimmedStream(t *testing.T) {
 	page.Wait("a frame of the reopened stream", hasText(".tail-list > li", "opened again"))
 }
 
+func TestConsole_ShowsMembers(t *testing.T) {
+	t.Parallel()
+	s := serve(t, memoryStore)
+	s.publish(textFrame("c", "s", "payload"))
+	page := s.openConsole(browsertest.Start(t), "#/stream?channel=c&scope=s")
+	page.Wait("the empty list", hasText(".members", "No subscriber has joined"))
+	s.client.Subscribe(t.Context(), clientlib.Stream{Channel: "c", Scope: "s"}, clientlib.Live(), clientlib.WithJoin(clientlib.Member{Name: "<b>ann</b>", Info: "away\n"}))
+	page.Wait("the member as text", hasText(".members li", `<b>ann</b> away\n`))
+	page.Wait("the count", hasText(".members h3", "(1)"))
+}
+
 func TestTasks_ListsAndRequeuesDeadTasks(t *testing.T) {
 	t.Parallel()
 	s := serve(t, memoryStore)

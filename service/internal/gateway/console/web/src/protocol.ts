@@ -97,6 +97,16 @@ export async function getStream(name: StreamName, signal?: AbortSignal): Promise
   return response.stream;
 }
 
+export interface Member {
+  name: string;
+  info?: string;
+}
+
+export async function getPresence(name: StreamName, signal?: AbortSignal): Promise<Member[]> {
+  const response = await get<{ members?: Member[] }>('v1/presence', { ...name }, signal);
+  return response.members ?? [];
+}
+
 export function publish(frame: FrameInput): Promise<Published> {
   return post<Published>('v1/publish', { frame });
 }

@@ -1,12 +1,13 @@
-// The page for one stream: its statistics, live frames, charts and a publish form.
+// The page for one stream: its statistics, live frames, charts, members and a publish form.
 import { useMemo, useState } from 'preact/hooks';
 import { ApiError, errorMessage } from './api';
 import { Chart } from './chart';
 import { EndStreamDialog, type EndAction } from './dialogs';
 import { formatAgo, formatCount, formatDate, formatRate } from './format';
 import { Stat, Notice } from './components';
+import { Members } from './members';
 import { usePoll } from './poll';
-import { backlogSize, epochOf, getStream, sequenceOf, type Stream, type StreamName } from './protocol';
+import { backlogSize, epochOf, getStream, sequenceOf, streamKey, type Stream, type StreamName } from './protocol';
 import { PublishForm } from './publish';
 import { chartWindow, Counter } from './rates';
 import { serverNow, connectionError } from './replica';
@@ -110,6 +111,8 @@ export function StreamView({ name }: { name: StreamName }) {
               series={[{ label: 'slowest subscriber', color: '--series-3', points: lagHistory }]}
             />
           </section>
+          {/* Reserved streams have no members. */}
+          {!name.channel.startsWith('fanfare.') && <Members key={streamKey(name)} name={name} />}
           <section class="panel" aria-labelledby="publish-title">
             <h3 id="publish-title">Publish to this stream</h3>
             <PublishForm stream={name} fixedStream collapsed />
