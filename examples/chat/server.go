@@ -66,7 +66,7 @@ func (s *appServer) handler() http.Handler {
 		"GET /rooms/{room}":           s.handleRoom,
 		"GET /rooms/{room}/history":   s.handleHistory,
 		"POST /rooms/{room}/messages": s.handleMessage,
-		"POST /rooms/{room}/activity": s.handleActivity,
+		"POST /rooms/{room}/typing":   s.handleTyping,
 	} {
 		mux.HandleFunc(pattern, func(w http.ResponseWriter, r *http.Request) {
 			if !roomPattern.MatchString(r.PathValue("room")) {
@@ -170,16 +170,17 @@ func (s *appServer) handleMessage(w http.ResponseWriter, r *http.Request) {
 	writeJSON(w, http.StatusCreated, map[string]string{"position": stored.position()})
 }
 
-func (s *appServer) handleActivity(w http.ResponseWriter, r *http.Request) {
-	var a activity
-	if !decodeJSON(w, r, &a) {
+func (s *appServer) handleTyping(w http.ResponseWriter, r *http.Request) {
+	var t typing
+	if !decodeJSON(w, r, &t) {
 		return
 	}
-	if err := a.validate(); err != nil {
+	name, err := validateText("name", t.Name, maxNameCharacters, "")
+	if err != nil {
 		writeError(w, http.StatusBadRequest, err)
 		return
 	}
-	if err := publishActivity(r.Context(), s.pool, r.PathValue("room"), a); err != nil {
+	if err := publishTyping(r.Context(), s.pool, r.PathValue("room"), typing{Name: name}); err != nil {
 		s.handleError(w, r, err)
 		return
 	}
@@ -211,14 +212,6 @@ func (m *message) validate() (err error) {
 		return err
 	}
 	m.Body, err = validateText("body", m.Body, maxBodyCharacters, "\n\t")
-	return err
-}
-
-func (a *activity) validate() (err error) {
-	if !slices.Contains([]string{"joined", "present", "typing", "left"}, a.Kind) {
-		return errors.New(`invalid kind: must be "joined", "present", "typing" or "left"`)
-	}
-	a.Name, err = validateText("name", a.Name, maxNameCharacters, "")
 	return err
 }
 

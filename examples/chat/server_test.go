@@ -65,9 +65,8 @@ func TestAppServer_RejectsInvalidRequests(t *testing.T) {
 		{"/rooms/lobby/messages", messageJSON(key, "Ann", strings.Repeat("x", 100_000)), 413, "65536 bytes"},
 		{"/rooms/missing/messages", messageJSON(key, "Ann", "hello"), 404, "room not found"},
 		{"/rooms/a%00b/messages", messageJSON(key, "Ann", "hello"), 404, "room not found"},
-		{"/rooms/lobby/activity", `{"kind":"dancing","name":"Ann"}`, 400, "invalid kind"},
-		{"/rooms/lobby/activity", `{"kind":"typing","name":" "}`, 400, "invalid name: 0 characters"},
-		{"/rooms/missing/activity", `{"kind":"typing","name":"Ann"}`, 404, "room not found"},
+		{"/rooms/lobby/typing", `{"name":" "}`, 400, "invalid name: 0 characters"},
+		{"/rooms/missing/typing", `{"name":"Ann"}`, 404, "room not found"},
 	} {
 		status, response := request(t, http.MethodPost, server.URL+test.path, test.body)
 		require.Equal(t, test.status, status, "%s %.60s", test.path, test.body)

@@ -52,9 +52,8 @@ type room struct {
 	LastSequence uint64
 }
 
-// activity is a presence or typing update.
-type activity struct {
-	Kind string `json:"kind"`
+// typing reports that a user is typing.
+type typing struct {
 	Name string `json:"name"`
 }
 
@@ -176,15 +175,15 @@ func listRooms(ctx context.Context, pool *pgxpool.Pool) ([]room, error) {
 	return pgx.CollectRows(rows, pgx.RowToStructByPos[room])
 }
 
-// publishActivity sends an ephemeral frame to the room's current subscribers.
-func publishActivity(ctx context.Context, pool *pgxpool.Pool, room string, a activity) error {
-	payload, err := json.Marshal(a)
+// publishTyping sends an ephemeral frame to the room's current subscribers.
+func publishTyping(ctx context.Context, pool *pgxpool.Pool, room string, t typing) error {
+	payload, err := json.Marshal(t)
 	if err != nil {
 		return err
 	}
 	// Select from chat.rooms so that an unknown room name cannot create a stream, which
 	// would be retained for days.
-	tag, err := pool.Exec(ctx, `select fanfare.publish_ephemeral($1, name, $3, content_type => 'application/json', event_type => 'activity')
+	tag, err := pool.Exec(ctx, `select fanfare.publish_ephemeral($1, name, $3, content_type => 'application/json', event_type => 'typing')
 		from chat.rooms where name = $2`, channel, room, string(payload))
 	if err == nil && tag.RowsAffected() == 0 {
 		err = errRoomNotFound

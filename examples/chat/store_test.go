@@ -191,7 +191,7 @@ func TestStore_UnknownRoomCreatesNoStream(t *testing.T) {
 	ctx := testContext(t)
 	_, err := postMessage(ctx, pool, "missing", newMessage("Ann", "hello"))
 	require.ErrorIs(t, err, errRoomNotFound)
-	err = publishActivity(ctx, pool, "missing", activity{Kind: "typing", Name: "Ann"})
+	err = publishTyping(ctx, pool, "missing", typing{Name: "Ann"})
 	require.ErrorIs(t, err, errRoomNotFound)
 	_, err = replica.Client.GetStream(ctx, &fanfarev1.GetStreamRequest{Channel: channel, Scope: "missing"})
 	require.Equal(t, codes.NotFound, status.Code(err))

@@ -203,15 +203,15 @@ func TestChat_NativeEventSourceFailsOver(t *testing.T) {
 		window.source = new EventSource("/window/native/v1/events?channel=chat%2Fmessages&scope=kitchen&from=live");
 		const record = ({ type, data, lastEventId }) => seen.push({ type, id: lastEventId, body: JSON.parse(data).body });
 		source.addEventListener("message", record);
-		source.addEventListener("activity", record);
+		source.addEventListener("typing", record);
 		window.replicas = [];
 		source.addEventListener("open", () => replicas.push(/chat_replica_native=(\w+)/.exec(document.cookie)[1]));
 		new Promise((resolve) => source.addEventListener("fanfare.caught_up", resolve, { once: true }))`)
 	d.post(t, "kitchen", "first")
 	page.Wait("the first message", `seen.some(({ body }) => body === "first")`)
 	page.Run(`window.countBeforeTyping = seen.length`)
-	d.postActivity(t, "kitchen", "typing", "Ben")
-	page.Wait("the typing event", `seen.slice(countBeforeTyping).some(({ type }) => type === "activity")`)
+	d.postTyping(t, "kitchen", "Ben")
+	page.Wait("the typing event", `seen.slice(countBeforeTyping).some(({ type }) => type === "typing")`)
 	page.Wait("the typing event leaves the last event ID unchanged", `seen.at(-1).id === seen.findLast(({ body }) => body === "first").id`, "seen")
 
 	killedReplica := browsertest.Eval[string](page, "replicas[0]")
@@ -305,9 +305,10 @@ func TestChat_Screenshots(t *testing.T) {
 	d.post(t, "kitchen", "Lunch is here.")
 	d.post(t, "engine-room", "Upgrade started.", "One replica done.")
 	requireMessages(t, page, 6)
-	d.postActivity(t, "lobby", "present", "Ben")
-	d.postActivity(t, "lobby", "present", "Cleo")
-	d.postActivity(t, "lobby", "typing", "Dmitri")
+	for _, name := range []string{"Ben", "Cleo", "Dmitri"} {
+		d.join(t, "lobby", name)
+	}
+	d.postTyping(t, "lobby", "Dmitri")
 	page.Wait("all users are online", `document.querySelectorAll("#people li").length === 4`)
 	if dir := os.Getenv("FANFARE_SCREENSHOTS"); dir != "" {
 		page.Run(`document.getAnimations().forEach((animation) => animation.finish())`)

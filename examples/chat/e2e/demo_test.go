@@ -125,10 +125,21 @@ func (d *demo) post(t *testing.T, room string, bodies ...string) {
 	}
 }
 
-func (d *demo) postActivity(t *testing.T, room, kind, name string) {
+func (d *demo) postTyping(t *testing.T, room, name string) {
 	t.Helper()
-	status, body := d.request(t, http.MethodPost, "/rooms/"+room+"/activity", fmt.Sprintf(`{"kind":%q,"name":%q}`, kind, name))
+	status, body := d.request(t, http.MethodPost, "/rooms/"+room+"/typing", fmt.Sprintf(`{"name":%q}`, name))
 	require.Equal(t, http.StatusNoContent, status, body)
+}
+
+// join keeps a user in a room until the test ends.
+func (d *demo) join(t *testing.T, room, name string) {
+	t.Helper()
+	request, err := http.NewRequestWithContext(t.Context(), http.MethodGet, d.url+"/v1/events?channel=chat/messages&from=live&join=&scope="+room+"&member="+name, http.NoBody)
+	require.NoError(t, err)
+	response, err := httpClient.Do(request)
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = response.Body.Close() })
+	require.Equal(t, http.StatusOK, response.StatusCode)
 }
 
 func (d *demo) kill(t *testing.T, replica string) {
@@ -193,7 +204,7 @@ func TestDemo_RestrictsAccess(t *testing.T) {
 	// The replicas run without authentication, so nginx must not expose publishing.
 	publishBody := `{"frame": {"channel": "chat/messages", "scope": "lobby", "payload": "{}"}}`
 	for _, path := range []string{
-		"/v1/publish", "/v1/events/../publish", "/v1/events%2f..%2fpublish", "/v1/streams", "/v1/streams/close",
+		"/v1/publish", "/v1/events/../publish", "/v1/events%2f..%2fpublish", "/v1/streams", "/v1/streams/close", "/v1/presence/report",
 		"/fanfare.v1.FanfareService/Publish", "/grpc.health.v1.Health/Check",
 	} {
 		for _, method := range []string{http.MethodPost, http.MethodGet} {

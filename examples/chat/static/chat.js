@@ -5,11 +5,14 @@ import { Position, subscribe } from '/fanfare.js';
 import './composer.js';
 import { clearOutage, serverURL, showCaughtUp, showStatus } from './connection.js';
 import { addMessage, reloadHistory, scrollToBottom } from './messages.js';
+import { myName, nameField } from './names.js';
 import { room } from './page.js';
-import { stopTyping, handleActivity, sendActivity } from './people.js';
+import { handlePresenceChange, loadPeople } from './presence.js';
 import { updateUnread, rooms } from './rooms.js';
+import { handleTyping, stopTyping } from './typing.js';
 
 const channel = 'chat/messages';
+const presenceChannel = `fanfare.presence.${channel}`;
 
 // Subscribe to all rooms over one connection. Messages in rooms other than the current
 // room only update the unread counts.
@@ -20,15 +23,18 @@ const scopes = [...rooms.keys()];
 // '0-0' is the start of a stream.
 const startPositions = scopes.map((scope) => (scope === room ? document.body : rooms.get(scope)).dataset.position || '0-0');
 
-subscribe({ streams: scopes.map((scope) => ({ channel, scope })) }, {
+const options = {
   server: serverURL,
-  after: startPositions.join(','),
 
   onframe(frame) {
     const { scope } = frame.stream;
+    if (frame.stream.channel === presenceChannel) {
+      handlePresenceChange(frame.json());
+      return;
+    }
     if (frame.ephemeral) {
       if (scope === room) {
-        handleActivity(frame.json());
+        handleTyping(frame.json());
       }
       return;
     }
@@ -42,20 +48,19 @@ subscribe({ streams: scopes.map((scope) => ({ channel, scope })) }, {
   },
 
   // Reload the history if messages were lost. Missed ephemeral frames need no recovery,
-  // because presence and typing updates are resent periodically.
+  // because typing updates are resent periodically.
   ongap({ stream, reason }) {
-    if (reason !== 'EPHEMERAL_MAYBE_MISSED' && stream.scope === room) {
+    if (reason !== 'EPHEMERAL_MAYBE_MISSED' && stream.channel === channel && stream.scope === room) {
       clearOutage();
       reloadHistory();
     }
   },
 
   oncaughtup({ stream }) {
-    if (stream.scope === room) {
+    if (stream.channel === presenceChannel) {
+      loadPeople({ channel, scope: room }); // this event also follows every gap
+    } else if (stream.scope === room) {
       showCaughtUp();
-      // Announce this user after every reconnect, since presence updates are not
-      // replayed.
-      sendActivity('joined');
     }
   },
 
@@ -63,6 +68,26 @@ subscribe({ streams: scopes.map((scope) => ({ channel, scope })) }, {
 
   // Disconnect after five minutes in the background, and catch up when visible again.
   pauseWhenHidden: 5 * 60_000,
+};
+
+// The last stream carries the changes to the room's members. Its join parameter makes this user
+// a member. With authentication, the name would come from the token.
+function connect(after) {
+  const streams = [...scopes.map((scope) => [channel, scope]), [presenceChannel, room]];
+  const query = new URLSearchParams([
+    ...streams.map((stream) => ['stream', stream.map(encodeURIComponent).join('/')]),
+    [`join.${scopes.length}`, ''],
+    ['member', myName()],
+  ]);
+  return subscribe(`/v1/events?${query}`, { ...options, after });
+}
+
+let subscription = connect([...startPositions, '0-0'].join(','));
+
+// Join under the new name. The old name leaves after the server's grace period.
+nameField.addEventListener('change', () => {
+  subscription.close();
+  subscription = connect(subscription.position);
 });
 
 scrollToBottom();

@@ -8,7 +8,7 @@ const randomItem = (list) => list[Math.floor(Math.random() * list.length)];
 export const nameField = byId('name');
 nameField.value = localStorage.getItem('chat name') || `${randomItem(adjectives)} ${randomItem(animals)}`;
 
-export const myName = () => nameField.value.trim() || 'Anonymous';
+export const myName = () => nameField.value.replace(/\p{Cc}/gu, ' ').trim() || 'Anonymous';
 
 export const saveName = () => localStorage.setItem('chat name', myName());
 
