@@ -1,6 +1,12 @@
 package backlog
 
-import "time"
+import (
+	"maps"
+	"time"
+)
+
+// SenderHeader is the header of a Frame that holds its [Publication.Sender].
+const SenderHeader = ReservedPrefix + "sender"
 
 // StreamName identifies a stream, the unit of ordering and replay. Names are compared
 // bytewise, without case folding or normalization.
@@ -24,7 +30,7 @@ type Frame struct {
 	// ContentType and EventType are set by the publisher, 0 to 255 bytes each.
 	ContentType string
 	EventType   string
-	// Headers is nil if the publisher set none.
+	// Headers holds the publisher's headers and SenderHeader. It is nil if there are none.
 	Headers map[string]string
 	// Payload is opaque to Fanfare and may be empty. The store limits its size.
 	Payload []byte
@@ -43,6 +49,9 @@ type Publication struct {
 	ContentType string
 	EventType   string
 	Headers     map[string]string
+	// Sender is the publisher's verified subject, or empty: up to MaxSenderBytes without control
+	// characters. It counts toward no other limit, and a retry may have a different one.
+	Sender string
 	// IdempotencyKey (optional, up to 255 bytes) makes retries safe: publishing to the
 	// same stream with the same key returns the original frame's position.
 	IdempotencyKey string
@@ -56,6 +65,20 @@ type Publication struct {
 	// later publishes fail. A retry with the same idempotency key must have the same value
 	// of Seal, or it is rejected as a conflict.
 	Seal bool
+}
+
+// FrameHeaders returns a copy of p.Headers with SenderHeader added if p has a sender, or nil
+// if the frame has no headers.
+func (p *Publication) FrameHeaders() map[string]string {
+	if len(p.Headers) == 0 && p.Sender == "" {
+		return nil
+	}
+	headers := make(map[string]string, len(p.Headers)+1)
+	maps.Copy(headers, p.Headers)
+	if p.Sender != "" {
+		headers[SenderHeader] = p.Sender
+	}
+	return headers
 }
 
 // Expectation is a precondition on a stream's head, checked atomically with the publish.

@@ -14,6 +14,7 @@ const (
 	MaxScopeBytes          = 255
 	MaxIdempotencyKeyBytes = 255
 	MaxTypeBytes           = 255 // applies separately to the content type and the event type
+	MaxSenderBytes         = 255 // the limit on "sub" in OpenID Connect Core 1.0, section 2
 	MaxHeaders             = 32
 	MaxHeaderBytes         = 8 << 10 // total of a frame's header names and values
 	MaxBatchFrames         = 1000
@@ -82,6 +83,9 @@ func (p *Publication) Validate(maxFrameBytes int) error {
 	if err := checkName("idempotency_key", p.IdempotencyKey, MaxIdempotencyKeyBytes); err != nil {
 		return err
 	}
+	if err := ValidateSender(p.Sender); err != nil {
+		return err
+	}
 	if err := p.checkEphemeral(); err != nil {
 		return err
 	}
@@ -95,6 +99,10 @@ func (p *Publication) Validate(maxFrameBytes int) error {
 	}
 	return ValidateHeaders(p.Headers)
 }
+
+// ValidateSender checks a [Publication.Sender]. The error is a *LimitError that names the
+// token's claim, which is where the value comes from.
+func ValidateSender(subject string) error { return checkName("token.sub", subject, MaxSenderBytes) }
 
 // checkEphemeral rejects options that require a stored frame.
 func (p *Publication) checkEphemeral() error {

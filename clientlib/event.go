@@ -2,6 +2,7 @@ package clientlib
 
 import (
 	"fmt"
+	"maps"
 	"strings"
 	"time"
 
@@ -23,7 +24,7 @@ type Frame struct {
 	ContentType string
 	// EventType is the event type set by the publisher, if any.
 	EventType string
-	// Headers holds the headers set by the publisher, or nil.
+	// Headers holds the headers set by the publisher and the server, or nil. See [Frame.Sender].
 	Headers map[string]string
 	// Created is when the frame was assigned its sequence number, by the database's
 	// clock. For an ephemeral frame, it is the publish time. Do not use it to order
@@ -32,6 +33,24 @@ type Frame struct {
 	// Ephemeral is true if the frame is not stored. Such a frame does not advance the
 	// subscription's position.
 	Ephemeral bool
+}
+
+// senderHeader is set by the server, which rejects a request that contains it.
+const senderHeader = "fanfare.sender"
+
+// Sender returns the subject of the publisher's token, which the server has verified. It is
+// empty if the frame was published through SQL, without a token, or with a token that has no
+// subject. The value comes from the header "fanfare.sender". Publishing and enqueuing omit
+// that header, so a received frame's Headers can be passed on.
+func (f *Frame) Sender() string { return f.Headers[senderHeader] }
+
+// withoutSender does not modify headers.
+func withoutSender(headers map[string]string) map[string]string {
+	if _, ok := headers[senderHeader]; ok {
+		headers = maps.Clone(headers)
+		delete(headers, senderHeader)
+	}
+	return headers
 }
 
 // Subscribed reports that the subscription is active: every frame committed from now on

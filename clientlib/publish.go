@@ -428,7 +428,7 @@ func (f *FrameInput) proto() *fanfarev1.FrameInput {
 		Payload:        f.Payload,
 		ContentType:    f.ContentType,
 		EventType:      f.EventType,
-		Headers:        f.Headers,
+		Headers:        withoutSender(f.Headers),
 		IdempotencyKey: f.IdempotencyKey,
 		Ephemeral:      f.Ephemeral,
 		Seal:           f.Seal,

@@ -91,7 +91,7 @@ func (c *Client) Enqueue(ctx context.Context, channel, group string, payload []b
 		return Enqueued{}, e
 	}
 	response, err := callUnary(ctx, c, nonIdempotentCall, c.taskStub.Enqueue, &fanfarev1.EnqueueRequest{
-		Channel: channel, Group: group, Payload: payload, ContentType: options.ContentType, Headers: c.telemetry.inject(ctx, options.Headers, ""),
+		Channel: channel, Group: group, Payload: payload, ContentType: options.ContentType, Headers: c.telemetry.inject(ctx, withoutSender(options.Headers), ""),
 		Delay: durationpb.New(options.Delay), MaxAttempts: options.MaxAttempts, UniqueKey: options.UniqueKey, ReleaseKeyOnClaim: options.ReleaseKeyOnClaim,
 	})
 	return Enqueued{ID: response.GetTaskId(), Duplicate: response.GetDuplicate()}, err

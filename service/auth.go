@@ -69,6 +69,9 @@ func (s *Server) authenticate(ctx context.Context, method string) (context.Conte
 		return ctx, toAuthError(err)
 	}
 	if !methodInfo.anyToken && !caller.AllowsAny(methodInfo.action) {
+		if methodInfo.action == auth.Ephemeral {
+			return ctx, permissionDeniedError(auth.Publish, `or "ephemeral" for `+method)
+		}
 		return ctx, permissionDeniedError(methodInfo.action, "for "+method)
 	}
 	if err := grpcsend.Admit(ctx, caller.QuotaOwner()); err != nil {
@@ -142,13 +145,39 @@ func authorize(caller *auth.Identity, action auth.Action, stream backlog.StreamN
 	}
 }
 
-// authorizePublish requires the publish permission and, if p seals its stream, the seal
-// permission.
+// Limits on the "ephemeral" permission, which is meant for untrusted users. Every ephemeral
+// frame passes through each replica's notification buffer, and a flood of them disconnects
+// slow subscribers. Each one can also create a stream.
+const (
+	// maxEphemeralOnlyBytes limits the [backlog.Publication.Size] of a frame.
+	maxEphemeralOnlyBytes = 4 << 10
+	// ephemeralOnlyCost is the number of bytes that a frame counts toward the publish rate.
+	ephemeralOnlyCost = 16 << 10
+)
+
+// authorizePublish requires the publish permission, or the ephemeral permission for a small
+// ephemeral frame. If p seals its stream, it also requires the seal permission. It sets p.Sender
+// to the caller's subject, so that no RPC can publish without doing so.
 func authorizePublish(caller *auth.Identity, p *backlog.Publication) error {
-	if err := authorize(caller, auth.Publish, p.Stream); err != nil || !p.Seal {
+	action := auth.Publish
+	if p.Ephemeral && !caller.Allows(auth.Publish, p.Stream.Channel, p.Stream.Scope) {
+		action = auth.Ephemeral
+	}
+	if err := authorize(caller, action, p.Stream); err != nil {
 		return err
 	}
-	return authorize(caller, auth.Seal, p.Stream)
+	if action == auth.Ephemeral && p.Size() > maxEphemeralOnlyBytes {
+		return permissionDeniedError(auth.Publish, fmt.Sprintf("for a frame of %d bytes; %q allows up to %d, including names and headers",
+			p.Size(), permissionNames[action], maxEphemeralOnlyBytes))
+	}
+	if err := backlog.ValidateSender(caller.Subject); err != nil {
+		return toRPCError(err)
+	}
+	p.Sender = caller.Subject
+	if p.Seal {
+		return authorize(caller, auth.Seal, p.Stream)
+	}
+	return nil
 }
 
 // toAuthError converts a verification error to an RPC error. The client learns only whether

@@ -261,6 +261,7 @@ func TestAuth_PermissionMatrix(t *testing.T) {
 		"no permissions":            {auth.Permissions{}, ""},
 		"empty lists":               {auth.Permissions{Subscribe: []auth.Permission{}, Publish: []auth.Permission{}}, ""},
 		"publish":                   {auth.Permissions{Publish: permit("chat", "lobby")}, "publish"},
+		"ephemeral":                 {auth.Permissions{Ephemeral: permit("*", "*")}, ""},
 		"subscribe":                 {auth.Permissions{Subscribe: permit("chat", "lobby")}, "read list"},
 		"work":                      {auth.Permissions{Work: permit("chat", "lobby")}, "work"},
 		"seal":                      {auth.Permissions{Seal: permit("chat", "lobby")}, "seal"},

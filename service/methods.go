@@ -44,9 +44,9 @@ type Method struct {
 // methods describes every RPC that the server registers. Add new RPCs here: when
 // authentication is enabled, unlisted RPCs are denied.
 var methods = map[string]Method{
-	fanfarev1.FanfareService_Publish_FullMethodName:         {action: auth.Publish, Publishes: true},
-	fanfarev1.FanfareService_PublishBatch_FullMethodName:    {action: auth.Publish, Publishes: true},
-	fanfarev1.FanfareService_PublishPipeline_FullMethodName: {action: auth.Publish, Publishes: true, Streaming: true, GRPCOnly: true, handlesDrainAndExpiry: true},
+	fanfarev1.FanfareService_Publish_FullMethodName:         {action: auth.Ephemeral, Publishes: true},
+	fanfarev1.FanfareService_PublishBatch_FullMethodName:    {action: auth.Ephemeral, Publishes: true},
+	fanfarev1.FanfareService_PublishPipeline_FullMethodName: {action: auth.Ephemeral, Publishes: true, Streaming: true, GRPCOnly: true, handlesDrainAndExpiry: true},
 	fanfarev1.FanfareService_Subscribe_FullMethodName:       {action: auth.Subscribe, Streaming: true, handlesDrainAndExpiry: true},
 	fanfarev1.FanfareService_Session_FullMethodName:         {action: auth.Subscribe, Streaming: true, GRPCOnly: true, handlesDrainAndExpiry: true},
 	fanfarev1.FanfareService_ReadFrames_FullMethodName:      {action: auth.Subscribe, largeResponse: true},

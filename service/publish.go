@@ -30,8 +30,8 @@ func (s *Server) PublishBatch(ctx context.Context, req *fanfarev1.PublishBatchRe
 	if err != nil {
 		return nil, toRPCError(err)
 	}
-	for i, p := range batch {
-		if err := authorizePublish(s.caller(ctx), &p); err != nil {
+	for i := range batch {
+		if err := authorizePublish(s.caller(ctx), &batch[i]); err != nil {
 			return nil, batchError(&backlog.BatchError{Index: i, Err: err})
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
@@ -18,6 +19,8 @@ import (
 type callQuota struct {
 	account *limits.Account
 	limit   limits.Limit
+	// minFrameBytes is the least that each frame counts toward the publish rate.
+	minFrameBytes int
 }
 
 type callQuotaKey struct{}
@@ -46,7 +49,11 @@ func (s *Server) acquireQuota(ctx context.Context, method string) (context.Conte
 	if account == nil {
 		return ctx, nil
 	}
-	return context.WithValue(ctx, callQuotaKey{}, &callQuota{account: account, limit: limit}), nil
+	quota := &callQuota{account: account, limit: limit}
+	if m.action == auth.Ephemeral && !auth.FromContext(ctx).AllowsAny(auth.Publish) {
+		quota.minFrameBytes = ephemeralOnlyCost
+	}
+	return context.WithValue(ctx, callQuotaKey{}, quota), nil
 }
 
 func releaseQuota(ctx context.Context) {
@@ -102,7 +109,7 @@ func (q *callQuota) waitToPublish(ctx context.Context, request proto.Message) (d
 	if batch, ok := request.(*fanfarev1.PublishBatchRequest); ok {
 		count = len(batch.GetFrames())
 	}
-	return q.account.BeginPublish(ctx, count, proto.Size(request))
+	return q.account.BeginPublish(ctx, count, max(proto.Size(request), min(count, backlog.MaxBatchFrames)*q.minFrameBytes))
 }
 
 // quotaError converts a [*limits.Error] to an RPC error. It returns nil for other errors.

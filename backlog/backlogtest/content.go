@@ -79,6 +79,7 @@ func testHeaders(h *harness) {
 	} {
 		h.roundTrip(backlog.Publication{Stream: stream, Payload: []byte("x"), Headers: headers})
 		h.roundTrip(backlog.Publication{Stream: stream, Headers: headers})
+		h.roundTrip(backlog.Publication{Stream: stream, Headers: headers, Sender: strings.Repeat(`"`, backlog.MaxSenderBytes)})
 	}
 }
 
@@ -197,6 +198,7 @@ func invalidCases() []invalidCase {
 	for field, set := range map[string]func(*backlog.Publication, string){
 		"channel":         func(p *backlog.Publication, s string) { p.Stream.Channel = s },
 		"scope":           func(p *backlog.Publication, s string) { p.Stream.Scope = s },
+		"token.sub":       func(p *backlog.Publication, s string) { p.Sender = s },
 		"content_type":    func(p *backlog.Publication, s string) { p.ContentType = s },
 		"event_type":      func(p *backlog.Publication, s string) { p.EventType = s },
 		"idempotency_key": func(p *backlog.Publication, s string) { p.IdempotencyKey = s },

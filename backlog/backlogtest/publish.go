@@ -326,7 +326,7 @@ func testOverlappingBatches(h *harness) {
 var idempotencyTests = []test{
 	{"KnownKeyIsADuplicate", testDuplicate},
 	{"DifferentContentConflicts", testConflict},
-	{"TraceHeadersDoNotConflict", testDuplicateInOtherTrace},
+	{"TraceHeadersAndSenderDoNotConflict", testDuplicateWithOtherTraceAndSender},
 	{"KeysAreScopedToStream", testKeysPerStream},
 	{"ClosedStreamStaysClosed", testDuplicateOnClosedStream},
 	{"TrimmedFrame", testDuplicateOfTrimmedFrame},
@@ -363,10 +363,11 @@ func testDuplicate(h *harness) {
 	equal(h, "head", h.state(stream).Head.Sequence, 3)
 }
 
-func testDuplicateInOtherTrace(h *harness) {
+func testDuplicateWithOtherTraceAndSender(h *harness) {
 	p := keyed(streamName("traced"), "key", "once")
-	p.Headers = map[string]string{"traceparent": "first"}
+	p.Headers, p.Sender = map[string]string{"traceparent": "first"}, "first"
 	first := h.publish(p)
+	p.Sender = "second"
 	for _, p.Headers = range []map[string]string{nil, {"traceparent": "second", "tracestate": "a=b", "baggage": "c=d"}} {
 		equal(h, "first position", h.expectDuplicate(p), first)
 		equal(h, "first position in a batch", h.publishBatch([]backlog.Publication{p})[0], backlog.Outcome{Position: first, Duplicate: true})

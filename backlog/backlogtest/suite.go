@@ -295,10 +295,12 @@ func expectSameContent(h *harness, f backlog.Frame, p backlog.Publication) {
 	}
 	equal(h, "content type", f.ContentType, p.ContentType)
 	equal(h, "event type", f.EventType, p.EventType)
-	if !maps.Equal(f.Headers, p.Headers) {
-		h.Errorf("headers are %q, want %q", f.Headers, p.Headers)
+	equal(h, "sender", f.Headers[backlog.SenderHeader], p.Sender)
+	headers := p.FrameHeaders()
+	if !maps.Equal(f.Headers, headers) {
+		h.Errorf("headers are %q, want %q", f.Headers, headers)
 	}
-	if len(p.Headers) == 0 && f.Headers != nil {
+	if len(headers) == 0 && f.Headers != nil {
 		h.Errorf("headers are %#v, want nil", f.Headers)
 	}
 }

@@ -47,9 +47,9 @@ func (it *item) Done(err error) { it.done(it.outcome, err) }
 func newItem(p backlog.Publication, done func(backlog.Outcome, error)) *item {
 	it := &item{publication: p, done: done}
 	it.Bytes = int64(p.Size())
-	if len(p.Headers) > 0 {
+	if headers := p.FrameHeaders(); headers != nil {
 		// Maps of strings always marshal.
-		b, _ := json.Marshal(p.Headers)
+		b, _ := json.Marshal(headers)
 		s := string(b)
 		it.headers = &s
 	}

@@ -266,6 +266,8 @@ func TestSQL_RejectsReservedNames(t *testing.T) {
 		"select close_stream('fanfare.x', '')", "select seal_stream('fanfare.x', '')", "select head('fanfare.x', '')",
 		"select set_policy('fanfare.', true, 1)", "select reset_policy('fanfare.x')",
 		"create table t (s text);" + sendRowTrigger("'fanfare.x'") + "insert into t values ('')",
+		`insert into dead_letters (created, rejected, reason, by_pointer, channel, scope, content_type, event_type, headers, payload)
+		 values (now(), now(), '', false, 'c', 's', '', '', ` + header + `, ''); select resend(id) from dead_letters`,
 		"insert into tasks (channel, group_name) values ('fanfare.x', 'g')",
 		"insert into tasks (channel, group_name, headers) values ('c', 'g', " + header + ")",
 	}

@@ -153,12 +153,8 @@ func newPublication(p backlog.Publication) publication {
 		clone.Expected.Epoch = clonePointer(clone.Expected.Epoch)
 	}
 	clone.Payload = append(make([]byte, 0, len(p.Payload)), p.Payload...) // nil would be stored as NULL
-	if len(p.Headers) > 0 {
-		clone.Headers = maps.Clone(p.Headers)
-		clone.headersJSON = encodeHeaders(p.Headers)
-	} else {
-		clone.Headers = nil
-	}
+	clone.Headers = p.FrameHeaders()
+	clone.headersJSON = encodeHeaders(clone.Headers)
 	if p.IdempotencyKey != "" {
 		clone.keyHash, clone.digest = hashKey(p.Stream, p.IdempotencyKey), clone.computeDigest()
 	}
@@ -180,10 +176,10 @@ func hashKey(stream backlog.StreamName, key string) keyHash {
 // types and event types cannot contain line breaks. Digests are stored, so the format
 // must not change.
 func (p *publication) computeDigest() []byte {
-	// A retry may belong to a different trace, so leave the W3C tracing headers out of the
-	// hash.
+	// A retry may belong to a different trace or use a different token, so leave the W3C tracing
+	// headers and the sender out of the hash.
 	headers := maps.Clone(p.Headers)
-	for _, name := range []string{"traceparent", "tracestate", "baggage"} {
+	for _, name := range []string{"traceparent", "tracestate", "baggage", backlog.SenderHeader} {
 		delete(headers, name)
 	}
 	payloadHash := sha256.Sum256(p.Payload)

@@ -102,11 +102,12 @@ func frameJSON(stream clientlib.Stream, f *clientlib.Frame) []byte {
 		ContentType   string              `json:"content_type,omitempty"`
 		EventType     string              `json:"event_type,omitempty"`
 		Headers       map[string]string   `json:"headers,omitempty"`
+		Sender        string              `json:"sender,omitempty"`
 		Created       *time.Time          `json:"created,omitempty"`
 		Ephemeral     bool                `json:"ephemeral,omitempty"`
 	}{
 		Stream: streamJSON(stream), ContentType: f.ContentType, EventType: f.EventType,
-		Headers: f.Headers, Ephemeral: f.Ephemeral,
+		Headers: f.Headers, Sender: f.Sender(), Ephemeral: f.Ephemeral,
 	}
 	if !f.Ephemeral {
 		v.Position = &f.Position

@@ -8,6 +8,12 @@
 //
 //	{"subscribe": [{"channel": "chat/*", "scope": "room-1"}], "publish": […], "seal": […], "enqueue": […], "work": […], "admin": true}
 //
+// It may also have "ephemeral" and "presence", which are lists, and "edge", a boolean:
+//
+//   - "ephemeral" permits publishing only ephemeral frames. "publish" implies it.
+//   - "presence" permits joining a stream and reading its members and their changes.
+//   - "edge" permits reading revocations and all presence changes, and reporting presence.
+//
 // Each "channel" and "scope" value is an exact name or a prefix followed by "*"; "*"
 // alone matches every name. An empty or missing list grants nothing, and "admin" does
 // not imply the other permissions. Use [Config] to read permissions from a different

@@ -31,7 +31,10 @@ func TestIdentity_Patterns(t *testing.T) {
 		{"%", "_", nil, [][2]string{{"chat", "a"}}},
 	} {
 		patterns := []Permission{{Channel: "other", Scope: "none"}, {Channel: c.channel, Scope: c.scope}}
-		for action, p := range map[Action]Permissions{Subscribe: {Subscribe: patterns}, Publish: {Publish: patterns}, Enqueue: {Enqueue: patterns}, Work: {Work: patterns}} {
+		for action, p := range map[Action]Permissions{
+			Subscribe: {Subscribe: patterns}, Publish: {Publish: patterns}, Enqueue: {Enqueue: patterns}, Work: {Work: patterns},
+			Ephemeral: {Ephemeral: patterns}, Presence: {Presence: patterns},
+		} {
 			identity := &Identity{permissions: p}
 			for _, s := range c.allowed {
 				require.True(t, identity.Allows(action, s[0], s[1]), "action %v: pattern %q must allow stream %q", action, patterns[1], s)
@@ -39,13 +42,45 @@ func TestIdentity_Patterns(t *testing.T) {
 			for _, s := range c.denied {
 				require.False(t, identity.Allows(action, s[0], s[1]), "action %v: pattern %q must deny stream %q", action, patterns[1], s)
 			}
-			for _, otherAction := range []Action{0, Subscribe, Publish, Enqueue, Work, Admin, Admin + 1} {
-				if otherAction != action && (identity.Allows(otherAction, "other", "none") || identity.AllowsAny(otherAction) || identity.AllowsAll(otherAction)) {
-					t.Errorf("permission for action %v must not allow action %v", action, otherAction)
-				}
+			for other := Action(0); other <= Edge+1; other++ {
+				implied := other == action || action == Publish && other == Ephemeral
+				readsChanges := action == Presence && other == Subscribe
+				require.Equal(t, implied, identity.Allows(other, "other", "none"), "action %v with permission %v", other, action)
+				require.Equal(t, implied || readsChanges, identity.AllowsAny(other), "action %v with permission %v", other, action)
+				require.False(t, !implied && identity.AllowsAll(other), "action %v with permission %v", other, action)
 			}
 			require.True(t, identity.AllowsAny(action), "pattern %q", patterns[1])
 			require.Equal(t, c.channel == "*" && c.scope == "*", identity.AllowsAll(action), "pattern %q", patterns[1])
+		}
+	}
+}
+
+func TestIdentity_PresenceAndRevocationStreams(t *testing.T) {
+	t.Parallel()
+	const changes, revocations = "fanfare.presence.chat", "fanfare.revocations"
+	for _, c := range []struct {
+		permissions, channel string
+		want                 bool
+	}{
+		{`"presence": [{"channel": "chat", "scope": "lobby"}]`, changes, true},
+		{`"presence": [{"channel": "ch*", "scope": "*"}]`, changes, true},
+		{`"presence": [{"channel": "chat", "scope": "kitchen"}]`, changes, false},
+		{`"presence": [{"channel": "*", "scope": "*"}]`, "chat", false},
+		{`"presence": [{"channel": "*", "scope": "*"}]`, revocations, false},
+		{`"presence": [{"channel": "*", "scope": "*"}]`, "fanfare.presence.fanfare.feed", false},
+		{`"subscribe": [{"channel": "*", "scope": "*"}]`, changes, false},
+		{`"subscribe": [{"channel": "fanfare.presence.chat", "scope": "*"}]`, changes, false},
+		{`"subscribe": [{"channel": "fanfare.revocations", "scope": "*"}], "admin": true`, revocations, false},
+		{`"edge": true`, changes, true},
+		{`"edge": true`, revocations, true},
+		{`"edge": true`, "chat", false},
+		{`"edge": true`, "fanfare.feed", false},
+	} {
+		fromClaim := must(signAndVerifyClaims(t, Config{}, `"fanfare": {`+c.permissions+`}`))
+		fromRule := must(signAndVerifyClaims(t, Config{Rules: must(ParseRules([]byte(`[{` + c.permissions + `}]`)))}, `"sub": "a"`))
+		for _, identity := range []*Identity{fromClaim, fromRule} {
+			require.Equal(t, c.want, identity.Allows(Subscribe, c.channel, "lobby"), "%+v", c)
+			require.False(t, identity.Allows(Ephemeral, c.channel, "lobby"), "%+v", c)
 		}
 	}
 }
@@ -58,7 +93,7 @@ func TestTrusted_AllowsReservedChannels(t *testing.T) {
 func TestIdentity_DeniesByDefault(t *testing.T) {
 	t.Parallel()
 	for name, identity := range map[string]*Identity{"nil": nil, "without permissions": {}, "admin": {permissions: Permissions{Admin: true}}} {
-		for _, a := range []Action{0, Subscribe, Publish, Enqueue, Work, Admin, Admin + 1} {
+		for _, a := range []Action{0, Subscribe, Publish, Enqueue, Work, Admin, Seal, Ephemeral, Presence, Edge, Edge + 1} {
 			want := a == Admin && name == "admin"
 			require.Equal(t, want, identity.Allows(a, "chat", ""), name)
 			require.Equal(t, want, identity.AllowsAny(a), name)
@@ -110,6 +145,7 @@ func TestIdentity_QuotaOwner(t *testing.T) {
 	for _, fields := range []string{
 		`"sub": "a"`, `"sub": "a", "iss": "b"`, `"sub": "a,iss:b"`, `"sub": ""`,
 		`"fanfare": {"publish": [{"channel": "a"}]}`, `"fanfare": {"publish": [{"channel": "b"}]}`,
+		`"fanfare": {"ephemeral": [{"channel": "a"}]}`, `"fanfare": {"presence": [{"channel": "a"}]}`, `"fanfare": {"edge": true}`,
 	} {
 		require.NotContains(t, seenIDs, callerID(fields))
 		require.Equal(t, callerID(fields), callerID(fields+`, "iat": 1`), "renewing a token must not change the caller ID")

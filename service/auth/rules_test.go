@@ -78,7 +78,9 @@ func TestRules_Substitution(t *testing.T) {
 		{"{tenant}/*", "*", `"tenant": "a/b"`, "", "a/b/c=d"},
 		{"{a}", "{a}:{b}", `"a": ["x", "y"], "b": [1, 2]`, "x=x:1 x=x:2 y=y:1 y=y:2", "x=y:1"},
 	} {
-		for name, action := range map[string]Action{"subscribe": Subscribe, "publish": Publish, "seal": Seal, "enqueue": Enqueue, "work": Work} {
+		for name, action := range map[string]Action{
+			"subscribe": Subscribe, "publish": Publish, "seal": Seal, "enqueue": Enqueue, "work": Work, "ephemeral": Ephemeral, "presence": Presence,
+		} {
 			rules := must(ParseRules(fmt.Appendf(nil, `[{%q: [{"channel": %q, "scope": %q}]}]`, name, c.channel, c.scope)))
 			identity := must(signAndVerifyClaims(t, Config{Rules: rules}, c.fields))
 			for want, streams := range map[bool]string{true: c.allowed, false: c.denied} {
@@ -87,8 +89,9 @@ func TestRules_Substitution(t *testing.T) {
 					assert.Equal(t, want, identity.Allows(action, channel, scope), "%s: %+v", stream, c)
 				}
 			}
-			for a := Subscribe; a <= Seal; a++ {
-				assert.Equal(t, a == action && c.allowed != "", identity.AllowsAny(a), "%+v", c)
+			for a := Subscribe; a <= Edge; a++ {
+				implied := a == action || action == Publish && a == Ephemeral || action == Presence && a == Subscribe
+				assert.Equal(t, implied && c.allowed != "", identity.AllowsAny(a), "%+v", c)
 				assert.False(t, identity.AllowsAll(a), "%+v", c)
 			}
 		}

@@ -13,14 +13,14 @@ language sql stable as $$
 $$;
 
 -- Returns a digest of a frame's content. When an idempotency key is used again, the digest
--- shows whether the publish is a retry or a different frame. The W3C trace headers are
--- excluded, because a retry may belong to another trace. With its length byte, the 15-byte
--- digest needs no alignment padding in the row.
+-- shows whether the publish is a retry or a different frame. The W3C trace headers and the
+-- sender are excluded, because a retry may belong to another trace or use another token. With
+-- its length byte, the 15-byte digest needs no alignment padding in the row.
 create or replace function _digest(p_payload bytea, p_content_type text, p_event_type text, p_headers text,
   p_seal boolean) returns bytea
 language sql stable as $$
   select substr(sha256(sha256(p_payload) || convert_to(concat(p_content_type, E'\n', p_event_type, E'\n',
-    nullif(p_headers::jsonb - '{traceparent,tracestate,baggage}'::text[], '{}'),
+    nullif(p_headers::jsonb - '{traceparent,tracestate,baggage,fanfare.sender}'::text[], '{}'),
     case when p_seal then E'\nseal' end), 'UTF8')), 1, 15)
 $$;
 

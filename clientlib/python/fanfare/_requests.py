@@ -11,7 +11,7 @@ import grpc
 from google.protobuf.duration_pb2 import Duration
 
 from .errors import InvalidField
-from .frames import FrameInput, Payload, Position, Published, Start, position_from_proto
+from .frames import SENDER_HEADER, FrameInput, Payload, Position, Published, Start, position_from_proto
 from .presence import Member
 from .tasks import MAX_DELAY_SECONDS, Task
 from .v1 import fanfare_pb2 as pb
@@ -58,7 +58,7 @@ def _frame_to_proto(path: str, frame: FrameInput) -> pb.FrameInput:
         payload=_encode_payload(f"{path}.payload", frame.payload),
         content_type=frame.content_type,
         event_type=frame.event_type,
-        headers=frame.headers,
+        headers=_without_sender(frame.headers),
         idempotency_key=key,
         generated_key=frame.idempotency_key is None and not frame.ephemeral,
         expected_sequence=frame.expected_sequence,
@@ -91,6 +91,10 @@ def _encode_payload(path: str, payload: Payload) -> bytes:
     if not isinstance(payload, (bytes, bytearray, memoryview)):
         raise TypeError(f"{path} must be bytes or str, not {type(payload).__name__}")
     return bytes(payload)
+
+
+def _without_sender(headers: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in headers.items() if name != SENDER_HEADER}
 
 
 def _check_headers(prefix: str, headers: object) -> None:
@@ -210,7 +214,7 @@ def enqueue_request(
         raise _invalid_field("max_attempts", f"must be an int from 1 to 1000, got {max_attempts!r}")
     return task_pb2.EnqueueRequest(
         payload=_encode_payload("payload", payload),
-        headers=headers,
+        headers=_without_sender(headers or {}),
         delay=_duration("delay", delay),
         max_attempts=max_attempts,
         release_key_on_claim=release_key_on_claim,

@@ -17,6 +17,9 @@ FEED_CHANNEL = "fanfare.feed"
 
 _POSITION = re.compile(r"(0|[1-9][0-9]{0,18})-(0|[1-9][0-9]{0,18})", re.ASCII)
 
+# The server sets this header, and rejects a request that contains it.
+SENDER_HEADER = "fanfare.sender"
+
 
 @dataclass(frozen=True)
 class Position:
@@ -117,6 +120,16 @@ class Frame:
         """Where a feed's frame was published, or None for frames of other streams."""
         position = self.headers.get("fanfare.position")
         return None if position is None else Source(self.headers["fanfare.scope"], Position.parse(position))
+
+    @property
+    def sender(self) -> str:
+        """The subject of the publisher's token, which the server has verified.
+
+        It is empty if the frame was published through SQL, without a token, or with a token
+        that has no subject. The value comes from the header ``fanfare.sender``. Publishing
+        and enqueuing omit that header, so ``headers`` can be passed on.
+        """
+        return self.headers.get(SENDER_HEADER, "")
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,9 @@ from unittest import mock
 import grpc
 
 from fanfare import Client, FanfareError, OutcomeUnknown, StreamNotFound, aio
+from fanfare._requests import _without_sender
 from fanfare.errors import from_rpc_error, never_sent
+from fanfare.frames import frame_from_proto
 from fanfare.v1 import fanfare_pb2 as pb
 from fanfare.v1 import fanfare_pb2_grpc as rpc
 
@@ -100,3 +102,11 @@ class PublishTest(unittest.TestCase):
                     publish([replica.target], "k")
                 self.assertIs(type(raised.exception), expected)
                 self.assertEqual([frame.generated_key for frame in replica.frames], [True, False, False])
+
+
+class SenderTest(unittest.TestCase):
+    def test_received_headers_can_be_passed_on(self) -> None:
+        frame = frame_from_proto(pb.Frame(headers={"a": "1", "fanfare.sender": "ann"}))
+        self.assertEqual(frame.sender, "ann")
+        self.assertEqual(frame_from_proto(pb.Frame()).sender, "")
+        self.assertEqual(_without_sender(frame.headers), {"a": "1"})

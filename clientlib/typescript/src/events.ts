@@ -18,6 +18,9 @@ export interface Source {
   readonly position: Position;
 }
 
+/** The server sets this header, and rejects a request that contains it. */
+export const senderHeader = 'fanfare.sender';
+
 /** The fields shared by durable and ephemeral frames. */
 export interface FrameContent {
   readonly type: 'frame';
@@ -27,8 +30,15 @@ export interface FrameContent {
   readonly contentType: string;
   /** The event type, or empty. */
   readonly eventType: string;
-  /** The publisher's headers. */
+  /** The headers set by the publisher and the server. */
   readonly headers: Readonly<Record<string, string>>;
+  /**
+   * The subject of the publisher's token, which the server has verified. It is empty if the frame
+   * was published through SQL, without a token, or with a token that has no subject. The value
+   * comes from the header `fanfare.sender`. Publishing and enqueuing omit that header, so
+   * `headers` can be passed on.
+   */
+  readonly sender: string;
   /** When the frame was stored (or published, if ephemeral), by the database's clock. */
   readonly created: Date;
   /** Present only in the frames of a feed; see {@link FEED_CHANNEL}. */
@@ -154,6 +164,7 @@ export function frameFromProto(wire: WireFrame): Frame {
     contentType: wire.contentType,
     eventType: wire.eventType,
     headers: wire.headers,
+    sender: wire.headers[senderHeader] ?? '',
     created: wire.created === undefined ? new Date(0) : timestampDate(wire.created),
     ...(sourcePosition !== undefined && { source: { scope: wire.headers['fanfare.scope'] ?? '', position: Position.parse(sourcePosition) } }),
   } as const;

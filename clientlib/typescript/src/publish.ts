@@ -3,6 +3,7 @@ import { randomUUID } from 'node:crypto';
 import { create, type MessageInitShape } from '@bufbuild/protobuf';
 
 import { checkText, invalidField } from './errors.js';
+import { senderHeader } from './events.js';
 import { positionFromProto } from './events.js';
 import { FrameInputSchema, type FrameInput as WireFrameInput, type PublishResponse } from './gen/fanfare/v1/fanfare_pb.js';
 import type { Position } from './position.js';
@@ -72,7 +73,7 @@ export function frameToProto(frame: FrameInput, path = 'frame'): WireFrameInput 
     payload: toBytes(frame.payload ?? new Uint8Array(), `${path}.payload`),
     contentType: frame.contentType ?? '',
     eventType: frame.eventType ?? '',
-    headers: { ...frame.headers },
+    headers: withoutSender(frame.headers),
     idempotencyKey: frame.idempotencyKey ?? (frame.ephemeral ? '' : randomUUID()),
     generatedKey: frame.idempotencyKey == null && !frame.ephemeral,
     ephemeral: frame.ephemeral ?? false,
@@ -85,6 +86,12 @@ export function frameToProto(frame: FrameInput, path = 'frame'): WireFrameInput 
     }
   }
   return create(FrameInputSchema, wire);
+}
+
+export function withoutSender(headers: FrameInput['headers']): Record<string, string> {
+  const copy = { ...headers };
+  delete copy[senderHeader];
+  return copy;
 }
 
 export function checkHeaders(field: string, headers: FrameInput['headers']): void {

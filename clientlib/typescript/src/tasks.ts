@@ -3,7 +3,7 @@ import { durationFromMs, timestampDate, type Duration } from '@bufbuild/protobuf
 
 import { checkText, invalidField } from './errors.js';
 import { EnqueueRequestSchema, FailTaskRequestSchema, type EnqueueRequest, type FailTaskRequest, type TaskClaim } from './gen/fanfare/v1/task_pb.js';
-import { checkHeaders, toBytes, type PublishOptions } from './publish.js';
+import { checkHeaders, toBytes, withoutSender, type PublishOptions } from './publish.js';
 
 const maxDelayMs = 365 * 24 * 3_600_000;
 // Error messages are truncated to this length. The server stores at most 4 KiB of a
@@ -112,7 +112,7 @@ export function enqueueRequest(channel: string, group: string, payload: Uint8Arr
   return create(EnqueueRequestSchema, {
     channel, group, contentType, uniqueKey, releaseKeyOnClaim, maxAttempts,
     payload: toBytes(payload, 'payload'),
-    headers: { ...headers },
+    headers: withoutSender(headers),
     delay: toDuration('delay', options.delay),
   });
 }

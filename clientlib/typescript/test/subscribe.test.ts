@@ -52,7 +52,8 @@ test('delivers all frame fields', async (t) => {
     eventType: 'grüße',
     headers: { a: '1', 'ключ': 'значение', ['__proto__']: 'x' },
   };
-  const { position } = await client.publish(frame);
+  // The client omits the sender, so that a received frame's headers can be passed on.
+  const { position } = await client.publish({ ...frame, headers: { ...frame.headers, 'fanfare.sender': 'ann' } });
   await client.publish({ ...stream, payload: 'ephemeral', ephemeral: true });
   const subscription = client.subscribe(stream);
   const got = await nextEvent(subscription, 'frame');
@@ -61,6 +62,7 @@ test('delivers all frame fields', async (t) => {
   assert.ok(!Buffer.isBuffer(got.payload), 'the payload must be a plain Uint8Array, because Buffer.slice does not copy');
   assert.equal(got.contentType, frame.contentType);
   assert.equal(got.eventType, frame.eventType);
+  assert.equal(got.sender, '');
   assert.deepEqual(Object.entries(got.headers).sort(), Object.entries(frame.headers).sort());
   assert.ok(Math.abs(got.created.getTime() - Date.now()) < 60_000);
 

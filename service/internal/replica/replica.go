@@ -31,9 +31,9 @@ const (
 	// defaultReceiveLimit is the default maximum message size of gRPC clients.
 	defaultReceiveLimit = 4 << 20
 	// frameOverhead is the maximum number of bytes that a response adds to a frame's payload.
-	// It covers the headers, 16 bytes of encoding per header, the content type, the event
-	// type, 512 bytes for the headers that a feed adds, and 256 bytes for the remaining fields.
-	frameOverhead = backlog.MaxHeaderBytes + backlog.MaxHeaders*16 + 2*backlog.MaxTypeBytes + 512 + 256
+	// It covers the headers, the sender, 16 bytes of encoding per header, the content type, the
+	// event type, 512 bytes for the headers that a feed adds, and 256 bytes for the remaining fields.
+	frameOverhead = backlog.MaxHeaderBytes + backlog.MaxSenderBytes + backlog.MaxHeaders*16 + 2*backlog.MaxTypeBytes + 512 + 256
 )
 
 // Config configures a replica. The zero value selects the defaults.

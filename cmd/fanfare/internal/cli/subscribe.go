@@ -74,8 +74,8 @@ position. These are the values of "type", each with its additional fields:
                Fields: head, oldest, resumed, trimmed, closed, sealed
   frame        A frame arrived.
                Fields: payload (or payload_base64 if not UTF-8), created
-               Optional fields: content_type, event_type, headers, ephemeral,
-               source (the scope and position of the original, with --feed)
+               Optional fields: content_type, event_type, headers, sender,
+               ephemeral, source (the original's scope and position, with --feed)
   caught_up    The stored frames have been replayed, and new frames follow.
   gap          Frames after the requested position may have been missed.
                Fields: reason, requested, oldest, head
@@ -347,6 +347,7 @@ type (
 		ContentType string            `json:"content_type,omitempty"`
 		EventType   string            `json:"event_type,omitempty"`
 		Headers     map[string]string `json:"headers,omitempty"`
+		Sender      string            `json:"sender,omitempty"`
 		Created     time.Time         `json:"created"`
 		Source      *feedSourceJSON   `json:"source,omitempty"`
 	}
@@ -393,6 +394,7 @@ func newFrameJSON(frame *clientlib.Frame) frameJSON {
 		ContentType: frame.ContentType,
 		EventType:   frame.EventType,
 		Headers:     frame.Headers,
+		Sender:      frame.Sender(),
 		Created:     frame.Created,
 	}
 	if !frame.Ephemeral {
