@@ -218,6 +218,8 @@ type ClaimResult struct {
 type TaskFilter struct {
 	Channel, Group string
 	State          TaskState
+	// Retrying selects only the tasks that [GroupStats.Retrying] counts.
+	Retrying bool
 	// AfterID selects only tasks with a greater ID. Use it for pagination.
 	AfterID int64
 	// Limit is 1 to MaxListedTasks.
@@ -237,6 +239,8 @@ type TaskSummary struct {
 type GroupStats struct {
 	Group                                       GroupName
 	Waiting, Running, Completed, Dead, Canceled uint64
+	// Retrying counts the waiting and running tasks that have failed at least one attempt.
+	Retrying uint64
 	// OldestWaitingID is the waiting task that has been due the longest, or 0 if none is
 	// due. OldestWaitingAge is how long it has been due.
 	OldestWaitingID  int64

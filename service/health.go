@@ -439,6 +439,9 @@ type healthzBus struct {
 	Kind      string    `json:"kind"`
 	Listening bool      `json:"listening"`
 	Since     time.Time `json:"since"`
+	// Announcements counts the frames, closes and seals of all replicas and SQL since this server
+	// started. It is nil unless Kind is BusPostgreSQL.
+	Announcements *uint64 `json:"announcements,omitempty"`
 }
 
 type healthzStore struct {
@@ -449,7 +452,7 @@ type healthzStore struct {
 // healthzHub holds the hub's gauges, and its counters since startup.
 type healthzHub struct {
 	// Streams counts resident streams, which the hub holds in memory. Subscribers counts
-	// their subscriptions.
+	// their subscriptions, including those of each server-sent event client.
 	Streams     int `json:"streams"`
 	Subscribers int `json:"subscribers"`
 	// TailBytes is the memory used by the streams' recent frames. PageBytes is the memory
@@ -472,7 +475,7 @@ func (s *Server) healthzHub() healthzHub {
 	stats := s.hub.Stats()
 	return healthzHub{
 		Streams:         stats.Streams,
-		Subscribers:     stats.Subscribers,
+		Subscribers:     stats.Subscribers + s.sharedSubscriptions(backlog.StreamName{}),
 		TailBytes:       stats.TailBytes,
 		PageBytes:       stats.PageBytes,
 		Frames:          stats.Appended + stats.Read + stats.Ephemeral,
@@ -495,10 +498,14 @@ func (s *Server) buildHealthz(state *healthState) healthz {
 	if state.draining {
 		reasons = append(reasons, "server is draining")
 	}
+	bus := healthzBus{Kind: s.cfg.BusKind, Listening: state.bus.healthy(), Since: healthzTime(state.bus.since)}
+	if s.cfg.Announcements != nil {
+		bus.Announcements = new(s.cfg.Announcements())
+	}
 	return healthz{
 		Readiness: NewReadiness(state.since, state.draining, reasons),
 		Warnings:  s.healthzWarnings(),
-		Bus:       healthzBus{Kind: s.cfg.BusKind, Listening: state.bus.healthy(), Since: healthzTime(state.bus.since)},
+		Bus:       bus,
 		Store:     healthzStore{Available: state.store.healthy(), Since: healthzTime(state.store.since)},
 		Hub:       s.healthzHub(),
 		Work:      s.tasks.Stats(),

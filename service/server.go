@@ -94,6 +94,11 @@ type Config struct {
 	NotificationQueueUsage func() float64
 	// Presence configures the holder of the server's members. Its Logger is replaced by Logger.
 	Presence presence.Config
+	// Announcements returns the number of announcements received since startup, for any stream,
+	// for /healthz. It must not block. Nil means that the number is not reported.
+	Announcements func() uint64
+	// Outbox serves GetOutbox. Nil means that the store has no outbox.
+	Outbox backlog.OutboxReader
 	// Verifier verifies the bearer token in each call's "authorization" metadata. Nil
 	// disables authentication and permits every call.
 	Verifier *auth.Verifier
@@ -186,6 +191,8 @@ type Server struct {
 	// lastPublishFailure is the latest publish that failed because of the store. /healthz
 	// reports it until a successful publish resets it to nil.
 	lastPublishFailure atomic.Pointer[publishFailure]
+	// countShared is set by CountSharedSubscriptions.
+	countShared atomic.Pointer[func(backlog.StreamName) int]
 	// listSem enforces maxConcurrentListScans.
 	listSem *semaphore.Weighted
 	// goroutines tracks the goroutines started by streaming calls, which can outlive
@@ -218,6 +225,20 @@ func New(store backlog.Store, h *hub.Hub, bus hub.Bus, tasks *work.Dispatcher, c
 		s.health.state.revocations.err = &rpcError{message: auth.ErrRevocationsNotLoaded.Error()}
 	}
 	return s
+}
+
+// CountSharedSubscriptions makes the server add the result of count to the numbers of
+// subscribers that it reports. A gateway calls it, because the browsers on a stream share one
+// subscription. count receives the zero name for all streams, and must not block.
+func (s *Server) CountSharedSubscriptions(count func(backlog.StreamName) int) {
+	s.countShared.Store(&count)
+}
+
+func (s *Server) sharedSubscriptions(stream backlog.StreamName) int {
+	if count := s.countShared.Load(); count != nil {
+		return (*count)(stream)
+	}
+	return 0
 }
 
 // Register registers both services, health checking and reflection with g, which must

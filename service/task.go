@@ -290,7 +290,7 @@ func parseFail(req *fanfarev1.FailTaskRequest) (backlog.ClaimUpdate, error) {
 }
 
 func parseTaskFilter(req *fanfarev1.ListTasksRequest) (backlog.TaskFilter, error) {
-	filter := backlog.TaskFilter{Channel: req.GetChannel(), Group: req.GetGroup(), Limit: cmp.Or(int(req.GetPageSize()), defaultListPageSize)}
+	filter := backlog.TaskFilter{Channel: req.GetChannel(), Group: req.GetGroup(), Retrying: req.GetRetrying(), Limit: cmp.Or(int(req.GetPageSize()), defaultListPageSize)}
 	for state, value := range taskStateToProto {
 		if value == req.GetState() {
 			filter.State = state
@@ -349,6 +349,7 @@ func groupStatsProto(g backlog.GroupStats) *fanfarev1.GroupStats {
 		Completed:       g.Completed,
 		Dead:            g.Dead,
 		Canceled:        g.Canceled,
+		Retrying:        g.Retrying,
 		OldestWaitingId: g.OldestWaitingID,
 	}
 	if g.OldestWaitingID != 0 {

@@ -304,6 +304,19 @@ func testTaskLists(h *harness) {
 	assert.Equal(h, want[:2], list("jobs", backlog.GroupName{}, 9))
 	assert.Equal(h, want[2:], list("news", uppercaseGroup, 9))
 	assert.Empty(h, list("jobs", emailsGroup, 9))
+
+	// A task is retrying from its first failure until it finishes.
+	expectRetrying := func(ids ...int64) {
+		h.expectTasks(backlog.TaskFilter{Retrying: true, Limit: 9}, false, ids...)
+		assert.EqualValues(h, len(ids), list("jobs", uppercaseGroup, 1)[0].Retrying)
+	}
+	h.updateClaim(h.claimTask(oldestID), backlog.ActionFail, 0)
+	expectRetrying(oldestID)
+	h.ageTasks(lease)
+	claim := h.claimTask(oldestID)
+	expectRetrying(oldestID)
+	h.updateClaim(claim, backlog.ActionComplete, 0)
+	expectRetrying()
 }
 
 func testTaskSummary(h *harness) {

@@ -103,7 +103,7 @@ func TestFeed_CopyIsRetriedInsteadOfBecomingDeadLetter(t *testing.T) {
 	require.True(t, hasCode(err, "XX000"), "%v", err)
 	stats, err := fx.OutboxStats(t.Context())
 	require.NoError(t, err)
-	require.Equal(t, OutboxStats{Pending: 1, Lag: stats.Lag, FeedPending: 1, FeedLag: stats.FeedLag}, stats)
+	require.Equal(t, backlog.OutboxStats{Pending: 1, Lag: stats.Lag, FeedPending: 1, FeedLag: stats.FeedLag}, stats)
 	require.Positive(t, stats.FeedLag)
 	pgtest.Exec(t, fx.conn, "alter table fanfare.channel_frames drop constraint broken")
 	_, got := fx.drainFeed()

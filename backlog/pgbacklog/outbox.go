@@ -254,31 +254,29 @@ func (f *outboxFlusher) flush(ctx context.Context, stream backlog.StreamName) er
 	})
 }
 
-// OutboxStats describes a schema's outbox. All replicas report the same values.
-type OutboxStats struct {
-	// Pending is the number of committed frames in the outbox that have not been published
-	// yet.
-	Pending int64
-	// Lag is the age of the oldest pending frame, or 0 if there is none.
-	Lag time.Duration
-	// DeadLetters is the number of rows in the table dead_letters.
-	DeadLetters int64
-	// FeedPending and FeedLag are like Pending and Lag, but cover only the copies for feeds.
-	FeedPending int64
-	FeedLag     time.Duration
-}
-
 const outboxStatsSQL = `
 select count(*), greatest(clock_timestamp() - min(created), '0'), (select count(*) from fanfare.dead_letters),
        count(*) filter (where channel = 'fanfare.feed'), greatest(clock_timestamp() - min(created) filter (where channel = 'fanfare.feed'), '0')
   from fanfare.outbox where id > 0`
 
-// OutboxStats queries the state of the outbox. Its cost grows with the size of the outbox.
-func (s *Store) OutboxStats(ctx context.Context) (OutboxStats, error) {
-	var stats OutboxStats
+// OutboxStats implements backlog.OutboxReader.
+func (s *Store) OutboxStats(ctx context.Context) (backlog.OutboxStats, error) {
+	var stats backlog.OutboxStats
 	err := s.read(ctx, s.pagePool, 0, "read outbox statistics", qualify(s.cfg.Schema, outboxStatsSQL), nil, func(rows pgx.Rows) (_ serverIdentity, err error) {
-		stats, err = pgx.CollectOneRow(rows, pgx.RowToStructByPos[OutboxStats])
+		stats, err = pgx.CollectOneRow(rows, pgx.RowToStructByPos[backlog.OutboxStats])
 		return serverIdentity{}, err
 	})
 	return stats, err
+}
+
+const deadLettersSQL = `
+select id, channel, left(scope, 255), left(reason, 1000), rejected from fanfare.dead_letters order by id desc limit $1::int`
+
+// DeadLetters implements backlog.OutboxReader.
+func (s *Store) DeadLetters(ctx context.Context, limit int) (letters []backlog.DeadLetter, err error) {
+	err = s.read(ctx, s.pagePool, 0, "list dead letters", qualify(s.cfg.Schema, deadLettersSQL), []any{limit}, func(rows pgx.Rows) (_ serverIdentity, err error) {
+		letters, err = pgx.CollectRows(rows, pgx.RowToStructByPos[backlog.DeadLetter])
+		return serverIdentity{}, err
+	})
+	return letters, err
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/require"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -89,7 +90,7 @@ func notifiedBeforeMarker(t *testing.T, conn *pgx.Conn, notifyChannel string) bo
 	return n.Payload != "marker"
 }
 
-func (fx *outboxFixture) stats() OutboxStats {
+func (fx *outboxFixture) stats() backlog.OutboxStats {
 	stats, err := fx.OutboxStats(fx.t.Context())
 	require.NoError(fx.t, err)
 	return stats
@@ -448,7 +449,7 @@ func TestSequencer_DeadLetters(t *testing.T) {
 	fx.send(fx.conn, "full", "rejected")
 	fx.send(fx.conn, "a", "1", "2", "poison", "3")
 	fx.runUntilStored("a", "1", "2", "3")
-	require.Equal(t, OutboxStats{DeadLetters: 2}, fx.stats())
+	require.Equal(t, backlog.OutboxStats{DeadLetters: 2}, fx.stats())
 
 	fx.execute(t, "alter table fanfare.channel_frames drop constraint no_poison")
 	fx.execute(t, "select fanfare.resend(id) from fanfare.dead_letters where reason like '%23514%' order by id")
@@ -461,7 +462,7 @@ func TestSequencer_DeadLetters(t *testing.T) {
 	for _, want := range []int64{1, 0} {
 		fx.execute(t, "update fanfare.dead_letters set rejected = rejected - interval '8 days'")
 		fx.sweepWithoutGrace(t)
-		require.Equal(t, OutboxStats{DeadLetters: want}, fx.stats())
+		require.Equal(t, backlog.OutboxStats{DeadLetters: want}, fx.stats())
 	}
 }
 

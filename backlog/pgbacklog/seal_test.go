@@ -63,7 +63,7 @@ func TestSeal_LaterSendsBecomeDeadLetters(t *testing.T) {
 	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	pgtest.Exec(t, fx.conn, "select fanfare.send('c', 'a', i::text, seal => i % 2 = 0) from generate_series(1, 4) i")
 	fx.runUntilStored("a", "1", "2")
-	require.Equal(t, OutboxStats{DeadLetters: 2}, fx.stats())
+	require.Equal(t, backlog.OutboxStats{DeadLetters: 2}, fx.stats())
 
 	pgtest.Exec(t, fx.conn, `update fanfare.dead_letters set scope = 'b';
 		select fanfare.resend(id) from fanfare.dead_letters where reason = 'stream is sealed' order by id`)

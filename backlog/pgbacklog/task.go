@@ -28,6 +28,10 @@ const (
 	taskGroupSQL = `select channel, group_name from fanfare._task_group($1::bigint)`
 )
 
+// retryingSQL is true for an unfinished task that has failed an attempt. A running task's
+// attempt column includes the current attempt.
+const retryingSQL = `(state = 'waiting' and attempt > 0 or state = 'running' and attempt > 1)`
+
 // listTasksSQL returns up to $5 tasks and stops once their total size reaches $6 bytes. The
 // last column reports whether another task follows.
 const listTasksSQL = `
@@ -36,6 +40,7 @@ select ` + taskColumns + `, t.more from (
     from (select *, octet_length(payload) + octet_length(last_error) + coalesce(fanfare._header_bytes(headers), 0) as size
             from fanfare.tasks
            where ($1::text = '' or channel = $1) and ($2::text = '' or group_name = $2) and ($3::text = '' or state = $3) and id > $4::bigint
+             and (not $7::boolean or ` + retryingSQL + `)
            order by id limit $5::int + 1) p
   window w as (order by p.id)) t
  where t.preceding_bytes < $6::int order by t.id limit $5`
@@ -45,7 +50,8 @@ select ` + taskColumns + `, t.more from (
 const listGroupsSQL = `
 select g.*, coalesce(oldest.id, 0), coalesce(now() - oldest.due, '0')
   from (select channel, group_name, count(*) filter (where state = 'waiting'), count(*) filter (where state = 'running'),
-               count(*) filter (where state = 'completed'), count(*) filter (where state = 'dead'), count(*) filter (where state = 'canceled')
+               count(*) filter (where state = 'completed'), count(*) filter (where state = 'dead'), count(*) filter (where state = 'canceled'),
+               count(*) filter (where ` + retryingSQL + `)
           from fanfare.tasks where ($1::text = '' or channel = $1) and (channel, group_name) > ($2::text, $3::text)
          group by 1, 2 order by 1, 2 limit $4::int) g
   left join lateral (
@@ -171,7 +177,7 @@ func (s *Store) ListTasks(ctx context.Context, filter backlog.TaskFilter) (tasks
 	if err := filter.Validate(); err != nil {
 		return nil, false, err
 	}
-	args := []any{filter.Channel, filter.Group, filter.State, filter.AfterID, filter.Limit, backlog.MaxClaimBytes}
+	args := []any{filter.Channel, filter.Group, filter.State, filter.AfterID, filter.Limit, backlog.MaxClaimBytes, filter.Retrying}
 	tasks, err = queryListing(ctx, s, listTasksSQL, args, func(row pgx.CollectableRow) (backlog.Task, error) {
 		var claim backlog.Claim
 		err := scanTask(row, &claim, &more)
@@ -186,7 +192,7 @@ func (s *Store) ListGroups(ctx context.Context, channel string, after backlog.Gr
 		return nil, err
 	}
 	return queryListing(ctx, s, listGroupsSQL, []any{channel, after.Channel, after.Group, limit}, func(row pgx.CollectableRow) (g backlog.GroupStats, err error) {
-		err = row.Scan(&g.Group.Channel, &g.Group.Group, &g.Waiting, &g.Running, &g.Completed, &g.Dead, &g.Canceled, &g.OldestWaitingID, &g.OldestWaitingAge)
+		err = row.Scan(&g.Group.Channel, &g.Group.Group, &g.Waiting, &g.Running, &g.Completed, &g.Dead, &g.Canceled, &g.Retrying, &g.OldestWaitingID, &g.OldestWaitingAge)
 		return g, err
 	})
 }

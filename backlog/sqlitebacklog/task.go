@@ -130,6 +130,10 @@ func (s *Store) CancelTask(ctx context.Context, id int64) (backlog.Task, error) 
 	return claim.Task, err
 }
 
+// retryingSQL is true for an unfinished task that has failed an attempt. A running task's
+// attempt column includes the current attempt.
+const retryingSQL = `(state = 'waiting' and attempt > 0 or state = 'running' and attempt > 1)`
+
 const (
 	taskGroupSQL = `select channel, group_name from tasks where id = ?1`
 
@@ -137,8 +141,9 @@ const (
 	// ID order and ignores empty filters. listGroupTasksSQL requires a channel, a group
 	// and a state, so it can use the tasks_state index.
 	listTasksSQL = selectTasksSQL + `where ?1 in ('', channel) and ?2 in ('', group_name) and ?3 in ('', state)
-		and tasks.id > ?4 order by tasks.id`
-	listGroupTasksSQL = selectTasksSQL + `where channel = ?1 and group_name = ?2 and state = ?3 and tasks.id > ?4 order by tasks.id`
+		and tasks.id > ?4 and (not ?5 or ` + retryingSQL + `) order by tasks.id`
+	listGroupTasksSQL = selectTasksSQL + `where channel = ?1 and group_name = ?2 and state = ?3
+		and tasks.id > ?4 and (not ?5 or ` + retryingSQL + `) order by tasks.id`
 
 	// nextGroupDueSQL finds the next group after (?1, ?2) that has unfinished tasks, and
 	// returns their earliest due time. Comparing the due column with the maximum int64
@@ -152,7 +157,7 @@ const (
 	// groups, starting after group (?1, ?2) and ending with the last group of channel ?3.
 	listGroupsSQL = `select g.*, coalesce(oldest.id, 0), coalesce(?5 - oldest.due, 0)
 		from (select channel, group_name, sum(state = 'waiting'), sum(state = 'running'), sum(state = 'completed'),
-				sum(state = 'dead'), sum(state = 'canceled')
+				sum(state = 'dead'), sum(state = 'canceled'), count(*) filter (where ` + retryingSQL + `)
 			from tasks where (channel, group_name) > (?1, ?2) and channel <= ?3 group by 1, 2 order by 1, 2 limit ?4) g
 		left join tasks oldest on oldest.id = (select id from tasks indexed by tasks_due
 			where channel = g.channel and group_name = g.group_name and finished is null and due <= ?5 and state = 'waiting'
@@ -190,7 +195,7 @@ func (s *Store) ListTasks(ctx context.Context, filter backlog.TaskFilter) (tasks
 	var scanned scannedTask
 	bytes := 0
 	err = s.read(ctx, s.reads.limits.bulkReads, "list tasks", func(snap *snapshot) error {
-		return snap.forEachRow(ctx, statement, []any{filter.Channel, filter.Group, filter.State, filter.AfterID}, scanned.columns(), func() error {
+		return snap.forEachRow(ctx, statement, []any{filter.Channel, filter.Group, filter.State, filter.AfterID, filter.Retrying}, scanned.columns(), func() error {
 			if more = len(tasks) == filter.Limit || bytes >= backlog.MaxClaimBytes; more {
 				return errPageFull
 			}
@@ -242,7 +247,7 @@ func (s *Store) ListGroups(ctx context.Context, channel string, after backlog.Gr
 		var g backlog.GroupStats
 		var age int64
 		args := []any{after.Channel, after.Group, cmp.Or(channel, afterAllChannels), limit, s.clock.now().UnixMicro()}
-		dest := []any{&g.Group.Channel, &g.Group.Group, &g.Waiting, &g.Running, &g.Completed, &g.Dead, &g.Canceled, &g.OldestWaitingID, &age}
+		dest := []any{&g.Group.Channel, &g.Group.Group, &g.Waiting, &g.Running, &g.Completed, &g.Dead, &g.Canceled, &g.Retrying, &g.OldestWaitingID, &age}
 		return snap.forEachRow(ctx, snap.statements.listGroups, args, dest, func() error {
 			g.OldestWaitingAge = durationFromMicros(age)
 			groups = append(groups, g)

@@ -36,6 +36,8 @@ type Handler struct {
 	mu sync.Mutex // guards the fields below
 	// relays holds each stream's shared upstream subscription and event cache.
 	relays map[clientlib.Stream]*relay
+	// relayRefs is the sum of the reference counts of all relays, including retired ones.
+	relayRefs int
 	// retired holds the relays that have ended but whose event caches are still in use.
 	retired map[*relay]struct{}
 	conns   map[*conn]struct{}
@@ -461,6 +463,21 @@ func (h *Handler) Stats() Stats {
 		Frames: h.frames.Load(), Bytes: h.bytes.Load(),
 		Pages: h.pages.Load(), FellBehind: h.fellBehind.Load(), Gaps: h.gaps.Load(), Slow: h.slow.Load(),
 	}
+}
+
+// SharedSubscriptions returns how many more subscriptions the handler's clients have than the
+// handler has upstream. Add it to the server's number of subscriptions to count each client.
+// The zero stream selects all streams.
+func (h *Handler) SharedSubscriptions(stream clientlib.Stream) int {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if stream == (clientlib.Stream{}) {
+		return h.relayRefs - len(h.relays)
+	}
+	if r := h.relays[stream]; r != nil {
+		return r.refs - 1
+	}
+	return 0
 }
 
 // ConnContext returns an http.Server.ConnContext hook that closes a connection when sent

@@ -326,6 +326,7 @@ func (h *Handler) acquire(s clientlib.Stream) (*relay, error) {
 	defer h.mu.Unlock()
 	if r := h.relays[s]; r != nil {
 		r.refs++
+		h.relayRefs++
 		return r, nil
 	}
 	if len(h.relays) >= h.config.MaxRelays {
@@ -337,6 +338,7 @@ func (h *Handler) acquire(s clientlib.Stream) (*relay, error) {
 		return nil, errHandlerClosed
 	}
 	h.relays[s] = r
+	h.relayRefs++
 	return r, nil
 }
 
@@ -345,6 +347,7 @@ func (h *Handler) acquire(s clientlib.Stream) (*relay, error) {
 func (h *Handler) release(r *relay) {
 	h.mu.Lock()
 	r.refs--
+	h.relayRefs--
 	unused := r.refs == 0
 	if unused {
 		delete(h.retired, r)

@@ -2,7 +2,10 @@ package integration
 
 import (
 	"math/rand/v2"
+	"net/http"
+	"net/http/httptest"
 	"strconv"
+	"strings"
 	"testing"
 	"time"
 
@@ -10,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -62,4 +66,28 @@ func TestSend_LiveSubscriberReceivesBulkSend(t *testing.T) {
 	pgtest.Exec(t, conn, "select fanfare.send($1, $2, rpad(i::text, 200)) from generate_series(0, $3 - 1) i", testStream.Channel, testStream.Scope, n)
 	sub.requirePayloads(makeSlice(n, strconv.Itoa)...)
 	require.Empty(t, sub.gaps())
+}
+
+// The console shows these figures. Nobody subscribes, so the hub ignores the frames.
+func TestSend_IsVisibleInHealthAndOutbox(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t))
+	pgtest.Exec(t, fx.dialSQL(), `select fanfare.send('c', 's', '') from generate_series(1, 3)`)
+	testenv.Eventually(t, "/healthz counts the frames", func() bool {
+		response := httptest.NewRecorder()
+		fx.replicaA.Server.HTTPHandler().ServeHTTP(response, httptest.NewRequestWithContext(fx.ctx, http.MethodGet, "/healthz", nil))
+		return strings.Contains(response.Body.String(), `"announcements": 3`)
+	})
+
+	pgtest.Exec(t, fx.dialSQL(), `create table t (s text);
+		create trigger t after insert on t for each row execute function fanfare.send_row('c', 's');
+		insert into t select repeat('x', 300) from generate_series(1, 26)`)
+	outbox, err := fx.replicaA.Client.GetOutbox(fx.ctx, &fanfarev1.GetOutboxRequest{})
+	require.NoError(t, err)
+	require.EqualValues(t, 26, outbox.GetDeadLetterCount())
+	require.Len(t, outbox.GetDeadLetters(), 25)
+	newest := outbox.GetDeadLetters()[0]
+	require.EqualValues(t, 26, newest.GetId())
+	require.Equal(t, strings.Repeat("x", 255), newest.GetScope())
+	require.Contains(t, newest.GetReason(), "scope")
 }

@@ -17,6 +17,8 @@ http:
       get: /v1/streams/get
     - selector: fanfare.v1.FanfareService.ListStreams
       get: /v1/streams
+    - selector: fanfare.v1.FanfareService.GetOutbox
+      get: /v1/outbox
     - selector: fanfare.v1.FanfareService.CloseStream
       post: /v1/streams/close
       body: "*"

@@ -28,6 +28,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/gen/openapi"
@@ -429,6 +430,7 @@ func (g *Gateway) AttachServer(backend Backend) error {
 	g.client = clientlib.New(g.conn, options...)
 	backend.Serve(g.inProcessListener)
 	g.attach(g.client, backend.Service.Presence(), backend.MaxRelays, backend.Service.HTTPHandler())
+	backend.Service.CountSharedSubscriptions(func(stream backlog.StreamName) int { return g.events.SharedSubscriptions(clientlib.Stream(stream)) })
 	attached = true
 	return nil
 }

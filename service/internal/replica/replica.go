@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/listener"
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
@@ -76,6 +77,10 @@ func Start(store *Store, cfg Config) *Replica {
 	if store.Listener != nil {
 		cfg.Service.NotificationQueueUsage = func() float64 { return store.Listener.State().QueueUsage }
 	}
+	if bus, ok := store.Bus.(*listener.Bus); ok {
+		cfg.Service.Announcements = func() uint64 { return bus.Stats().Announcements }
+	}
+	cfg.Service.Outbox = store.outbox
 	if store.pollInterval > 0 {
 		cfg.Hub.PollOnly, cfg.Hub.ResyncInterval = true, store.pollInterval
 		cfg.Service.RejectEphemeral = true

@@ -43,6 +43,8 @@ type Store struct {
 	pollInterval time.Duration
 	// listenForTasks is nil unless the store uses task notifications.
 	listenForTasks func(wake func(group string)) (stop func(), err error)
+	// outbox is nil for embedded stores.
+	outbox backlog.OutboxReader
 	// runSequencer runs the sequencer, which moves frames from the outbox table into their
 	// streams. It is nil for embedded stores, which have no outbox.
 	runSequencer func(context.Context) error
@@ -83,7 +85,7 @@ func NewPostgreSQLStore(ctx context.Context, cfg PostgreSQLConfig) (*Store, erro
 		runSequencer := func(ctx context.Context) error {
 			return backend.RunSequencer(ctx, pgbacklog.SequencerConfig{PollInterval: cmp.Or(cfg.OutboxPollInterval, cfg.PollInterval)})
 		}
-		return &Store{Backend: backend, Bus: poll, busKind: service.BusPoll, pollInterval: cfg.PollInterval, runSequencer: runSequencer}, nil
+		return &Store{Backend: backend, Bus: poll, outbox: backend, busKind: service.BusPoll, pollInterval: cfg.PollInterval, runSequencer: runSequencer}, nil
 	}
 	cfg.Listener.URL = cmp.Or(cfg.Listener.URL, cfg.Store.URL)
 	cfg.Listener.Instance, cfg.Listener.Logger = cfg.Store.Instance, logger
@@ -95,7 +97,7 @@ func NewPostgreSQLStore(ctx context.Context, cfg PostgreSQLConfig) (*Store, erro
 	}
 	backend.SetListener(l)
 	bus := listener.NewBus(l, backend.NotifyChannel(), keyLoader(backend), logger)
-	store := &Store{Backend: backend, Bus: bus, Listener: l, busKind: service.BusPostgreSQL}
+	store := &Store{Backend: backend, Bus: bus, Listener: l, outbox: backend, busKind: service.BusPostgreSQL}
 	store.runSequencer = func(ctx context.Context) error { return runListeningSequencer(ctx, backend, l, cfg.OutboxPollInterval) }
 	if !cfg.Store.DisableTaskNotify {
 		store.listenForTasks = func(wake func(string)) (func(), error) {

@@ -336,7 +336,8 @@ type Frame struct {
 	ContentType string `protobuf:"bytes,3,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
 	// The event type set by the publisher, if any.
 	EventType string `protobuf:"bytes,4,opt,name=event_type,json=eventType,proto3" json:"event_type,omitempty"`
-	// The headers set by the publisher.
+	// The headers set by the publisher. If the publisher's token has a subject, the server
+	// adds it as "fanfare.sender", which a publisher can neither set nor omit.
 	Headers map[string]string `protobuf:"bytes,5,rep,name=headers,proto3" json:"headers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// When the frame received its sequence number (for an ephemeral frame, when it was
 	// published), according to the store's clock. Do not use it to order frames.
@@ -2893,7 +2894,8 @@ type Stream struct {
 	Oldest uint64 `protobuf:"varint,4,opt,name=oldest,proto3" json:"oldest,omitempty"`
 	// True if the stream is closed. The next publish reopens it.
 	Closed bool `protobuf:"varint,5,opt,name=closed,proto3" json:"closed,omitempty"`
-	// The number of subscriptions to the stream on this replica.
+	// The number of subscriptions to the stream on this replica, including each of its
+	// server-sent event clients. An edge counts as one.
 	Subscribers uint32 `protobuf:"varint,6,opt,name=subscribers,proto3" json:"subscribers,omitempty"`
 	// When the stream was created, according to the store's clock.
 	Created *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=created,proto3" json:"created,omitempty"`
@@ -3833,6 +3835,198 @@ func (x *SetPolicyResponse) GetEffective() *Bounds {
 	return nil
 }
 
+// GetOutboxRequest is the request for GetOutbox.
+type GetOutboxRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetOutboxRequest) Reset() {
+	*x = GetOutboxRequest{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[48]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetOutboxRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetOutboxRequest) ProtoMessage() {}
+
+func (x *GetOutboxRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[48]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetOutboxRequest.ProtoReflect.Descriptor instead.
+func (*GetOutboxRequest) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{48}
+}
+
+// GetOutboxResponse is the response from GetOutbox. All replicas report the same values.
+type GetOutboxResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of committed frames that are not yet published.
+	Pending uint64 `protobuf:"varint,1,opt,name=pending,proto3" json:"pending,omitempty"`
+	// The age of the oldest pending frame, or 0 if there is none.
+	Lag *durationpb.Duration `protobuf:"bytes,2,opt,name=lag,proto3" json:"lag,omitempty"`
+	// The number of dead letters.
+	DeadLetterCount uint64 `protobuf:"varint,3,opt,name=dead_letter_count,json=deadLetterCount,proto3" json:"dead_letter_count,omitempty"`
+	// Up to 25 dead letters, newest first. The table dead_letters holds all of them.
+	DeadLetters   []*DeadLetter `protobuf:"bytes,4,rep,name=dead_letters,json=deadLetters,proto3" json:"dead_letters,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetOutboxResponse) Reset() {
+	*x = GetOutboxResponse{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[49]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetOutboxResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetOutboxResponse) ProtoMessage() {}
+
+func (x *GetOutboxResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[49]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetOutboxResponse.ProtoReflect.Descriptor instead.
+func (*GetOutboxResponse) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{49}
+}
+
+func (x *GetOutboxResponse) GetPending() uint64 {
+	if x != nil {
+		return x.Pending
+	}
+	return 0
+}
+
+func (x *GetOutboxResponse) GetLag() *durationpb.Duration {
+	if x != nil {
+		return x.Lag
+	}
+	return nil
+}
+
+func (x *GetOutboxResponse) GetDeadLetterCount() uint64 {
+	if x != nil {
+		return x.DeadLetterCount
+	}
+	return 0
+}
+
+func (x *GetOutboxResponse) GetDeadLetters() []*DeadLetter {
+	if x != nil {
+		return x.DeadLetters
+	}
+	return nil
+}
+
+// DeadLetter is a frame from the outbox that could not be published.
+type DeadLetter struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ID to pass to the SQL function resend.
+	Id int64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The frame's channel.
+	Channel string `protobuf:"bytes,2,opt,name=channel,proto3" json:"channel,omitempty"`
+	// The first 255 characters of the frame's scope, which may be invalid.
+	Scope string `protobuf:"bytes,3,opt,name=scope,proto3" json:"scope,omitempty"`
+	// The first 1,000 characters of the reason.
+	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
+	// When the frame became a dead letter.
+	Rejected      *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=rejected,proto3" json:"rejected,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeadLetter) Reset() {
+	*x = DeadLetter{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeadLetter) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeadLetter) ProtoMessage() {}
+
+func (x *DeadLetter) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeadLetter.ProtoReflect.Descriptor instead.
+func (*DeadLetter) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{50}
+}
+
+func (x *DeadLetter) GetId() int64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *DeadLetter) GetChannel() string {
+	if x != nil {
+		return x.Channel
+	}
+	return ""
+}
+
+func (x *DeadLetter) GetScope() string {
+	if x != nil {
+		return x.Scope
+	}
+	return ""
+}
+
+func (x *DeadLetter) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *DeadLetter) GetRejected() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Rejected
+	}
+	return nil
+}
+
 // RevokeRequest is the request for Revoke.
 type RevokeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3844,7 +4038,7 @@ type RevokeRequest struct {
 
 func (x *RevokeRequest) Reset() {
 	*x = RevokeRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[48]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3856,7 +4050,7 @@ func (x *RevokeRequest) String() string {
 func (*RevokeRequest) ProtoMessage() {}
 
 func (x *RevokeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[48]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3869,7 +4063,7 @@ func (x *RevokeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeRequest.ProtoReflect.Descriptor instead.
 func (*RevokeRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{48}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *RevokeRequest) GetSubject() string {
@@ -3891,7 +4085,7 @@ type RevokeResponse struct {
 
 func (x *RevokeResponse) Reset() {
 	*x = RevokeResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[49]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3903,7 +4097,7 @@ func (x *RevokeResponse) String() string {
 func (*RevokeResponse) ProtoMessage() {}
 
 func (x *RevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[49]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3916,7 +4110,7 @@ func (x *RevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeResponse.ProtoReflect.Descriptor instead.
 func (*RevokeResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{49}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *RevokeResponse) GetUntil() *timestamppb.Timestamp {
@@ -3939,7 +4133,7 @@ type GetPresenceRequest struct {
 
 func (x *GetPresenceRequest) Reset() {
 	*x = GetPresenceRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[50]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3951,7 +4145,7 @@ func (x *GetPresenceRequest) String() string {
 func (*GetPresenceRequest) ProtoMessage() {}
 
 func (x *GetPresenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[50]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3964,7 +4158,7 @@ func (x *GetPresenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPresenceRequest.ProtoReflect.Descriptor instead.
 func (*GetPresenceRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{50}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *GetPresenceRequest) GetChannel() string {
@@ -3994,7 +4188,7 @@ type GetPresenceResponse struct {
 
 func (x *GetPresenceResponse) Reset() {
 	*x = GetPresenceResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[51]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4006,7 +4200,7 @@ func (x *GetPresenceResponse) String() string {
 func (*GetPresenceResponse) ProtoMessage() {}
 
 func (x *GetPresenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[51]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4019,7 +4213,7 @@ func (x *GetPresenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPresenceResponse.ProtoReflect.Descriptor instead.
 func (*GetPresenceResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{51}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *GetPresenceResponse) GetMembers() []*Member {
@@ -4051,7 +4245,7 @@ type ReportPresenceRequest struct {
 
 func (x *ReportPresenceRequest) Reset() {
 	*x = ReportPresenceRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[52]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4063,7 +4257,7 @@ func (x *ReportPresenceRequest) String() string {
 func (*ReportPresenceRequest) ProtoMessage() {}
 
 func (x *ReportPresenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[52]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4076,7 +4270,7 @@ func (x *ReportPresenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportPresenceRequest.ProtoReflect.Descriptor instead.
 func (*ReportPresenceRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{52}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ReportPresenceRequest) GetHolder() uint64 {
@@ -4117,7 +4311,7 @@ type PresenceChange struct {
 
 func (x *PresenceChange) Reset() {
 	*x = PresenceChange{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[53]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4129,7 +4323,7 @@ func (x *PresenceChange) String() string {
 func (*PresenceChange) ProtoMessage() {}
 
 func (x *PresenceChange) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[53]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4142,7 +4336,7 @@ func (x *PresenceChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PresenceChange.ProtoReflect.Descriptor instead.
 func (*PresenceChange) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{53}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *PresenceChange) GetChannel() string {
@@ -4184,7 +4378,7 @@ type ReportPresenceResponse struct {
 
 func (x *ReportPresenceResponse) Reset() {
 	*x = ReportPresenceResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[54]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4196,7 +4390,7 @@ func (x *ReportPresenceResponse) String() string {
 func (*ReportPresenceResponse) ProtoMessage() {}
 
 func (x *ReportPresenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[54]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4209,7 +4403,7 @@ func (x *ReportPresenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportPresenceResponse.ProtoReflect.Descriptor instead.
 func (*ReportPresenceResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{54}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ReportPresenceResponse) GetRejected() []uint32 {
@@ -4461,7 +4655,20 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\vupdate_mask\x18\x02 \x01(\v2\x1a.google.protobuf.FieldMaskR\n" +
 	"updateMask\"E\n" +
 	"\x11SetPolicyResponse\x120\n" +
-	"\teffective\x18\x01 \x01(\v2\x12.fanfare.v1.BoundsR\teffective\")\n" +
+	"\teffective\x18\x01 \x01(\v2\x12.fanfare.v1.BoundsR\teffective\"\x12\n" +
+	"\x10GetOutboxRequest\"\xc1\x01\n" +
+	"\x11GetOutboxResponse\x12\x18\n" +
+	"\apending\x18\x01 \x01(\x04R\apending\x12+\n" +
+	"\x03lag\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x03lag\x12*\n" +
+	"\x11dead_letter_count\x18\x03 \x01(\x04R\x0fdeadLetterCount\x129\n" +
+	"\fdead_letters\x18\x04 \x03(\v2\x16.fanfare.v1.DeadLetterR\vdeadLetters\"\x9c\x01\n" +
+	"\n" +
+	"DeadLetter\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x03R\x02id\x12\x18\n" +
+	"\achannel\x18\x02 \x01(\tR\achannel\x12\x14\n" +
+	"\x05scope\x18\x03 \x01(\tR\x05scope\x12\x16\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\x126\n" +
+	"\brejected\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\brejected\")\n" +
 	"\rRevokeRequest\x12\x18\n" +
 	"\asubject\x18\x01 \x01(\tR\asubject\"B\n" +
 	"\x0eRevokeResponse\x120\n" +
@@ -4516,7 +4723,8 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x12GAP_REASON_TRIMMED\x10\x01\x12\x1c\n" +
 	"\x18GAP_REASON_EPOCH_CHANGED\x10\x02\x12\x14\n" +
 	"\x10GAP_REASON_AHEAD\x10\x03\x12%\n" +
-	"!GAP_REASON_EPHEMERAL_MAYBE_MISSED\x10\x042\xf0\t\n" +
+	"!GAP_REASON_EPHEMERAL_MAYBE_MISSED\x10\x042\xba\n" +
+	"\n" +
 	"\x0eFanfareService\x12B\n" +
 	"\aPublish\x12\x1a.fanfare.v1.PublishRequest\x1a\x1b.fanfare.v1.PublishResponse\x12Q\n" +
 	"\fPublishBatch\x12\x1f.fanfare.v1.PublishBatchRequest\x1a .fanfare.v1.PublishBatchResponse\x12^\n" +
@@ -4526,7 +4734,8 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\n" +
 	"ReadFrames\x12\x1d.fanfare.v1.ReadFramesRequest\x1a\x1e.fanfare.v1.ReadFramesResponse\x12H\n" +
 	"\tGetStream\x12\x1c.fanfare.v1.GetStreamRequest\x1a\x1d.fanfare.v1.GetStreamResponse\x12N\n" +
-	"\vListStreams\x12\x1e.fanfare.v1.ListStreamsRequest\x1a\x1f.fanfare.v1.ListStreamsResponse\x12N\n" +
+	"\vListStreams\x12\x1e.fanfare.v1.ListStreamsRequest\x1a\x1f.fanfare.v1.ListStreamsResponse\x12H\n" +
+	"\tGetOutbox\x12\x1c.fanfare.v1.GetOutboxRequest\x1a\x1d.fanfare.v1.GetOutboxResponse\x12N\n" +
 	"\vCloseStream\x12\x1e.fanfare.v1.CloseStreamRequest\x1a\x1f.fanfare.v1.CloseStreamResponse\x12K\n" +
 	"\n" +
 	"SealStream\x12\x1d.fanfare.v1.SealStreamRequest\x1a\x1e.fanfare.v1.SealStreamResponse\x12H\n" +
@@ -4552,7 +4761,7 @@ func file_fanfare_v1_fanfare_proto_rawDescGZIP() []byte {
 }
 
 var file_fanfare_v1_fanfare_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_fanfare_v1_fanfare_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
+var file_fanfare_v1_fanfare_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
 var file_fanfare_v1_fanfare_proto_goTypes = []any{
 	(ErrorReason)(0),                // 0: fanfare.v1.ErrorReason
 	(GapReason)(0),                  // 1: fanfare.v1.GapReason
@@ -4604,140 +4813,148 @@ var file_fanfare_v1_fanfare_proto_goTypes = []any{
 	(*ListPoliciesResponse)(nil),    // 47: fanfare.v1.ListPoliciesResponse
 	(*SetPolicyRequest)(nil),        // 48: fanfare.v1.SetPolicyRequest
 	(*SetPolicyResponse)(nil),       // 49: fanfare.v1.SetPolicyResponse
-	(*RevokeRequest)(nil),           // 50: fanfare.v1.RevokeRequest
-	(*RevokeResponse)(nil),          // 51: fanfare.v1.RevokeResponse
-	(*GetPresenceRequest)(nil),      // 52: fanfare.v1.GetPresenceRequest
-	(*GetPresenceResponse)(nil),     // 53: fanfare.v1.GetPresenceResponse
-	(*ReportPresenceRequest)(nil),   // 54: fanfare.v1.ReportPresenceRequest
-	(*PresenceChange)(nil),          // 55: fanfare.v1.PresenceChange
-	(*ReportPresenceResponse)(nil),  // 56: fanfare.v1.ReportPresenceResponse
-	nil,                             // 57: fanfare.v1.Frame.HeadersEntry
-	nil,                             // 58: fanfare.v1.FrameInput.HeadersEntry
-	(*timestamppb.Timestamp)(nil),   // 59: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),     // 60: google.protobuf.Duration
-	(*fieldmaskpb.FieldMask)(nil),   // 61: google.protobuf.FieldMask
+	(*GetOutboxRequest)(nil),        // 50: fanfare.v1.GetOutboxRequest
+	(*GetOutboxResponse)(nil),       // 51: fanfare.v1.GetOutboxResponse
+	(*DeadLetter)(nil),              // 52: fanfare.v1.DeadLetter
+	(*RevokeRequest)(nil),           // 53: fanfare.v1.RevokeRequest
+	(*RevokeResponse)(nil),          // 54: fanfare.v1.RevokeResponse
+	(*GetPresenceRequest)(nil),      // 55: fanfare.v1.GetPresenceRequest
+	(*GetPresenceResponse)(nil),     // 56: fanfare.v1.GetPresenceResponse
+	(*ReportPresenceRequest)(nil),   // 57: fanfare.v1.ReportPresenceRequest
+	(*PresenceChange)(nil),          // 58: fanfare.v1.PresenceChange
+	(*ReportPresenceResponse)(nil),  // 59: fanfare.v1.ReportPresenceResponse
+	nil,                             // 60: fanfare.v1.Frame.HeadersEntry
+	nil,                             // 61: fanfare.v1.FrameInput.HeadersEntry
+	(*timestamppb.Timestamp)(nil),   // 62: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),     // 63: google.protobuf.Duration
+	(*fieldmaskpb.FieldMask)(nil),   // 64: google.protobuf.FieldMask
 }
 var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
-	2,  // 0: fanfare.v1.Frame.position:type_name -> fanfare.v1.Position
-	57, // 1: fanfare.v1.Frame.headers:type_name -> fanfare.v1.Frame.HeadersEntry
-	59, // 2: fanfare.v1.Frame.created:type_name -> google.protobuf.Timestamp
-	58, // 3: fanfare.v1.FrameInput.headers:type_name -> fanfare.v1.FrameInput.HeadersEntry
-	4,  // 4: fanfare.v1.PublishRequest.frame:type_name -> fanfare.v1.FrameInput
-	2,  // 5: fanfare.v1.PublishResponse.position:type_name -> fanfare.v1.Position
-	4,  // 6: fanfare.v1.PublishBatchRequest.frames:type_name -> fanfare.v1.FrameInput
-	6,  // 7: fanfare.v1.PublishBatchResponse.results:type_name -> fanfare.v1.PublishResponse
-	4,  // 8: fanfare.v1.PublishPipelineRequest.frame:type_name -> fanfare.v1.FrameInput
-	4,  // 9: fanfare.v1.PublishPipelineRequest.more_frames:type_name -> fanfare.v1.FrameInput
-	6,  // 10: fanfare.v1.PublishPipelineResponse.published:type_name -> fanfare.v1.PublishResponse
-	11, // 11: fanfare.v1.PublishPipelineResponse.error:type_name -> fanfare.v1.Error
-	10, // 12: fanfare.v1.PublishPipelineResponse.more_responses:type_name -> fanfare.v1.PublishPipelineResponse
-	0,  // 13: fanfare.v1.Error.reason:type_name -> fanfare.v1.ErrorReason
-	2,  // 14: fanfare.v1.Error.position:type_name -> fanfare.v1.Position
-	60, // 15: fanfare.v1.Error.retry_in:type_name -> google.protobuf.Duration
-	2,  // 16: fanfare.v1.SubscribeRequest.after:type_name -> fanfare.v1.Position
-	13, // 17: fanfare.v1.SubscribeRequest.join:type_name -> fanfare.v1.Member
-	3,  // 18: fanfare.v1.SubscribeResponse.frames:type_name -> fanfare.v1.Frame
-	15, // 19: fanfare.v1.SubscribeResponse.subscribed:type_name -> fanfare.v1.Subscribed
-	16, // 20: fanfare.v1.SubscribeResponse.caught_up:type_name -> fanfare.v1.CaughtUp
-	17, // 21: fanfare.v1.SubscribeResponse.gap:type_name -> fanfare.v1.Gap
-	18, // 22: fanfare.v1.SubscribeResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
-	19, // 23: fanfare.v1.SubscribeResponse.status:type_name -> fanfare.v1.Status
-	20, // 24: fanfare.v1.SubscribeResponse.closed:type_name -> fanfare.v1.Closed
-	21, // 25: fanfare.v1.SubscribeResponse.reconnect:type_name -> fanfare.v1.Reconnect
-	2,  // 26: fanfare.v1.Subscribed.head:type_name -> fanfare.v1.Position
-	2,  // 27: fanfare.v1.Subscribed.resume_after:type_name -> fanfare.v1.Position
-	2,  // 28: fanfare.v1.CaughtUp.position:type_name -> fanfare.v1.Position
-	1,  // 29: fanfare.v1.Gap.reason:type_name -> fanfare.v1.GapReason
-	2,  // 30: fanfare.v1.Gap.requested:type_name -> fanfare.v1.Position
-	2,  // 31: fanfare.v1.Gap.head:type_name -> fanfare.v1.Position
-	2,  // 32: fanfare.v1.Gap.resume_after:type_name -> fanfare.v1.Position
-	2,  // 33: fanfare.v1.Heartbeat.position:type_name -> fanfare.v1.Position
-	2,  // 34: fanfare.v1.Closed.last:type_name -> fanfare.v1.Position
-	2,  // 35: fanfare.v1.Reconnect.resume_after:type_name -> fanfare.v1.Position
-	60, // 36: fanfare.v1.Reconnect.retry_in:type_name -> google.protobuf.Duration
-	23, // 37: fanfare.v1.SessionRequest.subscribe:type_name -> fanfare.v1.SessionSubscribe
-	24, // 38: fanfare.v1.SessionRequest.unsubscribe:type_name -> fanfare.v1.SessionUnsubscribe
-	25, // 39: fanfare.v1.SessionRequest.credit:type_name -> fanfare.v1.SessionCredit
-	26, // 40: fanfare.v1.SessionRequest.authenticate:type_name -> fanfare.v1.SessionAuthenticate
-	12, // 41: fanfare.v1.SessionSubscribe.request:type_name -> fanfare.v1.SubscribeRequest
-	3,  // 42: fanfare.v1.SessionResponse.frames:type_name -> fanfare.v1.Frame
-	15, // 43: fanfare.v1.SessionResponse.subscribed:type_name -> fanfare.v1.Subscribed
-	16, // 44: fanfare.v1.SessionResponse.caught_up:type_name -> fanfare.v1.CaughtUp
-	17, // 45: fanfare.v1.SessionResponse.gap:type_name -> fanfare.v1.Gap
-	18, // 46: fanfare.v1.SessionResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
-	19, // 47: fanfare.v1.SessionResponse.status:type_name -> fanfare.v1.Status
-	20, // 48: fanfare.v1.SessionResponse.closed:type_name -> fanfare.v1.Closed
-	21, // 49: fanfare.v1.SessionResponse.reconnect:type_name -> fanfare.v1.Reconnect
-	28, // 50: fanfare.v1.SessionResponse.unsubscribed:type_name -> fanfare.v1.Unsubscribed
-	30, // 51: fanfare.v1.SessionResponse.ended:type_name -> fanfare.v1.Ended
-	29, // 52: fanfare.v1.SessionResponse.authenticated:type_name -> fanfare.v1.Authenticated
-	59, // 53: fanfare.v1.Authenticated.expires:type_name -> google.protobuf.Timestamp
-	11, // 54: fanfare.v1.Ended.error:type_name -> fanfare.v1.Error
-	2,  // 55: fanfare.v1.ReadFramesRequest.after:type_name -> fanfare.v1.Position
-	3,  // 56: fanfare.v1.ReadFramesResponse.frames:type_name -> fanfare.v1.Frame
-	17, // 57: fanfare.v1.ReadFramesResponse.gap:type_name -> fanfare.v1.Gap
-	2,  // 58: fanfare.v1.ReadFramesResponse.next:type_name -> fanfare.v1.Position
-	2,  // 59: fanfare.v1.ReadFramesResponse.head:type_name -> fanfare.v1.Position
-	35, // 60: fanfare.v1.GetStreamResponse.stream:type_name -> fanfare.v1.Stream
-	2,  // 61: fanfare.v1.Stream.head:type_name -> fanfare.v1.Position
-	59, // 62: fanfare.v1.Stream.created:type_name -> google.protobuf.Timestamp
-	59, // 63: fanfare.v1.Stream.updated:type_name -> google.protobuf.Timestamp
-	35, // 64: fanfare.v1.ListStreamsResponse.streams:type_name -> fanfare.v1.Stream
-	2,  // 65: fanfare.v1.CloseStreamResponse.last:type_name -> fanfare.v1.Position
-	2,  // 66: fanfare.v1.SealStreamResponse.last:type_name -> fanfare.v1.Position
-	60, // 67: fanfare.v1.Policy.retention_age:type_name -> google.protobuf.Duration
-	60, // 68: fanfare.v1.Policy.stream_retention:type_name -> google.protobuf.Duration
-	60, // 69: fanfare.v1.Bounds.retention_age:type_name -> google.protobuf.Duration
-	60, // 70: fanfare.v1.Bounds.stream_retention:type_name -> google.protobuf.Duration
-	42, // 71: fanfare.v1.GetPolicyResponse.policy:type_name -> fanfare.v1.Policy
-	43, // 72: fanfare.v1.GetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
-	42, // 73: fanfare.v1.ListPoliciesResponse.policies:type_name -> fanfare.v1.Policy
-	43, // 74: fanfare.v1.ListPoliciesResponse.built_in:type_name -> fanfare.v1.Bounds
-	42, // 75: fanfare.v1.SetPolicyRequest.policy:type_name -> fanfare.v1.Policy
-	61, // 76: fanfare.v1.SetPolicyRequest.update_mask:type_name -> google.protobuf.FieldMask
-	43, // 77: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
-	59, // 78: fanfare.v1.RevokeResponse.until:type_name -> google.protobuf.Timestamp
-	13, // 79: fanfare.v1.GetPresenceResponse.members:type_name -> fanfare.v1.Member
-	2,  // 80: fanfare.v1.GetPresenceResponse.position:type_name -> fanfare.v1.Position
-	55, // 81: fanfare.v1.ReportPresenceRequest.changes:type_name -> fanfare.v1.PresenceChange
-	13, // 82: fanfare.v1.PresenceChange.member:type_name -> fanfare.v1.Member
-	5,  // 83: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
-	7,  // 84: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
-	9,  // 85: fanfare.v1.FanfareService.PublishPipeline:input_type -> fanfare.v1.PublishPipelineRequest
-	12, // 86: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
-	22, // 87: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
-	31, // 88: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
-	33, // 89: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
-	36, // 90: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
-	38, // 91: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
-	40, // 92: fanfare.v1.FanfareService.SealStream:input_type -> fanfare.v1.SealStreamRequest
-	44, // 93: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
-	46, // 94: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
-	48, // 95: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
-	50, // 96: fanfare.v1.FanfareService.Revoke:input_type -> fanfare.v1.RevokeRequest
-	52, // 97: fanfare.v1.FanfareService.GetPresence:input_type -> fanfare.v1.GetPresenceRequest
-	54, // 98: fanfare.v1.FanfareService.ReportPresence:input_type -> fanfare.v1.ReportPresenceRequest
-	6,  // 99: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
-	8,  // 100: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
-	10, // 101: fanfare.v1.FanfareService.PublishPipeline:output_type -> fanfare.v1.PublishPipelineResponse
-	14, // 102: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
-	27, // 103: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
-	32, // 104: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
-	34, // 105: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
-	37, // 106: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
-	39, // 107: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
-	41, // 108: fanfare.v1.FanfareService.SealStream:output_type -> fanfare.v1.SealStreamResponse
-	45, // 109: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
-	47, // 110: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
-	49, // 111: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
-	51, // 112: fanfare.v1.FanfareService.Revoke:output_type -> fanfare.v1.RevokeResponse
-	53, // 113: fanfare.v1.FanfareService.GetPresence:output_type -> fanfare.v1.GetPresenceResponse
-	56, // 114: fanfare.v1.FanfareService.ReportPresence:output_type -> fanfare.v1.ReportPresenceResponse
-	99, // [99:115] is the sub-list for method output_type
-	83, // [83:99] is the sub-list for method input_type
-	83, // [83:83] is the sub-list for extension type_name
-	83, // [83:83] is the sub-list for extension extendee
-	0,  // [0:83] is the sub-list for field type_name
+	2,   // 0: fanfare.v1.Frame.position:type_name -> fanfare.v1.Position
+	60,  // 1: fanfare.v1.Frame.headers:type_name -> fanfare.v1.Frame.HeadersEntry
+	62,  // 2: fanfare.v1.Frame.created:type_name -> google.protobuf.Timestamp
+	61,  // 3: fanfare.v1.FrameInput.headers:type_name -> fanfare.v1.FrameInput.HeadersEntry
+	4,   // 4: fanfare.v1.PublishRequest.frame:type_name -> fanfare.v1.FrameInput
+	2,   // 5: fanfare.v1.PublishResponse.position:type_name -> fanfare.v1.Position
+	4,   // 6: fanfare.v1.PublishBatchRequest.frames:type_name -> fanfare.v1.FrameInput
+	6,   // 7: fanfare.v1.PublishBatchResponse.results:type_name -> fanfare.v1.PublishResponse
+	4,   // 8: fanfare.v1.PublishPipelineRequest.frame:type_name -> fanfare.v1.FrameInput
+	4,   // 9: fanfare.v1.PublishPipelineRequest.more_frames:type_name -> fanfare.v1.FrameInput
+	6,   // 10: fanfare.v1.PublishPipelineResponse.published:type_name -> fanfare.v1.PublishResponse
+	11,  // 11: fanfare.v1.PublishPipelineResponse.error:type_name -> fanfare.v1.Error
+	10,  // 12: fanfare.v1.PublishPipelineResponse.more_responses:type_name -> fanfare.v1.PublishPipelineResponse
+	0,   // 13: fanfare.v1.Error.reason:type_name -> fanfare.v1.ErrorReason
+	2,   // 14: fanfare.v1.Error.position:type_name -> fanfare.v1.Position
+	63,  // 15: fanfare.v1.Error.retry_in:type_name -> google.protobuf.Duration
+	2,   // 16: fanfare.v1.SubscribeRequest.after:type_name -> fanfare.v1.Position
+	13,  // 17: fanfare.v1.SubscribeRequest.join:type_name -> fanfare.v1.Member
+	3,   // 18: fanfare.v1.SubscribeResponse.frames:type_name -> fanfare.v1.Frame
+	15,  // 19: fanfare.v1.SubscribeResponse.subscribed:type_name -> fanfare.v1.Subscribed
+	16,  // 20: fanfare.v1.SubscribeResponse.caught_up:type_name -> fanfare.v1.CaughtUp
+	17,  // 21: fanfare.v1.SubscribeResponse.gap:type_name -> fanfare.v1.Gap
+	18,  // 22: fanfare.v1.SubscribeResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
+	19,  // 23: fanfare.v1.SubscribeResponse.status:type_name -> fanfare.v1.Status
+	20,  // 24: fanfare.v1.SubscribeResponse.closed:type_name -> fanfare.v1.Closed
+	21,  // 25: fanfare.v1.SubscribeResponse.reconnect:type_name -> fanfare.v1.Reconnect
+	2,   // 26: fanfare.v1.Subscribed.head:type_name -> fanfare.v1.Position
+	2,   // 27: fanfare.v1.Subscribed.resume_after:type_name -> fanfare.v1.Position
+	2,   // 28: fanfare.v1.CaughtUp.position:type_name -> fanfare.v1.Position
+	1,   // 29: fanfare.v1.Gap.reason:type_name -> fanfare.v1.GapReason
+	2,   // 30: fanfare.v1.Gap.requested:type_name -> fanfare.v1.Position
+	2,   // 31: fanfare.v1.Gap.head:type_name -> fanfare.v1.Position
+	2,   // 32: fanfare.v1.Gap.resume_after:type_name -> fanfare.v1.Position
+	2,   // 33: fanfare.v1.Heartbeat.position:type_name -> fanfare.v1.Position
+	2,   // 34: fanfare.v1.Closed.last:type_name -> fanfare.v1.Position
+	2,   // 35: fanfare.v1.Reconnect.resume_after:type_name -> fanfare.v1.Position
+	63,  // 36: fanfare.v1.Reconnect.retry_in:type_name -> google.protobuf.Duration
+	23,  // 37: fanfare.v1.SessionRequest.subscribe:type_name -> fanfare.v1.SessionSubscribe
+	24,  // 38: fanfare.v1.SessionRequest.unsubscribe:type_name -> fanfare.v1.SessionUnsubscribe
+	25,  // 39: fanfare.v1.SessionRequest.credit:type_name -> fanfare.v1.SessionCredit
+	26,  // 40: fanfare.v1.SessionRequest.authenticate:type_name -> fanfare.v1.SessionAuthenticate
+	12,  // 41: fanfare.v1.SessionSubscribe.request:type_name -> fanfare.v1.SubscribeRequest
+	3,   // 42: fanfare.v1.SessionResponse.frames:type_name -> fanfare.v1.Frame
+	15,  // 43: fanfare.v1.SessionResponse.subscribed:type_name -> fanfare.v1.Subscribed
+	16,  // 44: fanfare.v1.SessionResponse.caught_up:type_name -> fanfare.v1.CaughtUp
+	17,  // 45: fanfare.v1.SessionResponse.gap:type_name -> fanfare.v1.Gap
+	18,  // 46: fanfare.v1.SessionResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
+	19,  // 47: fanfare.v1.SessionResponse.status:type_name -> fanfare.v1.Status
+	20,  // 48: fanfare.v1.SessionResponse.closed:type_name -> fanfare.v1.Closed
+	21,  // 49: fanfare.v1.SessionResponse.reconnect:type_name -> fanfare.v1.Reconnect
+	28,  // 50: fanfare.v1.SessionResponse.unsubscribed:type_name -> fanfare.v1.Unsubscribed
+	30,  // 51: fanfare.v1.SessionResponse.ended:type_name -> fanfare.v1.Ended
+	29,  // 52: fanfare.v1.SessionResponse.authenticated:type_name -> fanfare.v1.Authenticated
+	62,  // 53: fanfare.v1.Authenticated.expires:type_name -> google.protobuf.Timestamp
+	11,  // 54: fanfare.v1.Ended.error:type_name -> fanfare.v1.Error
+	2,   // 55: fanfare.v1.ReadFramesRequest.after:type_name -> fanfare.v1.Position
+	3,   // 56: fanfare.v1.ReadFramesResponse.frames:type_name -> fanfare.v1.Frame
+	17,  // 57: fanfare.v1.ReadFramesResponse.gap:type_name -> fanfare.v1.Gap
+	2,   // 58: fanfare.v1.ReadFramesResponse.next:type_name -> fanfare.v1.Position
+	2,   // 59: fanfare.v1.ReadFramesResponse.head:type_name -> fanfare.v1.Position
+	35,  // 60: fanfare.v1.GetStreamResponse.stream:type_name -> fanfare.v1.Stream
+	2,   // 61: fanfare.v1.Stream.head:type_name -> fanfare.v1.Position
+	62,  // 62: fanfare.v1.Stream.created:type_name -> google.protobuf.Timestamp
+	62,  // 63: fanfare.v1.Stream.updated:type_name -> google.protobuf.Timestamp
+	35,  // 64: fanfare.v1.ListStreamsResponse.streams:type_name -> fanfare.v1.Stream
+	2,   // 65: fanfare.v1.CloseStreamResponse.last:type_name -> fanfare.v1.Position
+	2,   // 66: fanfare.v1.SealStreamResponse.last:type_name -> fanfare.v1.Position
+	63,  // 67: fanfare.v1.Policy.retention_age:type_name -> google.protobuf.Duration
+	63,  // 68: fanfare.v1.Policy.stream_retention:type_name -> google.protobuf.Duration
+	63,  // 69: fanfare.v1.Bounds.retention_age:type_name -> google.protobuf.Duration
+	63,  // 70: fanfare.v1.Bounds.stream_retention:type_name -> google.protobuf.Duration
+	42,  // 71: fanfare.v1.GetPolicyResponse.policy:type_name -> fanfare.v1.Policy
+	43,  // 72: fanfare.v1.GetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
+	42,  // 73: fanfare.v1.ListPoliciesResponse.policies:type_name -> fanfare.v1.Policy
+	43,  // 74: fanfare.v1.ListPoliciesResponse.built_in:type_name -> fanfare.v1.Bounds
+	42,  // 75: fanfare.v1.SetPolicyRequest.policy:type_name -> fanfare.v1.Policy
+	64,  // 76: fanfare.v1.SetPolicyRequest.update_mask:type_name -> google.protobuf.FieldMask
+	43,  // 77: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
+	63,  // 78: fanfare.v1.GetOutboxResponse.lag:type_name -> google.protobuf.Duration
+	52,  // 79: fanfare.v1.GetOutboxResponse.dead_letters:type_name -> fanfare.v1.DeadLetter
+	62,  // 80: fanfare.v1.DeadLetter.rejected:type_name -> google.protobuf.Timestamp
+	62,  // 81: fanfare.v1.RevokeResponse.until:type_name -> google.protobuf.Timestamp
+	13,  // 82: fanfare.v1.GetPresenceResponse.members:type_name -> fanfare.v1.Member
+	2,   // 83: fanfare.v1.GetPresenceResponse.position:type_name -> fanfare.v1.Position
+	58,  // 84: fanfare.v1.ReportPresenceRequest.changes:type_name -> fanfare.v1.PresenceChange
+	13,  // 85: fanfare.v1.PresenceChange.member:type_name -> fanfare.v1.Member
+	5,   // 86: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
+	7,   // 87: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
+	9,   // 88: fanfare.v1.FanfareService.PublishPipeline:input_type -> fanfare.v1.PublishPipelineRequest
+	12,  // 89: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
+	22,  // 90: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
+	31,  // 91: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
+	33,  // 92: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
+	36,  // 93: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
+	50,  // 94: fanfare.v1.FanfareService.GetOutbox:input_type -> fanfare.v1.GetOutboxRequest
+	38,  // 95: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
+	40,  // 96: fanfare.v1.FanfareService.SealStream:input_type -> fanfare.v1.SealStreamRequest
+	44,  // 97: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
+	46,  // 98: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
+	48,  // 99: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
+	53,  // 100: fanfare.v1.FanfareService.Revoke:input_type -> fanfare.v1.RevokeRequest
+	55,  // 101: fanfare.v1.FanfareService.GetPresence:input_type -> fanfare.v1.GetPresenceRequest
+	57,  // 102: fanfare.v1.FanfareService.ReportPresence:input_type -> fanfare.v1.ReportPresenceRequest
+	6,   // 103: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
+	8,   // 104: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
+	10,  // 105: fanfare.v1.FanfareService.PublishPipeline:output_type -> fanfare.v1.PublishPipelineResponse
+	14,  // 106: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
+	27,  // 107: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
+	32,  // 108: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
+	34,  // 109: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
+	37,  // 110: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
+	51,  // 111: fanfare.v1.FanfareService.GetOutbox:output_type -> fanfare.v1.GetOutboxResponse
+	39,  // 112: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
+	41,  // 113: fanfare.v1.FanfareService.SealStream:output_type -> fanfare.v1.SealStreamResponse
+	45,  // 114: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
+	47,  // 115: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
+	49,  // 116: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
+	54,  // 117: fanfare.v1.FanfareService.Revoke:output_type -> fanfare.v1.RevokeResponse
+	56,  // 118: fanfare.v1.FanfareService.GetPresence:output_type -> fanfare.v1.GetPresenceResponse
+	59,  // 119: fanfare.v1.FanfareService.ReportPresence:output_type -> fanfare.v1.ReportPresenceResponse
+	103, // [103:120] is the sub-list for method output_type
+	86,  // [86:103] is the sub-list for method input_type
+	86,  // [86:86] is the sub-list for extension type_name
+	86,  // [86:86] is the sub-list for extension extendee
+	0,   // [0:86] is the sub-list for field type_name
 }
 
 func init() { file_fanfare_v1_fanfare_proto_init() }
@@ -4792,7 +5009,7 @@ func file_fanfare_v1_fanfare_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fanfare_v1_fanfare_proto_rawDesc), len(file_fanfare_v1_fanfare_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   57,
+			NumMessages:   60,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

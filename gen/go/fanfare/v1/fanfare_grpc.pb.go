@@ -30,6 +30,7 @@ const (
 	FanfareService_ReadFrames_FullMethodName      = "/fanfare.v1.FanfareService/ReadFrames"
 	FanfareService_GetStream_FullMethodName       = "/fanfare.v1.FanfareService/GetStream"
 	FanfareService_ListStreams_FullMethodName     = "/fanfare.v1.FanfareService/ListStreams"
+	FanfareService_GetOutbox_FullMethodName       = "/fanfare.v1.FanfareService/GetOutbox"
 	FanfareService_CloseStream_FullMethodName     = "/fanfare.v1.FanfareService/CloseStream"
 	FanfareService_SealStream_FullMethodName      = "/fanfare.v1.FanfareService/SealStream"
 	FanfareService_GetPolicy_FullMethodName       = "/fanfare.v1.FanfareService/GetPolicy"
@@ -168,6 +169,10 @@ type FanfareServiceClient interface {
 	GetStream(ctx context.Context, in *GetStreamRequest, opts ...grpc.CallOption) (*GetStreamResponse, error)
 	// ListStreams returns one page of streams, sorted bytewise by channel and scope.
 	ListStreams(ctx context.Context, in *ListStreamsRequest, opts ...grpc.CallOption) (*ListStreamsResponse, error)
+	// GetOutbox describes the frames from the SQL functions send and send_row that are not
+	// yet published or could not be published. It requires the admin permission. The
+	// response is empty on the embedded store, which has no outbox.
+	GetOutbox(ctx context.Context, in *GetOutboxRequest, opts ...grpc.CallOption) (*GetOutboxResponse, error)
 	// CloseStream ends a stream. Subscribers receive the remaining frames and then Closed.
 	// The backlog is discarded, even if the stream is sealed, and the next publish reopens
 	// the stream with a new epoch.
@@ -333,6 +338,16 @@ func (c *fanfareServiceClient) ListStreams(ctx context.Context, in *ListStreamsR
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListStreamsResponse)
 	err := c.cc.Invoke(ctx, FanfareService_ListStreams_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *fanfareServiceClient) GetOutbox(ctx context.Context, in *GetOutboxRequest, opts ...grpc.CallOption) (*GetOutboxResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetOutboxResponse)
+	err := c.cc.Invoke(ctx, FanfareService_GetOutbox_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -547,6 +562,10 @@ type FanfareServiceServer interface {
 	GetStream(context.Context, *GetStreamRequest) (*GetStreamResponse, error)
 	// ListStreams returns one page of streams, sorted bytewise by channel and scope.
 	ListStreams(context.Context, *ListStreamsRequest) (*ListStreamsResponse, error)
+	// GetOutbox describes the frames from the SQL functions send and send_row that are not
+	// yet published or could not be published. It requires the admin permission. The
+	// response is empty on the embedded store, which has no outbox.
+	GetOutbox(context.Context, *GetOutboxRequest) (*GetOutboxResponse, error)
 	// CloseStream ends a stream. Subscribers receive the remaining frames and then Closed.
 	// The backlog is discarded, even if the stream is sealed, and the next publish reopens
 	// the stream with a new epoch.
@@ -646,6 +665,9 @@ func (UnimplementedFanfareServiceServer) GetStream(context.Context, *GetStreamRe
 }
 func (UnimplementedFanfareServiceServer) ListStreams(context.Context, *ListStreamsRequest) (*ListStreamsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListStreams not implemented")
+}
+func (UnimplementedFanfareServiceServer) GetOutbox(context.Context, *GetOutboxRequest) (*GetOutboxResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetOutbox not implemented")
 }
 func (UnimplementedFanfareServiceServer) CloseStream(context.Context, *CloseStreamRequest) (*CloseStreamResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CloseStream not implemented")
@@ -803,6 +825,24 @@ func _FanfareService_ListStreams_Handler(srv interface{}, ctx context.Context, d
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(FanfareServiceServer).ListStreams(ctx, req.(*ListStreamsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _FanfareService_GetOutbox_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetOutboxRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FanfareServiceServer).GetOutbox(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: FanfareService_GetOutbox_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FanfareServiceServer).GetOutbox(ctx, req.(*GetOutboxRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -977,6 +1017,10 @@ var FanfareService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListStreams",
 			Handler:    _FanfareService_ListStreams_Handler,
+		},
+		{
+			MethodName: "GetOutbox",
+			Handler:    _FanfareService_GetOutbox_Handler,
 		},
 		{
 			MethodName: "CloseStream",

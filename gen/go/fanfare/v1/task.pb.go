@@ -1506,7 +1506,9 @@ type ListTasksRequest struct {
 	// once it holds 1 MiB.
 	PageSize uint32 `protobuf:"varint,4,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// The next_page_token of the previous response.
-	PageToken     string `protobuf:"bytes,5,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	PageToken string `protobuf:"bytes,5,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// If true, only waiting and running tasks that have failed at least one attempt are listed.
+	Retrying      bool `protobuf:"varint,6,opt,name=retrying,proto3" json:"retrying,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1574,6 +1576,13 @@ func (x *ListTasksRequest) GetPageToken() string {
 		return x.PageToken
 	}
 	return ""
+}
+
+func (x *ListTasksRequest) GetRetrying() bool {
+	if x != nil {
+		return x.Retrying
+	}
+	return false
 }
 
 // ListTasksResponse is the response from ListTasks.
@@ -1771,8 +1780,10 @@ type GroupStats struct {
 	OldestWaitingId int64 `protobuf:"varint,8,opt,name=oldest_waiting_id,json=oldestWaitingId,proto3" json:"oldest_waiting_id,omitempty"`
 	// How long that task has been due.
 	OldestWaitingAge *durationpb.Duration `protobuf:"bytes,9,opt,name=oldest_waiting_age,json=oldestWaitingAge,proto3" json:"oldest_waiting_age,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The number of waiting and running tasks that have failed at least one attempt.
+	Retrying      uint64 `protobuf:"varint,10,opt,name=retrying,proto3" json:"retrying,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GroupStats) Reset() {
@@ -1866,6 +1877,13 @@ func (x *GroupStats) GetOldestWaitingAge() *durationpb.Duration {
 		return x.OldestWaitingAge
 	}
 	return nil
+}
+
+func (x *GroupStats) GetRetrying() uint64 {
+	if x != nil {
+		return x.Retrying
+	}
+	return 0
 }
 
 // RequeueTaskRequest is the request for RequeueTask.
@@ -2161,14 +2179,15 @@ const file_fanfare_v1_task_proto_rawDesc = "" +
 	"leaseToken\x12/\n" +
 	"\x05lease\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x05lease\"J\n" +
 	"\x12ExtendTaskResponse\x124\n" +
-	"\aexpires\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\aexpires\"\xab\x01\n" +
+	"\aexpires\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\aexpires\"\xc7\x01\n" +
 	"\x10ListTasksRequest\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12+\n" +
 	"\x05state\x18\x03 \x01(\x0e2\x15.fanfare.v1.TaskStateR\x05state\x12\x1b\n" +
 	"\tpage_size\x18\x04 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x05 \x01(\tR\tpageToken\"c\n" +
+	"page_token\x18\x05 \x01(\tR\tpageToken\x12\x1a\n" +
+	"\bretrying\x18\x06 \x01(\bR\bretrying\"c\n" +
 	"\x11ListTasksResponse\x12&\n" +
 	"\x05tasks\x18\x01 \x03(\v2\x10.fanfare.v1.TaskR\x05tasks\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"i\n" +
@@ -2179,7 +2198,7 @@ const file_fanfare_v1_task_proto_rawDesc = "" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\"l\n" +
 	"\x12ListGroupsResponse\x12.\n" +
 	"\x06groups\x18\x01 \x03(\v2\x16.fanfare.v1.GroupStatsR\x06groups\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb3\x02\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xcf\x02\n" +
 	"\n" +
 	"GroupStats\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
@@ -2190,7 +2209,9 @@ const file_fanfare_v1_task_proto_rawDesc = "" +
 	"\x04dead\x18\x06 \x01(\x04R\x04dead\x12\x1a\n" +
 	"\bcanceled\x18\a \x01(\x04R\bcanceled\x12*\n" +
 	"\x11oldest_waiting_id\x18\b \x01(\x03R\x0foldestWaitingId\x12G\n" +
-	"\x12oldest_waiting_age\x18\t \x01(\v2\x19.google.protobuf.DurationR\x10oldestWaitingAge\"-\n" +
+	"\x12oldest_waiting_age\x18\t \x01(\v2\x19.google.protobuf.DurationR\x10oldestWaitingAge\x12\x1a\n" +
+	"\bretrying\x18\n" +
+	" \x01(\x04R\bretrying\"-\n" +
 	"\x12RequeueTaskRequest\x12\x17\n" +
 	"\atask_id\x18\x01 \x01(\x03R\x06taskId\";\n" +
 	"\x13RequeueTaskResponse\x12$\n" +

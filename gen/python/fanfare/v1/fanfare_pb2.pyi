@@ -596,6 +596,36 @@ class SetPolicyResponse(_message.Message):
     effective: Bounds
     def __init__(self, effective: _Optional[_Union[Bounds, _Mapping]] = ...) -> None: ...
 
+class GetOutboxRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class GetOutboxResponse(_message.Message):
+    __slots__ = ("pending", "lag", "dead_letter_count", "dead_letters")
+    PENDING_FIELD_NUMBER: _ClassVar[int]
+    LAG_FIELD_NUMBER: _ClassVar[int]
+    DEAD_LETTER_COUNT_FIELD_NUMBER: _ClassVar[int]
+    DEAD_LETTERS_FIELD_NUMBER: _ClassVar[int]
+    pending: int
+    lag: _duration_pb2.Duration
+    dead_letter_count: int
+    dead_letters: _containers.RepeatedCompositeFieldContainer[DeadLetter]
+    def __init__(self, pending: _Optional[int] = ..., lag: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., dead_letter_count: _Optional[int] = ..., dead_letters: _Optional[_Iterable[_Union[DeadLetter, _Mapping]]] = ...) -> None: ...
+
+class DeadLetter(_message.Message):
+    __slots__ = ("id", "channel", "scope", "reason", "rejected")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    CHANNEL_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    REJECTED_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    channel: str
+    scope: str
+    reason: str
+    rejected: _timestamp_pb2.Timestamp
+    def __init__(self, id: _Optional[int] = ..., channel: _Optional[str] = ..., scope: _Optional[str] = ..., reason: _Optional[str] = ..., rejected: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+
 class RevokeRequest(_message.Message):
     __slots__ = ("subject",)
     SUBJECT_FIELD_NUMBER: _ClassVar[int]

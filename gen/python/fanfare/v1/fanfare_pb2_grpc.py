@@ -105,6 +105,11 @@ class FanfareServiceStub(object):
                 request_serializer=fanfare_dot_v1_dot_fanfare__pb2.ListStreamsRequest.SerializeToString,
                 response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.ListStreamsResponse.FromString,
                 _registered_method=True)
+        self.GetOutbox = channel.unary_unary(
+                '/fanfare.v1.FanfareService/GetOutbox',
+                request_serializer=fanfare_dot_v1_dot_fanfare__pb2.GetOutboxRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.GetOutboxResponse.FromString,
+                _registered_method=True)
         self.CloseStream = channel.unary_unary(
                 '/fanfare.v1.FanfareService/CloseStream',
                 request_serializer=fanfare_dot_v1_dot_fanfare__pb2.CloseStreamRequest.SerializeToString,
@@ -313,6 +318,15 @@ class FanfareServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetOutbox(self, request, context):
+        """GetOutbox describes the frames from the SQL functions send and send_row that are not
+        yet published or could not be published. It requires the admin permission. The
+        response is empty on the embedded store, which has no outbox.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CloseStream(self, request, context):
         """CloseStream ends a stream. Subscribers receive the remaining frames and then Closed.
         The backlog is discarded, even if the stream is sealed, and the next publish reopens
@@ -461,6 +475,11 @@ def add_FanfareServiceServicer_to_server(servicer, server):
                     servicer.ListStreams,
                     request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.ListStreamsRequest.FromString,
                     response_serializer=fanfare_dot_v1_dot_fanfare__pb2.ListStreamsResponse.SerializeToString,
+            ),
+            'GetOutbox': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetOutbox,
+                    request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.GetOutboxRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_fanfare__pb2.GetOutboxResponse.SerializeToString,
             ),
             'CloseStream': grpc.unary_unary_rpc_method_handler(
                     servicer.CloseStream,
@@ -750,6 +769,33 @@ class FanfareService(object):
             '/fanfare.v1.FanfareService/ListStreams',
             fanfare_dot_v1_dot_fanfare__pb2.ListStreamsRequest.SerializeToString,
             fanfare_dot_v1_dot_fanfare__pb2.ListStreamsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetOutbox(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/fanfare.v1.FanfareService/GetOutbox',
+            fanfare_dot_v1_dot_fanfare__pb2.GetOutboxRequest.SerializeToString,
+            fanfare_dot_v1_dot_fanfare__pb2.GetOutboxResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -244,18 +244,20 @@ class ExtendTaskResponse(_message.Message):
     def __init__(self, expires: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class ListTasksRequest(_message.Message):
-    __slots__ = ("channel", "group", "state", "page_size", "page_token")
+    __slots__ = ("channel", "group", "state", "page_size", "page_token", "retrying")
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    RETRYING_FIELD_NUMBER: _ClassVar[int]
     channel: str
     group: str
     state: TaskState
     page_size: int
     page_token: str
-    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., state: _Optional[_Union[TaskState, str]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+    retrying: bool
+    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., state: _Optional[_Union[TaskState, str]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., retrying: bool = ...) -> None: ...
 
 class ListTasksResponse(_message.Message):
     __slots__ = ("tasks", "next_page_token")
@@ -284,7 +286,7 @@ class ListGroupsResponse(_message.Message):
     def __init__(self, groups: _Optional[_Iterable[_Union[GroupStats, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class GroupStats(_message.Message):
-    __slots__ = ("channel", "group", "waiting", "running", "completed", "dead", "canceled", "oldest_waiting_id", "oldest_waiting_age")
+    __slots__ = ("channel", "group", "waiting", "running", "completed", "dead", "canceled", "oldest_waiting_id", "oldest_waiting_age", "retrying")
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
@@ -294,6 +296,7 @@ class GroupStats(_message.Message):
     CANCELED_FIELD_NUMBER: _ClassVar[int]
     OLDEST_WAITING_ID_FIELD_NUMBER: _ClassVar[int]
     OLDEST_WAITING_AGE_FIELD_NUMBER: _ClassVar[int]
+    RETRYING_FIELD_NUMBER: _ClassVar[int]
     channel: str
     group: str
     waiting: int
@@ -303,7 +306,8 @@ class GroupStats(_message.Message):
     canceled: int
     oldest_waiting_id: int
     oldest_waiting_age: _duration_pb2.Duration
-    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., waiting: _Optional[int] = ..., running: _Optional[int] = ..., completed: _Optional[int] = ..., dead: _Optional[int] = ..., canceled: _Optional[int] = ..., oldest_waiting_id: _Optional[int] = ..., oldest_waiting_age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    retrying: int
+    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., waiting: _Optional[int] = ..., running: _Optional[int] = ..., completed: _Optional[int] = ..., dead: _Optional[int] = ..., canceled: _Optional[int] = ..., oldest_waiting_id: _Optional[int] = ..., oldest_waiting_age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., retrying: _Optional[int] = ...) -> None: ...
 
 class RequeueTaskRequest(_message.Message):
     __slots__ = ("task_id",)

@@ -267,6 +267,30 @@ func TestTasks_ListsAndRequeuesDeadTasks(t *testing.T) {
 	page.Wait("the oldest waiting task", fmt.Sprintf("%s.includes('task %d')", cellText("receipts", "Oldest waiting"), id))
 }
 
+func TestTasks_ShowsRetryingTasks(t *testing.T) {
+	t.Parallel()
+	s := serve(t, memoryStore)
+	s.addFailedTask("email", "receipts", "order 4711", "mailbox full", 5)
+	page := s.openConsole(browsertest.Start(t), "#/tasks")
+	page.Wait("the count of retrying tasks", cellText("receipts", "Retrying")+" === '1'")
+	for _, text := range []string{"1 of 5 attempts", "mailbox full"} {
+		page.Wait(text, hasText("[aria-labelledby=retrying-title]", text))
+	}
+}
+
+func TestConsole_ShowsFramesFromSQL(t *testing.T) {
+	t.Parallel()
+	url := pgtest.NewDatabase(t)
+	s := serve(t, url)
+	page := s.openConsole(browsertest.Start(t), "#/health")
+	page.Wait("an empty outbox", hasText("main", "No dead letters"))
+	pgtest.Exec(t, pgtest.Dial(t, url), `create table t (s text);
+		create trigger t after insert on t for each row execute function fanfare.send_row('c', 's');
+		insert into t values ('a'), ('b'), (repeat('x', 300))`)
+	page.Wait("the published frames", statValue("Published frames")+" === '2'")
+	page.Wait("the dead letter", hasText("[aria-labelledby=outbox-title]", "the limit is 255"))
+}
+
 func TestTail_BuffersWhilePaused(t *testing.T) {
 	t.Parallel()
 	s := serve(t, memoryStore)

@@ -64,8 +64,14 @@ func (s *server) publish(frame clientlib.FrameInput) {
 // addDeadTask enqueues a task, fails its only attempt and returns its ID.
 func (s *server) addDeadTask(channel, group, payload, message string) int64 {
 	s.t.Helper()
+	return s.addFailedTask(channel, group, payload, message, 1)
+}
+
+// addFailedTask enqueues a task, fails its first attempt and returns its ID.
+func (s *server) addFailedTask(channel, group, payload, message string, maxAttempts uint32) int64 {
+	s.t.Helper()
 	ctx := s.t.Context()
-	enqueued, err := s.tasks.Enqueue(ctx, &fanfarev1.EnqueueRequest{Channel: channel, Group: group, Payload: []byte(payload), MaxAttempts: 1})
+	enqueued, err := s.tasks.Enqueue(ctx, &fanfarev1.EnqueueRequest{Channel: channel, Group: group, Payload: []byte(payload), MaxAttempts: maxAttempts})
 	require.NoError(s.t, err)
 	id := enqueued.GetTaskId()
 	claimed, err := s.tasks.ClaimTask(ctx, &fanfarev1.ClaimTaskRequest{TaskId: id})

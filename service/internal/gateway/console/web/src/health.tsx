@@ -1,7 +1,8 @@
-import { health, serverNow, connectionError } from './replica';
+import { health, publishedFrames, serverNow, connectionError } from './replica';
 import { formatBytes, formatCount, formatDate, formatDuration } from './format';
 import { Stat, Notice } from './components';
 import type { Health } from './protocol';
+import { OutboxPanel } from './outbox';
 import { Overview } from './overview';
 import { Text } from './text';
 
@@ -145,6 +146,7 @@ export function HealthView() {
         </ul>
       </section>
       <Overview />
+      {h.channel.kind !== 'in-process' && <OutboxPanel />}
       <section class="panel" aria-labelledby="stats-title">
         <h2 id="stats-title">Statistics</h2>
         <dl class="stats replica-stats">
@@ -152,7 +154,7 @@ export function HealthView() {
           <Stat name="Streams in memory">{formatCount(h.hub.streams)}</Stat>
           <Stat name="Frame cache">{formatBytes(h.hub.tail_bytes)}</Stat>
           <Stat name="Replay buffers">{formatBytes(h.hub.page_bytes)}</Stat>
-          <Stat name="Published frames">{formatCount(h.published)}</Stat>
+          <Stat name="Published frames">{formatCount(publishedFrames(h))}</Stat>
           <Stat name="Received for fan-out">{formatCount(h.hub.frames)}</Stat>
           <Stat name="Ephemeral frames">{formatCount(h.hub.ephemeral)}</Stat>
           <Stat name="Started">{formatDate(h.started)}</Stat>
@@ -162,10 +164,12 @@ export function HealthView() {
         <details class="about">
           <summary>About these numbers</summary>
           <p>
-            Stream positions and backlog sizes come from the database; all other numbers cover only this replica since
-            it started. The console refreshes every 2 seconds while visible. Tables show rates averaged over 10 seconds,
-            and charts show one point per refresh. Per-stream rates exclude ephemeral frames. <i>Lag</i> is the number
-            of durable frames not yet sent to a stream’s slowest subscriber.
+            Stream positions, backlog sizes and the outbox come from the database. With a LISTEN connection,{' '}
+            <i>Published</i> covers all replicas and SQL, and also counts closes and seals. All other numbers cover only
+            this replica since it started. Each browser counts as a subscriber, but an edge counts as one per stream.
+            The console refreshes every 2 seconds while visible. Tables show rates averaged over 10 seconds, and charts
+            show one point per refresh. Per-stream rates exclude ephemeral frames. <i>Lag</i> is the number of durable
+            frames not yet sent to a stream’s slowest subscriber.
           </p>
         </details>
       </section>

@@ -21,7 +21,12 @@ export function Overview({ compact }: { compact?: boolean }) {
   return (
     <section class={`overview ${compact ? 'compact' : ''}`} aria-label="This replica">
       <dl class="tiles">
-        <Tile label="Published" value={formatRate(published.rate())} unit="/s" hint="through this replica" />
+        <Tile
+          label="Published"
+          value={formatRate(published.rate())}
+          unit="/s"
+          hint={status?.channel.kind === 'postgresql' ? 'by all replicas and SQL' : 'through this replica'}
+        />
         <Tile label="Live" value={formatRate(receivedFrames.rate())} unit="/s" hint="frames received for fan-out" />
         <Tile label="Subscribers" value={status ? abbreviate(status.hub.subscribers) : '–'} hint="on this replica" />
         <Tile label="Streams" value={status ? abbreviate(status.hub.streams) : '–'} hint="in memory" />

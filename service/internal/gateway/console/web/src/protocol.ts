@@ -33,7 +33,13 @@ export interface Health {
   draining: boolean;
   warnings: { reason: string; message: string }[];
   /** How the server learns of new frames (such as LISTEN). Unrelated to the channel of a stream. */
-  channel: { kind: string; listening: boolean; since: string };
+  channel: {
+    kind: string;
+    listening: boolean;
+    since: string;
+    /** The frames, closes and seals of all replicas and SQL. Absent without a LISTEN connection. */
+    announcements?: number;
+  };
   store: { available: boolean; since: string };
   /** Statistics of the server component that delivers frames to subscribers. */
   hub: {

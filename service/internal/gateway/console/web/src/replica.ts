@@ -11,12 +11,17 @@ export const connectionError = signal('');
 /** How far the server's clock is ahead of this machine's, in milliseconds. */
 export const clockOffset = signal(0);
 
-/** Frames published through this replica. */
+/** The history of publishedFrames. */
 export const published = new Counter();
 /** Frames that this replica received for fan-out to its subscribers. */
 export const receivedFrames = new Counter();
 /** Recent subscriber counts. `at` is a `performance.now()` timestamp. */
 export const subscribers: { at: number; value: number }[] = [];
+
+/** Frames published by any means. In polling mode, a replica knows only of those published through itself. */
+export function publishedFrames(h: Health): number {
+  return h.channel.announcements ?? h.published;
+}
 
 export function serverNow(): number {
   return Date.now() + clockOffset.value;
@@ -40,7 +45,7 @@ export function watchReplica(): () => void {
         published.readings.length = receivedFrames.readings.length = subscribers.length = 0;
       }
       const now = performance.now();
-      published.record(BigInt(latest.published), now);
+      published.record(BigInt(publishedFrames(latest)), now);
       receivedFrames.record(BigInt(latest.hub.frames), now);
       subscribers.push({ at: now, value: latest.hub.subscribers });
       while (subscribers[0] && subscribers[0].at < now - chartWindow) {

@@ -1,18 +1,19 @@
-// The view of task groups and dead tasks (tasks that failed and will not be retried).
+// The view of task groups, retrying tasks and dead tasks (tasks that failed and will not be retried).
 import type { ComponentChildren } from 'preact';
 import { useState } from 'preact/hooks';
-import { errorMessage, get, post, token, tokenPrompt } from './api';
+import { errorMessage, post, token, tokenPrompt } from './api';
 import { Command, Notice, Pagination } from './components';
 import { formatAgo, formatCount, formatDuration, pluralize } from './format';
 import { formatPreview } from './payload';
-import { usePoll } from './poll';
 import { connectionError, serverNow } from './replica';
 import { link, route } from './route';
+import { useSlowQuery } from './slow-query';
 import { StreamText, Text } from './text';
 
 const states = [
   ['waiting', 'Waiting'],
   ['running', 'Running'],
+  ['retrying', 'Retrying'], // also counted as waiting or running
   ['completed', 'Completed'],
   ['dead', 'Dead'],
   ['canceled', 'Canceled'],
@@ -33,19 +34,14 @@ interface Task {
   /** The payload, if it is UTF-8. Otherwise payload_base64 is set. */
   payload?: string;
   payload_base64?: string;
+  state: string;
   attempt: number;
+  max_attempts: number;
+  due: string;
   last_error: string;
   finished: string;
 }
 
-/**
- * The minimum time between refreshes, in milliseconds. It is longer than in other views, because the server counts the
- * stored tasks for each request.
- */
-const minRefreshInterval = 5000;
-/** The delay before a refresh, as a multiple of the last request's duration, so that slow queries run less often. */
-const refreshDelayFactor = 50;
-const maxRefreshInterval = 120_000;
 const pageSize = 25;
 
 export function TasksView() {
@@ -60,6 +56,11 @@ export function TasksView() {
       setRequeueResult({ kind: 'bad', message: `Could not requeue task ${taskId}: ${errorMessage(err)}` });
     }
   };
+  const groupLabel = group !== '' && (
+    <small>
+      in <StreamText channel={channel} scope={group} />
+    </small>
+  );
   return (
     <>
       <section class="panel" aria-labelledby="groups-title">
@@ -74,16 +75,30 @@ export function TasksView() {
           }
         </PagedList>
       </section>
+      <section class="panel" aria-labelledby="retrying-title">
+        <h2 id="retrying-title">Retrying tasks {groupLabel}</h2>
+        <PagedList<{ tasks: Task[] }>
+          key={`${token.value}\0${channel}\0${group}`}
+          path="v1/tasks"
+          query={{ channel, group, retrying: 'true' }}
+          refreshKey={requeueResult}
+        >
+          {({ tasks }) =>
+            tasks.length > 0 ? (
+              <ul class="dead-tasks">
+                {tasks.map((task) => (
+                  <FailedTask key={task.id} task={task} summary={retrySummary(task)} />
+                ))}
+              </ul>
+            ) : (
+              <p class="empty">No retrying tasks.</p>
+            )
+          }
+        </PagedList>
+      </section>
       <section class="panel" aria-labelledby="dead-title">
         <div class="panel-head">
-          <h2 id="dead-title">
-            Dead tasks{' '}
-            {group !== '' && (
-              <small>
-                in <StreamText channel={channel} scope={group} />
-              </small>
-            )}
-          </h2>
+          <h2 id="dead-title">Dead tasks {groupLabel}</h2>
           {(channel !== '' || group !== '') && (
             <a class="button small" href={link('tasks')}>
               Show all groups
@@ -128,25 +143,10 @@ function PagedList<T>(props: {
 }) {
   type Page = T & { next_page_token: string };
   const [pageTokens, setPageTokens] = useState<string[]>([]);
-  const [page, setPage] = useState<Page>();
-  const [error, setError] = useState('');
-  const pageToken = pageTokens.at(-1);
-  /** Fetches the page and returns the delay before the next refresh, in milliseconds. */
-  const load = async (signal: AbortSignal) => {
-    const start = performance.now();
-    try {
-      setPage(await get<Page>(props.path, { ...props.query, page_size: pageSize, page_token: pageToken }, signal));
-      setError('');
-    } catch (err) {
-      if (!signal.aborted) {
-        setError(errorMessage(err));
-      }
-    }
-    return Math.min(refreshDelayFactor * (performance.now() - start), maxRefreshInterval);
-  };
-  usePoll(load, [pageToken, props.refreshKey], minRefreshInterval);
+  const query = { ...props.query, page_size: pageSize, page_token: pageTokens.at(-1) };
+  const { data: page, error, clear } = useSlowQuery<Page>(props.path, query, [query.page_token, props.refreshKey]);
   const changePage = (tokens: string[]) => {
-    setPage(undefined);
+    clear();
     setPageTokens(tokens);
   };
 
@@ -186,12 +186,15 @@ function GroupTable({ groups }: { groups: GroupStats[] }) {
         {groups.map(({ channel, group, oldest_waiting_id, oldest_waiting_age = '0s', ...counts }) => (
           <tr key={`${channel}\0${group}`}>
             <th scope="row">
-              <a href={link('tasks', { channel, group })} title="Show this group's dead tasks">
+              <a href={link('tasks', { channel, group })} title="Show this group's retrying and dead tasks">
                 <StreamText channel={channel} scope={group} />
               </a>
             </th>
             {states.map(([state, label]) => (
-              <td class={`number ${state === 'dead' && counts.dead !== '0' ? 'task-error' : ''}`} data-label={label}>
+              <td
+                class={`number ${(state === 'dead' || state === 'retrying') && counts[state] !== '0' ? 'task-error' : ''}`}
+                data-label={label}
+              >
                 {formatCount(BigInt(counts[state]))}
               </td>
             ))}
@@ -214,6 +217,26 @@ function DeadTask({ task, onRequeue }: { task: Task; onRequeue: (id: string) => 
     await onRequeue(task.id);
     setBusy(false);
   };
+  const summary = `Failed ${formatAgo(task.finished, serverNow())} after ${pluralize(task.attempt, 'attempt')}`;
+  return (
+    <FailedTask task={task} summary={summary}>
+      <button type="button" class="small" aria-label={`Requeue task ${task.id}`} disabled={busy} onClick={requeue}>
+        Requeue
+      </button>
+    </FailedTask>
+  );
+}
+
+function retrySummary(task: Task): string {
+  if (task.state === 'TASK_STATE_RUNNING') {
+    return `Failed ${task.attempt - 1} of ${task.max_attempts} attempts; running again`;
+  }
+  const wait = Date.parse(task.due) - serverNow();
+  const next = wait > 0 ? `next attempt in ${formatDuration(wait)}` : 'waiting for a worker';
+  return `Failed ${task.attempt} of ${task.max_attempts} attempts; ${next}`;
+}
+
+function FailedTask({ task, summary, children }: { task: Task; summary: string; children?: ComponentChildren }) {
   // The preview needs only the start of the payload.
   const preview = formatPreview(
     task.payload_base64 === undefined
@@ -225,13 +248,9 @@ function DeadTask({ task, onRequeue }: { task: Task; onRequeue: (id: string) => 
       <div class="panel-head">
         <div>
           <b>Task {task.id}</b> in <StreamText channel={task.channel} scope={task.group} />
-          <small>
-            Failed {formatAgo(task.finished, serverNow())} after {pluralize(task.attempt, 'attempt')}
-          </small>
+          <small>{summary}</small>
         </div>
-        <button type="button" class="small" aria-label={`Requeue task ${task.id}`} disabled={busy} onClick={requeue}>
-          Requeue
-        </button>
+        {children}
       </div>
       <pre class="task-error">
         <Text value={task.last_error || 'No error message'} unescapedChars={'\n\t'} />

@@ -1,0 +1,62 @@
+// The outbox, in which frames from fanfare.send wait to be published, and its dead letters.
+import { token } from './api';
+import { Command, Notice, Stat } from './components';
+import { formatAgo, formatCount, formatDuration } from './format';
+import { connectionError, serverNow } from './replica';
+import { useSlowQuery } from './slow-query';
+import { StreamText, Text } from './text';
+
+interface Outbox {
+  pending: string;
+  /** A duration in seconds, such as "1.5s". */
+  lag?: string;
+  dead_letter_count: string;
+  dead_letters: { id: string; channel: string; scope: string; reason: string; rejected: string }[];
+}
+
+export function OutboxPanel() {
+  const { data, error } = useSlowQuery<Outbox>('v1/outbox', {}, [token.value]);
+  const newest = data?.dead_letters[0];
+  return (
+    <section class="panel" aria-labelledby="outbox-title">
+      <h2 id="outbox-title">Outbox</h2>
+      {error !== '' && connectionError.value === '' && (
+        <p class="empty">
+          Could not read the outbox: <Text value={error} />
+        </p>
+      )}
+      {data && error === '' && (
+        <>
+          <dl class="stats replica-stats">
+            <Stat name="Pending frames">{formatCount(BigInt(data.pending))}</Stat>
+            <Stat name="Oldest pending">
+              {data.pending === '0' ? '–' : formatDuration(parseFloat(data.lag ?? '0') * 1000)}
+            </Stat>
+            <Stat name="Dead letters">{formatCount(BigInt(data.dead_letter_count))}</Stat>
+          </dl>
+          {newest ? (
+            <>
+              <Notice kind="warn">These frames could not be published. The newest come first.</Notice>
+              <ul class="dead-tasks">
+                {data.dead_letters.map((letter) => (
+                  <li key={letter.id}>
+                    <div>
+                      <b>Dead letter {letter.id}</b> in <StreamText channel={letter.channel} scope={letter.scope} />{' '}
+                      <small>Rejected {formatAgo(letter.rejected, serverNow())}</small>
+                    </div>
+                    <pre class="task-error">
+                      <Text value={letter.reason} />
+                    </pre>
+                  </li>
+                ))}
+              </ul>
+              <Command label="Fix the cause, then resend in SQL:" text={`select fanfare.resend(${newest.id});`} />
+            </>
+          ) : (
+            <p class="empty">No dead letters.</p>
+          )}
+        </>
+      )}
+    </section>
+  );
+}
