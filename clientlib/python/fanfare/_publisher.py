@@ -49,7 +49,13 @@ class PublisherBase(abc.ABC):
             raise self._failure
 
     def _enqueue(self, frame: FrameInput) -> Future[Published]:
-        request, idempotent = publish_request(frame)
+        try:
+            request, idempotent = publish_request(frame)
+        except Exception as error:
+            with self._lock:
+                self._raise_if_failed()
+                self._failure = error  # the frames already queued are still sent
+            raise
         queued = _QueuedFrame(request.frame, request.ByteSize(), idempotent, Future())
         queued.result.set_running_or_notify_cancel()  # a queued frame cannot be canceled
         with self._lock:
@@ -66,8 +72,9 @@ class PublisherBase(abc.ABC):
         """Returns the frames at the front of the queue that can be sent together.
 
         A batch is not atomic. A sealing frame therefore waits for the results of earlier frames,
-        and a conditional frame ends its batch. Frames with and without idempotency keys go in
-        separate batches, because a frame without a key makes its batch unsafe to retry.
+        and a frame that can conflict (it has an expectation or the caller's own key) ends its
+        batch. Frames with and without idempotency keys go in separate batches, because a frame
+        without a key makes its batch unsafe to retry.
         """
         with self._lock:
             if not self._queue:
@@ -81,7 +88,8 @@ class PublisherBase(abc.ABC):
                     break
                 frames.append(queued.frame)
                 size += queued.size
-                if queued.frame.HasField("expected_sequence"):
+                has_own_key = queued.idempotent and not queued.frame.generated_key
+                if has_own_key or queued.frame.HasField("expected_sequence"):
                     break
             return Batch(frames, size, idempotent)
 

@@ -485,8 +485,9 @@ class Publisher(PublisherBase):
     client's publishers share PublishPipeline calls, and an idle publisher holds no resources.
 
     The publisher stops at the first frame that fails, and never seals an incomplete stream.
-    Later frames fail with ABORTED. However, after `KeyConflict` or a database failure, later
-    frames of the same batch may have been stored, as their futures report.
+    Later frames fail with ABORTED. However, after a database failure or `StreamSealed`, later
+    frames of the same batch may have been stored, as their futures report. A frame with an
+    expectation or your own idempotency key ends its batch.
 
     Call `flush`, or leave a ``with`` block, before closing the client.
     """
@@ -499,7 +500,8 @@ class Publisher(PublisherBase):
         """Queues a frame. Calls `flush` first if 10,000 frames or 16 MiB are unacknowledged.
 
         The future may be ignored, because `flush` and later calls raise the error that
-        stopped the publisher. The future's callbacks must not block.
+        stopped the publisher. The future's callbacks must not block. A frame that fails
+        client-side validation raises its error at once, and also stops the publisher.
         """
         if self._is_full():
             self.flush()

@@ -66,7 +66,7 @@ class RetryTest(unittest.IsolatedAsyncioTestCase):
             ("", "ok down unknown", "abc", "ok UNKNOWN UNKNOWN ABORTED"),
             (None, "ok down ok", "abc", "ok UNAVAILABLE ok ABORTED"),
             (None, "ok down cut", "abc", "ok UNAVAILABLE UNKNOWN ABORTED"),
-            (None, "ok conflict ok", "abc", "ok ALREADY_EXISTS ok ABORTED"),
+            ("k", "ok conflict", "a b", "ok ALREADY_EXISTS ABORTED ABORTED"),
         ):
             with self.subTest(key=key, script=script):
                 service = ScriptedService(script)
@@ -113,6 +113,20 @@ class PublisherTest(unittest.TestCase):
             page = client.read_frames("rejected")
             self.assertEqual([frame.payload.decode() for frame in page.frames], list("aéc"))
             self.assertFalse(page.sealed)
+
+    def test_stops_at_a_frame_that_the_client_rejects(self) -> None:
+        cases: list[dict[str, Any]] = [{"payload": "\ud83d"}, {"payload": 5}, {"expected_sequence": -1}]
+        for index, fields in enumerate(cases):
+            with self.subTest(fields=fields), Client(self.server.target) as client:
+                channel, publisher = f"invalid{index}", client.publisher()
+                publisher.publish(FrameInput(channel, payload="a"))
+                with self.assertRaises((InvalidField, TypeError, ValueError)) as raised:
+                    publisher.publish(FrameInput(channel, **fields))
+                error_type = type(raised.exception)
+                self.assertRaises(error_type, publisher.publish, FrameInput(channel, seal=True))
+                self.assertRaises(error_type, publisher.flush)
+                page = client.read_frames(channel)
+                self.assertEqual(([frame.payload for frame in page.frames], page.sealed), ([b"a"], False))
 
     def test_invalid_frame_does_not_affect_other_publishers(self) -> None:
         async def run() -> None:

@@ -26,8 +26,9 @@ interface QueuedFrame {
  * in the meantime form the next batch.
  *
  * The publisher stops at the first frame that fails, and never seals an incomplete stream.
- * After `KEY_CONFLICT` or a database failure, later frames of the same batch may have been
- * stored, as their promises report.
+ * After a database failure or `STREAM_SEALED`, later frames of the same batch may have been
+ * stored, as their promises report. A frame with an expectation or your own idempotency key
+ * ends its batch.
  *
  * Use separate publishers for streams that should fail independently. A client's publishers
  * share PublishPipeline calls, and an idle publisher holds no resources.
@@ -109,9 +110,10 @@ export class Publisher {
 
   /**
    * Returns the frames at the front of the queue that can be sent together. A batch is not
-   * atomic. A sealing frame therefore waits for the results of earlier frames, and a
-   * conditional frame ends its batch. Frames with and without idempotency keys go in separate
-   * batches, because a frame without a key makes its batch unsafe to retry.
+   * atomic. A sealing frame therefore waits for the results of earlier frames, and a frame
+   * that can conflict (it has an expectation or the caller's own key) ends its batch. Frames
+   * with and without idempotency keys go in separate batches, because a frame without a key
+   * makes its batch unsafe to retry.
    */
   #nextBatch(): QueuedFrame[] {
     const batch: QueuedFrame[] = [];
@@ -123,7 +125,8 @@ export class Publisher {
         break;
       }
       batch.push(frame);
-      if (frame.wire.expectedSequence !== undefined) {
+      const hasOwnKey = frame.wire.idempotencyKey !== '' && !frame.wire.generatedKey;
+      if (hasOwnKey || frame.wire.expectedSequence !== undefined) {
         break;
       }
     }

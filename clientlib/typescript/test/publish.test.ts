@@ -267,7 +267,7 @@ for (const [idempotencyKey, script, requests, results] of [
   ['', 'ok down unknown', 'abc', 'ok UNKNOWN UNKNOWN ABORTED'],
   [undefined, 'ok down ok', 'abc', 'ok UNAVAILABLE ok ABORTED'],
   [undefined, 'ok down cut', 'abc', 'ok UNAVAILABLE UNKNOWN ABORTED'],
-  [undefined, 'ok conflict ok', 'abc', 'ok ALREADY_EXISTS ok ABORTED'],
+  ['k', 'ok conflict', 'a b', 'ok ALREADY_EXISTS ABORTED ABORTED'],
 ] as const) {
   test(`a publisher's retries keep the order: ${script}, ${idempotencyKey === '' ? 'without' : 'with'} keys`, async (t) => {
     const { client, seen } = await servePipeline(t, `ok ${script}`);
