@@ -102,9 +102,9 @@ func (p *Policy) Validate() error {
 	if p.Channel == RevocationChannel && !p.Prefix {
 		return p.validateForRevocations()
 	}
-	channel := p.Channel
-	if others := p.Without(FieldFeedBacklog); !p.Prefix && !others.HasBounds() {
-		channel = strings.TrimPrefix(channel, PresencePrefix)
+	channel, isPresence := strings.CutPrefix(p.Channel, PresencePrefix)
+	if others := p.Without(FieldFeedBacklog); isPresence && (p.Prefix || others.HasBounds()) {
+		return &LimitError{"channel", "of presence changes accepts only feed_backlog, and only as an exact channel"}
 	}
 	if channel != "" || !p.Prefix {
 		if err := (StreamName{Channel: channel}).ValidateUnreserved(); err != nil {

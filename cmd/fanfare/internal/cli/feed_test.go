@@ -21,6 +21,10 @@ func TestFeed(t *testing.T) {
 	}
 
 	require.Regexp(t, `feed-backlog +10 +10 +channel`, s.mustRun("policy set c --feed-backlog 10"))
+	require.Regexp(t, `feed-backlog +10 +10 +channel`, s.mustRun("policy set fanfare.presence.c --feed-backlog 10"))
+	s.mustRun("policy remove fanfare.presence.c")
+	s.run("policy set fanfare.presence.c --backlog 1").expect(exitUsage, "accepts only feed_backlog")
+	s.run("policy set c/* --feed-backlog 10").expect(exitOK, "not a wildcard")
 	position := strings.TrimSpace(s.mustRun("publish c a --data 1"))
 	s.mustRun("seal c a")
 	s.mustRun("publish c * --data 2")

@@ -378,6 +378,9 @@ deleted soon afterward, and raising a limit does not restore them.`,
 			if err != nil {
 				return err
 			}
+			if strings.HasSuffix(target.channel, "*") {
+				fmt.Fprintln(p.stderr, `warning: "*" is not a wildcard; --prefix selects several channels, but each feed must be enabled separately`)
+			}
 			return p.updatePolicy(cmd.Context(), &o, policy, mask...)
 		}),
 	}
@@ -456,7 +459,7 @@ type limitSources struct{ backlog, retentionAge, streamRetention limitSource }
 
 // sources finds the policy that supplies each of t's effective limits.
 func (s policySet) sources(t policyTarget) limitSources {
-	if t.channel == backlog.RevocationChannel { // it has built-in limits of its own and inherits nothing
+	if backlog.IsReserved(t.channel) { // it has built-in limits of its own and inherits nothing
 		if s.policy(t).RetentionAge == nil {
 			return limitSources{}
 		}
@@ -573,7 +576,12 @@ func parseDuration(text string) (time.Duration, error) {
 	return d + min(remainder, backlog.MaxPolicyAge), nil
 }
 
-func formatBacklog(n uint64) string { return strconv.FormatUint(n, 10) }
+func formatBacklog(n uint64) string {
+	if n == backlog.MaxPositionValue {
+		return "unlimited"
+	}
+	return strconv.FormatUint(n, 10)
+}
 
 // formatDuration is the inverse of parseDuration. It omits trailing zero units: "7d",
 // "36h", "1h30m".
