@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 
@@ -82,7 +83,8 @@ func TestWatchPresence_BreakEndsSubscription(t *testing.T) {
 		server, stop := new(fakeServer), make(chan struct{})
 		client := server.client(t)
 		go func() {
-			for range client.WatchPresence(t.Context(), clienttest.Stream("s")) {
+			for _, err := range client.WatchPresence(t.Context(), clienttest.Stream("s")) {
+				assert.NoError(t, err)
 				<-stop
 				break
 			}

@@ -1,6 +1,7 @@
 package pgbacklog
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -212,7 +213,7 @@ func openStore(t *testing.T) *testStore {
 // background cleanup does not run during a test.
 func openStoreOn(t testing.TB, cfg Config, tune ...func(*committerConfig)) *testStore {
 	t.Helper()
-	cfg.Logger = discardLogger
+	cfg.Logger = cmp.Or(cfg.Logger, discardLogger)
 	cfg.JanitorInterval = 1000 * time.Hour
 	setDefault(&cfg.PresenceLease, 1000*time.Hour)
 	cfg.ConnectTimeout = testenv.Timeout

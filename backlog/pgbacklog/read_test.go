@@ -207,19 +207,17 @@ func TestLoad_PlanIsLinear(t *testing.T) {
 		fmt.Fprintf(&plan, "%s\n", rows.RawValues()[0])
 	}
 	require.NoError(t, rows.Err())
-	rowsVisited := 0
-	for _, m := range regexp.MustCompile(`rows=(\d+)(?:\.\d+)? loops=(\d+)`).FindAllStringSubmatch(plan.String(), -1) {
-		n, _ := strconv.Atoi(m[1])
-		loops, _ := strconv.Atoi(m[2])
+	rowsVisited, loops := 0, 0
+	for _, m := range regexp.MustCompile(`rows=(\d+)(?:\.\d+)? loops=(\d+)|Rows Removed by .*: (\d+)`).FindAllStringSubmatch(plan.String(), -1) {
+		if m[2] != "" { // removed rows are also counted per loop, of the node above them
+			loops, _ = strconv.Atoi(m[2])
+		}
+		n, _ := strconv.Atoi(m[1] + m[3])
 		rowsVisited += n * loops
-	}
-	for _, m := range regexp.MustCompile(`Rows Removed by .*: (\d+)`).FindAllStringSubmatch(plan.String(), -1) {
-		n, _ := strconv.Atoi(m[1])
-		rowsVisited += n * streams // EXPLAIN reports this count per loop; assume one loop per stream
 	}
 	limit := 20 * streams * (1 + frames)
 	require.GreaterOrEqual(t, rowsVisited, streams*frames)
-	require.LessOrEqual(t, rowsVisited, limit)
+	require.LessOrEqual(t, rowsVisited, limit, plan.String())
 }
 
 // Reads must reuse a cached generic plan, because planning a read costs more than executing

@@ -419,9 +419,9 @@ func TestTaskNotifications(t *testing.T) {
 
 func TestEnqueue_SurvivesFailedNotification(t *testing.T) {
 	t.Parallel()
-	s := openStore(t)
 	var logs testenv.Logs
-	s.logger, s.notifyChannel = logs.Logger(), strings.Repeat("x", maxIdentifierBytes) // too long for pg_notify once "_tasks" is appended
+	s := openStoreOn(t, Config{URL: newMigratedDatabase(t), Logger: logs.Logger()})
+	s.notifyChannel = strings.Repeat("x", maxIdentifierBytes) // too long for pg_notify once "_tasks" is appended
 	id := s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
 	testenv.Eventually(t, "the warning", func() bool { return strings.Contains(logs.String(), "task notification") })
 	require.Equal(t, id, s.claimOne(t).ID)

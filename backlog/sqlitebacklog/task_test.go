@@ -34,7 +34,7 @@ func TestTasks_QueryPlans(t *testing.T) {
 		nextDueTaskSQL: "tasks_due", taskByKeySQL: "tasks_unique_key", listGroupTasksSQL: "tasks_state", sweepTasksSQL: "tasks_finished",
 	} {
 		// The arguments are dummy values for the statements' parameters.
-		rows, err := s.reader.QueryContext(t.Context(), "explain query plan "+statement, 1, 1, 1, 1)
+		rows, err := s.reader.QueryContext(t.Context(), "explain query plan "+statement, 1, 1, 1, 1, 1)
 		require.NoError(t, err)
 		var plan, step string
 		for rows.Next() {

@@ -51,7 +51,7 @@ func TestHelp_EveryCommandHasValidExamples(t *testing.T) {
 		examples := regexp.MustCompile(`(?m)^  .*?fanfare ([^#|<>)\n]*)`).FindAllStringSubmatch(c.Example, -1)
 		require.NotEmpty(t, examples, c.CommandPath())
 		for _, example := range examples {
-			cmd, args, err := root.Find(strings.Fields(example[1]))
+			cmd, args, err := newRoot().Find(strings.Fields(example[1])) // a command keeps its flag values
 			require.NoError(t, err, example[0])
 			require.NoError(t, cmd.ParseFlags(args), example[0])
 			require.NoError(t, cmd.ValidateArgs(cmd.Flags().Args()), example[0])

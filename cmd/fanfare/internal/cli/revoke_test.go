@@ -162,7 +162,9 @@ func TestRevoke_WorkerResumesWithNewToken(t *testing.T) {
 	awaitMetrics(t, s.url(), "fanfare_revoked_subjects 1", "fanfare_task_workers 0")
 	runTask()
 	cancel()
-	<-done
+	if err := <-done; err != nil {
+		require.ErrorIs(t, err, context.Canceled)
+	}
 }
 
 func TestEdge_NeedsEdgePermission(t *testing.T) {
