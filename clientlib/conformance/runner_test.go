@@ -8,6 +8,7 @@ import (
 	"context"
 	"encoding/base64"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -49,6 +50,7 @@ type runner struct {
 	scopes                 map[string]string // by subscription ID
 	closed                 map[string]bool   // scopes that were closed after their newest frame
 	disconnected           map[string]bool   // by subscription ID; while true, repeated "interrupted" events are ignored
+	sender                 string            // the subject of the agent's tokens
 	lastCommandID          int
 	lastPosition           string // the position in the "last" or "head" field of the latest call step's result
 
@@ -221,6 +223,7 @@ func (r *runner) sendPipelined(p publishStep) (wait func()) {
 
 // reissueTokens gives the agent a newly issued token every 100 ms, until stop is called.
 func (r *runner) reissueTokens() (stop func()) {
+	r.sender = r.channel
 	issue := func() {
 		r.agent.send(message{"op": "tokens", "tokens": []string{signToken(r.t, r.channel, time.Hour)}})
 	}
@@ -312,6 +315,11 @@ func (r *runner) recordPublishResult(p publishStep, response message) {
 		return
 	}
 	require.Equal(r.t, p.Ephemeral, position == "", response)
+	if r.sender != "" {
+		headers := map[string]string{"fanfare.sender": r.sender}
+		maps.Copy(headers, p.Headers)
+		p.Headers = headers
+	}
 	r.addPublishedFrame(p.Scope, frameRecord{position, p.Payload, p.ContentType, p.EventType, p.Headers, p.Ephemeral})
 }
 
