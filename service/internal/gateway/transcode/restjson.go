@@ -138,9 +138,12 @@ func copyMessage(dst, src protoreflect.Message) {
 				dst.Mutable(to).Map().Set(key, element)
 			}
 		case from.IsList():
-			// The REST API has only lists of messages.
 			for j := range value.List().Len() {
-				copyMessage(dst.Mutable(to).List().AppendMutable().Message(), value.List().Get(j).Message())
+				if list := dst.Mutable(to).List(); from.Message() == nil {
+					list.Append(value.List().Get(j))
+				} else {
+					copyMessage(list.AppendMutable().Message(), value.List().Get(j).Message())
+				}
 			}
 		case from.Message() != nil && to.Message() != nil:
 			copyMessage(dst.Mutable(to).Message(), value.Message())

@@ -28,6 +28,9 @@ func populate(message protoreflect.Message) proto.Message {
 		switch field := fields.Get(i); {
 		case field.IsMap():
 			message.Mutable(field).Map().Set(field.MapKey().Default().MapKey(), field.MapValue().Default())
+		case field.IsList() && field.Message() == nil:
+			list := message.Mutable(field).List()
+			list.Append(list.NewElement())
 		case field.IsList():
 			populate(message.Mutable(field).List().AppendMutable().Message())
 		case field.Message() != nil:
