@@ -161,7 +161,7 @@ func signToken(t *testing.T, subject string, lifetime time.Duration) string {
 		"sub":     subject,
 		"iat":     time.Now().Unix(),
 		"exp":     time.Now().Add(lifetime).Unix(),
-		"fanfare": map[string]any{"subscribe": allStreams, "publish": allStreams, "admin": true},
+		"fanfare": map[string]any{"subscribe": allStreams, "publish": allStreams, "seal": allStreams, "admin": true},
 	}).SignedString([]byte(jwtSecret))
 	require.NoError(t, err)
 	return token
