@@ -41,8 +41,12 @@ llm-stream: build # Run examples/llm-stream, which streams generated text from P
 clean: ## Remove binaries and downloaded tools
 	rm -rf bin .tools examples/java/target
 
+# SQLite is C translated to Go. It keeps its data outside the Go heap, where the race detector
+# checks nothing, so instrumenting it only makes the tests several times slower.
+UNINSTRUMENTED := modernc.org/sqlite/lib modernc.org/libc/... modernc.org/memory
+RACE_FLAGS := $(if $(filter -race,$(TESTFLAGS)),$(foreach p,$(UNINSTRUMENTED),-gcflags=$(p)=-race=false))
 # Most tests wait on I/O, so use more parallelism than the number of CPU cores.
-GO_TEST := go test -parallel 8 $(TESTFLAGS)
+GO_TEST := go test -parallel 8 $(RACE_FLAGS) $(TESTFLAGS)
 WITH_POSTGRES := deploy/postgres.sh env
 E2E_PACKAGES = $(sort $(dir $(shell grep -rlE --include='*_test.go' --exclude-dir=.tools --exclude-dir=node_modules '^//go:build.*e2e' .)))
 TIME ?= 10m
