@@ -158,6 +158,16 @@ $(FANFARE_TEST_MIGRATION_TOOLS)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(MIGRATION_NPM)
 	deploy/venv.sh '$(@D)' --no-compile $(MIGRATION_PYPI)
 
+# The test frameworks in docs/guides/testing.md, and gevent. The directory name is a checksum of the versions.
+FRAMEWORKS_NPM := vitest@4.1.12
+FRAMEWORKS_PYPI := pytest==9.2.0 psycopg==3.3.10 psycopg-binary==3.3.10 gevent==26.9.0 grpcio==1.86.1 protobuf==7.37.1
+export FANFARE_TEST_FRAMEWORKS := $(TOOLS)/frameworks-$(firstword $(shell echo $(FRAMEWORKS_NPM) $(FRAMEWORKS_PYPI) | cksum))
+COMPAT_TOOLS += $(FANFARE_TEST_FRAMEWORKS)/installed
+
+$(FANFARE_TEST_FRAMEWORKS)/installed:
+	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(FRAMEWORKS_NPM)
+	deploy/venv.sh '$(@D)' --no-compile $(FRAMEWORKS_PYPI)
+
 DEPLOY_TOOLS = $(HELM) $(COMPOSE) $(GORELEASER) $(call prebuilt,caddy,caddy) $(call prebuilt,openssl,openssl)
 HELM := $(call prebuilt,kubernetes-helm,helm)
 COMPOSE := $(call prebuilt,docker-compose,docker-compose)

@@ -130,6 +130,47 @@ func TestSend_ArgumentsAndPrivileges(t *testing.T) {
 	require.Zero(t, fx.stats())
 }
 
+func TestPendingFrames_ListsOnlyOwnSends(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	app := dialAsApp(t, fx.testStore)
+	fx.execute(t, "grant execute on function fanfare.send, fanfare.send_change, fanfare.pending_frames to "+app.Config().User+`;
+		create trigger send after insert on orders for each row execute function fanfare.send_row('orders', 'id', 'state');
+		select fanfare.set_policy('c', feed_backlog => 10)`)
+	pending := func() []string {
+		return pgtest.Query[[]string](t, app, `select array(select concat_ws('|', channel, scope, convert_from(payload, 'UTF8'),
+			content_type, event_type, headers, seal) from fanfare.pending_frames())`)
+	}
+	fx.send(app, "other", "committed")
+	fx.send(fx.begin("read committed"), "open", "uncommitted")
+	require.Empty(t, pending())
+
+	pgtest.Exec(t, app, `begin;
+		savepoint released; select fanfare.send('c', 's', '1', 'text/plain', 'e', '{"a": "b"}'); release released;
+		savepoint undone; select fanfare.send('c', 's', 'undone'); rollback to undone;
+		insert into orders values (7, 'paid');
+		select fanfare.send('c', 's', '2', seal => true)`)
+	want := []string{
+		`c|s|1|text/plain|e|{"a": "b"}|f`,
+		`orders|7|{"op": "insert", "table": "orders", "old": null, "new": {"state": "paid"}}|application/json||{}|f`,
+		"c|s|2|||{}|t",
+	}
+	require.Equal(t, want, pending())
+
+	// A row from a restored dump may have the ID of a current transaction.
+	fx.execute(t, `insert into fanfare.outbox (xid, created, by_pointer, channel, scope, content_type, event_type, payload)
+		values ($1::text::xid8, now() - interval '1 hour', false, 'c', 'restored', '', '', '')`,
+		pgtest.Query[string](t, app, "select pg_current_xact_id()::text"))
+	require.Equal(t, want, pending())
+
+	// The seal publishes the committed frame, and queues a copy of it for the feed.
+	pgtest.Exec(t, app, "select fanfare.seal_stream('c', 'other')")
+	require.Equal(t, want, pending())
+
+	pgtest.Exec(t, app, "rollback")
+	require.Empty(t, pending())
+}
+
 func TestSend_NotifiesOnlyAnIdleSequencer(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))

@@ -293,6 +293,7 @@ func TestSQL_RequiresPrivileges(t *testing.T) {
 		"select fanfare.publish_ephemeral('a', '', 'x')", "select fanfare._announce(array['D'], 1)", "select fanfare._announce_parts('D', 1, 1)", "select fanfare._close('a', 'b', null, null)",
 		"select fanfare._publish('lane', null, '{a}', '{b}', '{x}', '{t}', '{e}', null)",
 		"select fanfare._publish_one('lane', null, 'a', '', '', '', '', null)", "select * from fanfare.announcement_config",
+		"select fanfare.pending_frames()",
 	} {
 		_, err := appConn.Exec(t.Context(), sql)
 		requireCode(t, err, codeInsufficientPrivilege)

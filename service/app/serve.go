@@ -70,6 +70,9 @@ type ServeConfig struct {
 	OnReady func(Addresses)
 }
 
+// DefaultMaxSubscriptions is the usual value of Service.MaxSubscriptions in a [ServeConfig].
+const DefaultMaxSubscriptions = 100_000
+
 // ErrOpenSQLite wraps errors from opening the embedded store.
 var ErrOpenSQLite = errors.New("cannot open SQLite store")
 

@@ -23,7 +23,7 @@ const (
 	testOnly     = "./backlog/backlogtest ./backlog/pgbacklog/pgtest ./backlog/pgbacklog/sqltest ./service/servicetest/... "
 	// assembly holds the packages that build on package service.
 	assembly    = "./service/internal/replica ./service/internal/gateway/... ./service/internal/metrics ./service/internal/tracing " + entryPoints
-	entryPoints = "./service/app ./service/failover "
+	entryPoints = "./service/app ./service/failover ./service/fanfaretest "
 )
 
 var importBans = []struct {
@@ -56,6 +56,7 @@ var importBans = []struct {
 	{
 		reason:    "only commands and applications start a server",
 		packages:  "./service/...",
+		except:    "./service/fanfaretest",
 		forbidden: entryPoints,
 	},
 	{
@@ -112,13 +113,13 @@ var importBans = []struct {
 	{
 		reason:    "libraries expose statistics, and only service/internal/metrics exports them to Prometheus",
 		packages:  "./backlog/... ./listener ./service/... ./clientlib/...",
-		except:    "./service/internal/metrics ./service/app",
+		except:    "./service/internal/metrics ./service/app ./service/fanfaretest",
 		forbidden: "github.com/prometheus/...",
 	},
 	{
 		reason:    "libraries use the OpenTelemetry API, and only the binary links exporters",
 		packages:  "./backlog/... ./listener ./service/... ./clientlib/...",
-		except:    "./service/app",
+		except:    "./service/app ./service/fanfaretest",
 		forbidden: "go.opentelemetry.io/otel/exporters/...",
 	},
 	{
@@ -138,8 +139,13 @@ var importBans = []struct {
 		packages:  "./service/servicetest/testenv",
 		forbidden: "./...",
 	},
+	{
+		reason:    "applications import fanfaretest, so it must not link this project's test libraries",
+		packages:  "./service/fanfaretest",
+		forbidden: "github.com/stretchr/... github.com/chromedp/... go.uber.org/goleak/...",
+	},
 	{reason: "libraries must not import commands", packages: "./...", except: "./cmd/...", forbidden: "./cmd/..."},
-	{reason: "product code must not import test helpers", packages: "./...", except: testOnly, forbidden: testOnly},
+	{reason: "product code must not import test helpers", packages: "./...", except: testOnly, forbidden: testOnly + "./service/fanfaretest"},
 }
 
 func matchesAny(patterns, pkg string) bool {

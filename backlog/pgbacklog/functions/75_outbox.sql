@@ -161,6 +161,21 @@ begin
   v_ignored := _send(channel collate "C", scope, payload, content_type, event_type, headers, p_seal => seal);
 end $$;
 
+-- Returns the frames that the caller's transaction has sent, in order, for use in the tests of
+-- applications. outbox.xid is the top-level transaction, so savepoints need no special handling.
+--
+-- Reserved channels are left out, because a close or seal queues feed copies of other
+-- transactions' frames. The test of "created" leaves out rows from a restored dump, whose
+-- transaction IDs can be used again.
+create or replace function pending_frames()
+returns table (channel text, scope text, payload bytea, content_type text, event_type text, headers jsonb, seal boolean)
+language sql stable security definer set search_path from current as $$
+  select o.channel, o.scope, o.payload, o.content_type, o.event_type, coalesce(o.headers, '{}'), o.seal
+    from outbox o
+   where o.xid = pg_current_xact_id_if_assigned() and o.created >= now() and not starts_with(o.channel, 'fanfare.')
+   order by o.id
+$$;
+
 -- Moves a dead letter (a frame that could not be published) to the end of the outbox.
 -- Error: 22023 if it does not exist.
 create or replace function resend(dead_letter_id bigint) returns void

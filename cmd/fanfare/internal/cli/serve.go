@@ -45,7 +45,6 @@ type serveOptions struct {
 }
 
 const (
-	defaultMaxSubscriptions = 100_000
 	// maxSubscriptionLimit is the largest value that --max-subscriptions accepts.
 	// It is well above the capacity of one machine.
 	maxSubscriptionLimit = 10_000_000
@@ -127,7 +126,7 @@ func (o *serveOptions) addFlags(cmd *cobra.Command) {
 	f.IntVar(&o.maxFrameBytes, "max-frame-bytes", 0, "maximum payload size in bytes; if set, the value is saved in the database (default: the saved value, initially 1 MiB)")
 	f.DurationVar(&o.pollInterval, "poll-interval", 0, "poll for new frames at this interval instead of using LISTEN (PostgreSQL only)")
 	f.DurationVar(&o.maxCallAge, "max-call-age", 0, "maximum lifetime of a streaming RPC (unrelated to frame retention); each RPC ends after 90-100% of this time, and its client can reconnect and resume (default: no limit)")
-	f.IntVar(&o.maxSubscriptions, "max-subscriptions", defaultMaxSubscriptions, "maximum open streaming RPCs on this server; each subscription in a Session RPC also counts toward the limit")
+	f.IntVar(&o.maxSubscriptions, "max-subscriptions", app.DefaultMaxSubscriptions, "maximum open streaming RPCs on this server; each subscription in a Session RPC also counts toward the limit")
 	f.IntVar(&o.quota.Calls, "quota-calls", app.DefaultQuotaCalls, "maximum concurrent calls, other than subscriptions, per user (JWT subject), unless the user's token allows more")
 	f.IntVar(&o.quota.PublishRate, "quota-publish-rate", app.DefaultQuotaPublishRate, "`BYTES` per second that each user (JWT subject) may publish and enqueue, unless the user's token allows more")
 	f.DurationVar(&o.taskPollInterval, "task-poll-interval", app.DefaultTaskPollInterval, "how often to poll the store for due tasks, unless the worker sets its own interval")
@@ -322,7 +321,8 @@ func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.
 	return cfg
 }
 
-// banner returns the startup message. Scripts and tests wait for its last line.
+// banner returns the startup message. Scripts and tests wait for its last line, and
+// docs/guides/testing.md promises the format of the "console on" and "serving on" lines.
 func (o *serveOptions) banner(addresses app.Addresses) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "data in %s\n", o.location())
