@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import os
 import random
 import threading
 import time
@@ -89,6 +91,18 @@ def suppress_non_connection_errors() -> Iterator[None]:
             raise
 
 
+@functools.cache
+def _prepare_for_forks() -> None:
+    """Makes the first later fork create a channel, which never connects and is never closed.
+
+    When the last channel closes, grpc shuts down on a background thread. A process that is
+    forked during that shutdown inherits a held lock, and hangs when it creates a channel.
+    Creating a channel waits for a shutdown in progress, and keeping it prevents another.
+    """
+    if hasattr(os, "register_at_fork"):  # Windows cannot fork
+        os.register_at_fork(before=functools.cache(lambda: grpc.insecure_channel("127.0.0.1:1")))
+
+
 class ClientClosed(ValueError):
     """The client was used after it was closed."""
 
@@ -112,12 +126,30 @@ class Targets(Generic[Connection]):
         if not self._targets:
             raise ValueError("a client needs at least one target, as in Client('127.0.0.1:7420')")
         self._connect = connect
+        self._pid: Optional[int] = None  # the process that first used the client
         self._lock = threading.Lock()  # guards the fields below
         self._connections: dict[tuple[int, int], Connection] = {}
         self._groups: list[weakref.WeakSet[object]] = [weakref.WeakSet()]
         self._closed = False
         self._current = random.randrange(len(self._targets))
         self._avoid_until = [float("-inf")] * len(self._targets)
+
+    def is_inherited(self) -> bool:
+        """Reports whether the client was used before this process was forked."""
+        return self._pid is not None and self._pid != os.getpid()
+
+    def check_process(self) -> None:
+        """Binds the client to this process, or raises if it is bound to another.
+
+        A fork copies the client's sockets and locks but not its threads, so a call in the child
+        could hang or disturb the parent's connection. Call this before taking a lock or waiting.
+        """
+        if self._pid is None:
+            self._pid = os.getpid()
+        elif self.is_inherited():
+            raise RuntimeError(
+                f"the client was used in process {self._pid} before a fork; create a new client in the child process"
+            )
 
     def join(self, subscription: object) -> int:
         """Adds a subscription to the first group that has room, and returns the group."""
@@ -161,6 +193,7 @@ class Targets(Generic[Connection]):
                 index = min(range(len(self._targets)), key=lambda i: max(now, self._avoid_until[i]))
             if (index, group) not in self._connections:
                 self._connections[index, group] = self._connect(self._targets[index])
+                _prepare_for_forks()
             return index, self._connections[index, group]
 
     def fail_over(self, index: int, affinity: bool = False) -> None:
@@ -211,6 +244,7 @@ class ClientBase(Generic[Connection]):
         self._token_cache = TokenCache()
 
     def _new_auth_state(self) -> AuthState:
+        self._targets.check_process()  # every call, subscription and worker starts here
         return AuthState(self._has_token)
 
     def _uses_publish_affinity(self, request: object) -> bool:
@@ -279,6 +313,7 @@ class SubscriptionBase(Generic[Connection]):
 
         If the buffer is empty and the subscription has failed, raises the error once.
         """
+        self._targets.check_process()
         while self._buffer:
             event, self._position = self._buffer.popleft()
             if event is not None:

@@ -84,10 +84,10 @@ class WorkerBase(abc.ABC):
         self._handler_timeout = handler_timeout or math.inf
         self._stop_timeout = stop_timeout
         self._release_timeout = client._attempt_timeout
+        self._auth = client._new_auth_state()
         self._targets = client._targets
         self._connection_group = client._targets.join(self)
         self._target_index = 0
-        self._auth = client._new_auth_state()
         self._backoff = Backoff(*client._backoff)
         self._leases: set[Lease] = set()
         # The leases whose handlers are still running. A canceled handler counts toward

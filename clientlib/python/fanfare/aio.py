@@ -301,6 +301,8 @@ class Client(ClientBase[_Connection]):
 
     async def close(self) -> None:
         """Closes all subscriptions, workers and connections. See `fanfare.Client.close`."""
+        if self._targets.is_inherited():
+            return
         self._closed = True
         for consumer in list(self._consumers):
             consumer.close()

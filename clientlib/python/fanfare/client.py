@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import importlib
 import inspect
 import queue
+import sys
 import threading
 import time
 import weakref
@@ -75,8 +77,28 @@ def _keep_reconnecting(connection: _Connection) -> Iterator[None]:
             call.cancel()
 
 
+def _gevent_is_active() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+_IMPORTED_UNDER_GEVENT = _gevent_is_active()
+
+
+def _adapt_to_gevent() -> None:
+    """Makes grpc yield to other greenlets if gevent has replaced threads. Otherwise calls would stall."""
+    if not _gevent_is_active():
+        return
+    if not _IMPORTED_UNDER_GEVENT:  # the client's locks and queues would block the whole process
+        raise RuntimeError("fanfare was imported before gevent's monkey patching; call gevent.monkey.patch_all() first")
+    importlib.import_module("grpc.experimental.gevent").init_gevent()
+
+
 class Client(ClientBase[_Connection]):
-    """A client for one Fanfare deployment. It is thread-safe; create it after any fork.
+    """A client for one Fanfare deployment. It is thread-safe.
+
+    The client connects on first use, and then belongs to that process. In a process that is
+    forked later, its methods raise RuntimeError, except that `close` does nothing.
 
     Args:
         targets: One or more gRPC targets, "host:port" or "unix:///path". Calls use one
@@ -117,6 +139,7 @@ class Client(ClientBase[_Connection]):
         all_options = (*options, *CHANNEL_OPTIONS)
 
         def connect(target: str) -> _Connection:
+            _adapt_to_gevent()
             if credentials is None:
                 channel = grpc.insecure_channel(target, all_options)
             else:
@@ -408,6 +431,8 @@ class Client(ClientBase[_Connection]):
 
         A publish in flight raises `OutcomeUnknown` if its frame may have been published.
         """
+        if self._targets.is_inherited():
+            return
         with self._lock:
             self._closing.set()
             consumers = list(self._consumers)
@@ -503,12 +528,14 @@ class Publisher(PublisherBase):
         stopped the publisher. The future's callbacks must not block. A frame that fails
         client-side validation raises its error at once, and also stops the publisher.
         """
+        self._client._targets.check_process()
         if self._is_full():
             self.flush()
         return self._enqueue(frame)
 
     def flush(self) -> None:
         """Waits for the frames queued so far. Raises the error that stopped the publisher."""
+        self._client._targets.check_process()
         if self._last_future is not None:
             self._last_future.exception()  # waits without raising
         self._raise_if_failed()
@@ -791,6 +818,7 @@ class Worker(WorkerBase):
 
     def wait(self) -> None:
         """Blocks until the worker exits. Raises `FanfareError` after a permanent error."""
+        self._targets.check_process()
         # On Windows, Ctrl-C does not interrupt a wait that has no timeout.
         while not self._exited.wait(1.0):
             pass

@@ -127,14 +127,14 @@ class ExampleTest(unittest.TestCase):
         self.addCleanup(self.server.close)
 
     def start_example(self, *arguments: str) -> subprocess.Popen[str]:
+        # If a shell runs the tests in the background, SIGINT is ignored and the child inherits
+        # that setting. A handler is reset to the default instead, so a test can interrupt the child.
+        self.addCleanup(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.default_int_handler))
         process = subprocess.Popen(
             [sys.executable, str(PACKAGE_DIR / "example.py"), *arguments],
             env={**os.environ, "FANFARE_SERVER": self.server.target},
             stdout=subprocess.PIPE,
             text=True,
-            # If a shell runs the tests in the background, SIGINT is ignored and the child inherits
-            # that setting. Restore the default, so that a test can interrupt the child.
-            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
         )
         self.addCleanup(process.stdout.close)  # type: ignore[union-attr]
         self.addCleanup(process.wait)
