@@ -1,6 +1,7 @@
 package presence
 
 import (
+	"errors"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -25,6 +26,8 @@ func Resolve(caller *auth.Identity, stream backlog.StreamName, requested backlog
 	switch {
 	case backlog.IsReserved(Source(stream).Channel):
 		return requested, &backlog.LimitError{Field: "join", Message: "is not allowed on a reserved stream"}
+	case caller.QuotaOwner().ID == "" && requested.Name == "":
+		return requested, &backlog.LimitError{Field: "member", Message: "is required to join without a token"}
 	case caller.QuotaOwner().ID == "":
 	case caller.Subject == "":
 		return requested, &backlog.LimitError{Field: "join", Message: `requires a token with a "sub" claim`}
@@ -32,6 +35,9 @@ func Resolve(caller *auth.Identity, stream backlog.StreamName, requested backlog
 		return requested, &backlog.LimitError{Field: "member", Message: "must be empty or the token's subject"}
 	default:
 		requested.Name = caller.Subject
+		if invalid, ok := errors.AsType[*backlog.LimitError](requested.Validate()); ok && invalid.Field == "member" {
+			return requested, &backlog.LimitError{Field: "join", Message: `uses the token's "sub" claim as the member's name, but it ` + invalid.Message}
+		}
 	}
 	return requested, requested.Validate()
 }

@@ -153,6 +153,9 @@ func (c *connection) explainError(ctx context.Context, err error) error {
 	reason := errorReason(st)
 	if clientErr, ok := errors.AsType[*clientlib.Error](err); ok {
 		reason = clientErr.Reason
+		if flag := joinFlags[clientErr.Field]; flag != "" {
+			return fmt.Errorf("%s %s", strings.Replace(st.Message(), clientErr.Field, flag, 1), formatCode(st.Code(), reason))
+		}
 	}
 	switch {
 	case st.Code() == codes.Unavailable && reason == "" && c.progress.responseLost():

@@ -24,6 +24,9 @@ type joinOptions struct {
 	member  clientlib.Member
 }
 
+// joinFlags maps the fields of SubscribeRequest.join to their flags.
+var joinFlags = map[string]string{"join.name": "--member", "join.info": "--info"}
+
 func (o *joinOptions) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
 	f.BoolVar(&o.enabled, "join", false, "be a member of the stream until the command exits")

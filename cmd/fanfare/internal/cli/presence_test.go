@@ -27,6 +27,7 @@ func TestPresence(t *testing.T) {
 	require.Equal(t, "joined\tann\taway\\nleft\\tbo\njoined\tbo\t\nleft\tann\t\nupdated\tbo\tbusy\n", text.stop().expect(exitOK).stdout)
 
 	s.run("presence c s --join").expect(exitUsage, "require --watch")
-	s.run("presence c s --watch --join").expect(exitFailed, "INVALID_FIELD")
+	s.run("presence c s --watch --join").expect(exitFailed, "--member is required")
+	s.run("subscribe c s --join").expect(exitFailed, "--member is required")
 	s.withServer(socketAddress(t)).run("presence c s --watch").expect(exitFailed)
 }
