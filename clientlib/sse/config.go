@@ -30,6 +30,10 @@ type Config struct {
 	// *[Rejection] to deny the request permanently. Any other error is logged, and the
 	// client is told to reconnect later.
 	//
+	// With per_stream=true, streams may contain repeats and omits invalid streams; it is never
+	// empty. After a 403, Authorize is called for each stream alone and then for all that were
+	// allowed. Only the last call's grant is used, so take resources in [Grant.Begin].
+	//
 	// Authorize is called concurrently, should honor the request's context, and must not
 	// retain the slice. If Authorize is nil, all requests are allowed.
 	Authorize func(r *http.Request, streams []clientlib.Stream) (Grant, error)

@@ -43,13 +43,15 @@ type conn struct {
 	http2   bool
 	wakeup  chan struct{}
 	cursors []*cursor
-	// memberships has one element per join that has started.
+	// memberships has one element per requested stream, which is nil unless it is joined.
 	memberships []Membership
+	// errorEvents holds the fanfare.error events that have not been written yet.
+	errorEvents []byte
 	// id is the current event ID, with one element per requested stream.
 	id        []streamProgress
 	lastWrite time.Time
-	// heartbeat is the encoded heartbeat event, or nil if heartbeats are only comments.
-	heartbeat     []byte
+	// retry is the reconnect delay that was sent at the start of the response.
+	retry         time.Duration
 	lastHeartbeat time.Time
 	timer         *time.Timer
 	// rotation determines which cursor the collect method reads first. It advances on every
@@ -70,11 +72,14 @@ type conn struct {
 func (h *Handler) newConn(w http.ResponseWriter, r *http.Request, req streamRequest, g Grant) *conn {
 	id := make([]streamProgress, len(req.starts))
 	for i, s := range req.starts {
-		id[i] = streamProgress{s.position, s.kind == afterSeal}
+		if req.perStream && s.kind == afterSeal { // every stream gets a final event
+			req.starts[i] = startAfter(s.position)
+		}
+		id[i] = streamProgress{s.position, req.starts[i].kind == afterSeal}
 	}
 	return &conn{
 		handler: h, request: req, grant: g, writer: w, control: http.NewResponseController(w),
-		http2: r.ProtoMajor > 1, wakeup: make(chan struct{}, 1), id: id,
+		http2: r.ProtoMajor > 1, wakeup: make(chan struct{}, 1), id: id, memberships: make([]Membership, len(id)),
 	}
 }
 
@@ -93,8 +98,11 @@ func (c *conn) serve(ctx context.Context) {
 	c.timer = time.AfterFunc(c.handler.config.Heartbeat, c.wake)
 	defer c.timer.Stop()
 	defer context.AfterFunc(ctx, c.wake)()
-	defer c.closeCursors()
-	defer c.leave()
+	defer func() {
+		for i := range c.request.streams {
+			c.detach(i)
+		}
+	}()
 	if c.grant.Watch != nil {
 		defer c.grant.Watch(c.revoke)()
 	}
@@ -109,10 +117,7 @@ func (c *conn) serve(ctx context.Context) {
 // begin waits until all streams are subscribed and starts the response. If it returns
 // false, the response is complete.
 func (c *conn) begin(ctx context.Context) bool {
-	if err := c.attach(); err != nil {
-		if config := &c.handler.config; config.OnMaxRelays != nil && errors.Is(err, errTooManyRelays) {
-			config.OnMaxRelays(ctx, config.MaxRelays)
-		}
+	if err := c.attach(ctx); err != nil {
 		c.respondWithReconnect(reconnectReason(err))
 		return false
 	}
@@ -143,29 +148,48 @@ func (c *conn) begin(ctx context.Context) bool {
 			return false
 		case ready && joined:
 			return c.open()
-		case !time.Now().Before(deadline):
+		case time.Now().Before(deadline):
+			<-c.wakeup
+		case c.request.perStream && slices.ContainsFunc(c.cursors, c.isReady):
+			for _, cursor := range c.cursors {
+				if !c.isReady(cursor) {
+					c.endStream(cursor.index, errSubscribeTimeout)
+				}
+			}
+			return c.open()
+		default:
 			c.respondWithReconnect(reasonUnavailable)
 			return false
 		}
-		<-c.wakeup
 	}
+}
+
+func (c *conn) isReady(cursor *cursor) bool {
+	joined, _ := c.joinStatus(cursor.index)
+	return joined && cursor.started
 }
 
 // attach creates a cursor on each requested stream's relay (its shared upstream
 // subscription). It skips sealed streams that the client has already read to the end.
-func (c *conn) attach() error {
+func (c *conn) attach(ctx context.Context) error {
 	encoding := formatPlain
 	if c.request.json {
 		encoding = formatJSON
 	}
 	requestNumber := c.handler.requests.Load()
 	for i, s := range c.request.streams {
-		if c.id[i].sealed {
+		if err := c.request.refusals[i]; c.id[i].sealed || err != nil && c.endStream(i, err) {
 			continue
 		}
 		r, err := c.handler.acquire(s)
+		if config := &c.handler.config; config.OnMaxRelays != nil && errors.Is(err, errTooManyRelays) {
+			config.OnMaxRelays(ctx, config.MaxRelays)
+		}
 		if err != nil {
-			return err
+			if !c.endStream(i, err) {
+				return err
+			}
+			continue
 		}
 		cursor := &cursor{
 			relay: r, wake: c.wake, index: i, format: encoding,
@@ -190,29 +214,61 @@ func reconnectReason(err error) string {
 	}
 }
 
-func (c *conn) closeCursors() {
-	for _, cursor := range c.cursors {
-		cursor.close()
+// detach releases the i-th stream's membership and cursor. It is idempotent, and may be called
+// while ranging over c.cursors.
+func (c *conn) detach(i int) {
+	if c.memberships[i] != nil {
+		c.memberships[i].Leave()
+		c.memberships[i] = nil
 	}
+	if n := slices.IndexFunc(c.cursors, func(cursor *cursor) bool { return cursor.index == i }); n >= 0 {
+		c.cursors[n].close()
+		c.cursors = slices.Concat(c.cursors[:n], c.cursors[n+1:])
+	}
+}
+
+// endStream ends only the i-th stream and, if err is not nil, queues its fanfare.error event. It
+// returns false without per_stream, where an error must end the whole response.
+func (c *conn) endStream(i int, err error) bool {
+	if !c.request.perStream {
+		return false
+	}
+	c.detach(i)
+	c.wake() // begin may have been waiting for this stream only
+	if c.request.refusals[i] = err; err != nil {
+		c.handler.logError(context.Background(), slog.LevelWarn, "SSE stream failed", err)
+		c.errorEvents = insertIndex(append(c.errorEvents, encodeError(c.request.streams[i], streamErrorBody(err))...), i)
+	}
+	return true
+}
+
+// endFinishedStreams calls endStream for each finished cursor, and reports whether any ended.
+func (c *conn) endFinishedStreams() (ended bool) {
+	for _, cursor := range c.cursors {
+		if cursor.done && c.endStream(cursor.index, cursor.err) {
+			ended = true
+		}
+	}
+	return ended
 }
 
 func (c *conn) resolveStarts() (ready bool, err error) {
 	ready = true
 	for _, cursor := range c.cursors {
-		started, err := cursor.resolveStart()
-		if err != nil {
+		if started, err := cursor.resolveStart(); err == nil {
+			ready = ready && started
+		} else if !c.endStream(cursor.index, err) {
 			return false, err
 		}
-		ready = ready && started
 	}
 	return ready, nil
 }
 
 // open writes the headers, retry delay and fanfare.subscribed events. If all streams have
 // ended and are fully delivered it responds 204 instead, which stops EventSource from
-// reconnecting.
+// reconnecting, unless the request has per_stream.
 func (c *conn) open() bool {
-	done := true
+	done := !c.request.perStream
 	for _, cursor := range c.cursors {
 		done = done && cursor.onlyCloseRemains()
 		c.id[cursor.index].position = cursor.position
@@ -222,20 +278,35 @@ func (c *conn) open() bool {
 		return false
 	}
 	c.writeHeader()
-	retry := c.handler.retryDelay()
-	b := appendRetry(nil, retry)
+	c.retry = c.handler.retryDelay()
+	b := appendRetry(nil, c.retry)
 	for i, cursor := range c.cursors {
-		b = append(b, encodeSubscribed(cursor.relay.stream, cursor.resumed(), cursor.trimmed)...)
+		if c.request.perStream {
+			b = insertIndex(append(b, encodeSubscribed(cursor, &cursor.position)...), cursor.index)
+		} else {
+			b = append(b, encodeSubscribed(cursor, nil)...)
+		}
 		if i == 0 {
 			b = insertID(b, c.id)
 		}
 	}
-	if c.request.heartbeatEvents {
-		c.heartbeat = encodeHeartbeat(c.handler.config.Heartbeat, retry)
-		b = append(b, c.heartbeat...)
-		c.lastHeartbeat = time.Now()
+	b, c.errorEvents = append(b, c.errorEvents...), nil
+	return c.write(c.appendHeartbeatEvent(b)) && c.flush()
+}
+
+// appendHeartbeatEvent appends a fanfare.heartbeat event if the client asked for them.
+func (c *conn) appendHeartbeatEvent(b []byte) []byte {
+	if !c.request.heartbeatEvents {
+		return b
 	}
-	return c.write(b) && c.flush()
+	c.lastHeartbeat = time.Now()
+	return append(b, encodeHeartbeat(c.handler.config.Heartbeat, c.retry, c.grant.Expires)...)
+}
+
+func (c *conn) writeErrorEvents() bool {
+	b := c.errorEvents
+	c.errorEvents = nil
+	return len(b) == 0 || c.write(b) && c.flush()
 }
 
 func (c *conn) writeHeader() {
@@ -266,9 +337,8 @@ func (c *conn) respondWithReconnectMessage(reason, message string) {
 }
 
 func (c *conn) handleSubscribeError(ctx context.Context, err error) {
-	var e *clientlib.Error
-	if errors.As(err, &e) && e.Reason == clientlib.ReasonInvalidField {
-		c.handler.writeError(c.writer, http.StatusBadRequest, errorBody{Message: e.Message, Reason: e.Reason, Field: e.Field})
+	if invalid := asInvalidField(err); invalid != nil {
+		c.handler.writeError(c.writer, http.StatusBadRequest, *invalid)
 		return
 	}
 	c.handler.logError(ctx, slog.LevelWarn, "SSE subscribe failed", err)
@@ -290,7 +360,7 @@ func (c *conn) writePending(ctx context.Context) bool {
 			return c.sendReconnect(reasonTokenExpired)
 		case joinErr != nil:
 			return c.sendReconnect(reasonLimitReached) // only a full stream ends a confirmed join
-		case !c.heartbeatIfDue():
+		case !c.writeErrorEvents(), !c.heartbeatIfDue():
 			return false
 		}
 		done, err := c.collect(b)
@@ -299,6 +369,8 @@ func (c *conn) writePending(ctx context.Context) bool {
 			if !c.writeBatch(b) {
 				return false
 			}
+			c.endFinishedStreams()
+		case c.endFinishedStreams(): // the next iteration writes their errors
 		case err != nil:
 			return c.sendReconnect(reconnectReason(err))
 		case done:
@@ -333,12 +405,7 @@ func (c *conn) heartbeatIfDue() bool {
 	}
 	// A line that starts with a colon is an SSE comment. No blank line follows it, because
 	// some clients would report an empty event.
-	b := []byte(":\n")
-	if c.heartbeat != nil {
-		b = append(b, c.heartbeat...)
-		c.lastHeartbeat = now
-	}
-	return c.write(b) && c.flush()
+	return c.write(c.appendHeartbeatEvent([]byte(":\n"))) && c.flush()
 }
 
 // nextHeartbeat returns when a heartbeat is due. Heartbeat comments keep proxies from
@@ -347,7 +414,7 @@ func (c *conn) heartbeatIfDue() bool {
 // and could mistake a busy connection for a dead one.
 func (c *conn) nextHeartbeat() time.Time {
 	last := c.lastWrite
-	if c.heartbeat != nil {
+	if c.request.heartbeatEvents {
 		last = c.lastHeartbeat
 	}
 	return last.Add(c.handler.config.Heartbeat)
@@ -408,12 +475,16 @@ func (c *conn) writeBatch(b *batch) bool {
 			c.handler.gaps.Add(1)
 		}
 		if len(o.encoded) > batchBytes { // write large events without copying
-			if !c.write(b.buf) || !c.write(o.encoded[:len(o.encoded)-1]) {
+			tail := len(o.encoded) - len(jsonEventEnd) // insertIndex and insertID edit the end
+			if !c.write(b.buf) || !c.write(o.encoded[:tail]) {
 				return false
 			}
-			b.buf = append(b.buf[:0], '\n')
+			b.buf = append(b.buf[:0], o.encoded[tail:]...)
 		} else {
 			b.buf = append(b.buf, o.encoded...)
+		}
+		if c.request.perStream {
+			b.buf = insertIndex(b.buf, o.stream)
 		}
 		if o.kind == outFrame || o.kind == outGap || o.kind == outSealed {
 			b.buf = insertID(b.buf, c.id)

@@ -12,8 +12,9 @@ import (
 const relayLagTimeout = time.Second
 
 var (
-	errHandlerClosed = errors.New("handler is closed")
-	errTooManyRelays = errors.New("upstream subscription limit reached")
+	errHandlerClosed    = errors.New("handler is closed")
+	errTooManyRelays    = errors.New("upstream subscription limit reached")
+	errSubscribeTimeout = errors.New("timed out waiting for the subscription or join")
 )
 
 // cursor tracks one connection's position in one stream. All cursors of a stream share
@@ -27,7 +28,7 @@ type cursor struct {
 	wake func()
 	// watcherIndex is this cursor's index in relay.watchers, guarded by relay.watchersMu.
 	watcherIndex int
-	// index is this cursor's index in conn.cursors.
+	// index is the index of this cursor's stream in the request.
 	index  int
 	format format
 	start  start

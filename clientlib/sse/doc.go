@@ -6,7 +6,7 @@
 //
 //	GET /v1/events/{channel}/{scope}            percent-encoded; write a slash as %2F
 //	GET /v1/events?channel=CHANNEL&scope=SCOPE  scope defaults to the empty scope
-//	GET /v1/events?stream=S&stream=S&…          up to 50 distinct streams
+//	GET /v1/events?stream=S&stream=S&…          up to 50 streams
 //
 // S is CHANNEL/SCOPE. Percent-encode each name, then encode the result as a query value:
 //
@@ -20,6 +20,9 @@
 //	last=N           up to N of each stream's newest frames
 //	from=oldest      the entire backlog (the default)
 //	from=live        new frames only
+//
+// The forms after.N, last.N and from.N override these for the N-th stream, counted from 0 in
+// URL order.
 //
 // POSITION is EPOCH-SEQUENCE. For several streams it is a comma-separated list with one
 // position per stream, in URL order. A position from another epoch produces a gap. A
@@ -81,12 +84,27 @@
 //	                   streams have ended. For a seal, the event's id has ".sealed" after
 //	                   the stream's position, and a reconnect with that id omits the
 //	                   stream.
-//	fanfare.heartbeat  {"interval_ms", "retry_in_ms"}
-//	                   Sent only with heartbeat=event.
+//	fanfare.heartbeat  {"interval_ms", "retry_in_ms", "expires_in_ms"}
+//	                   Sent only with heartbeat=event. expires_in_ms is the time left
+//	                   until the credential expires, and is omitted if it never does.
 //	fanfare.reconnect  {"reason", "retry_in_ms"}
 //	                   The response ends and EventSource will reconnect. reason is
 //	                   DRAINING, TOKEN_EXPIRED, LIMIT_REACHED or UNAVAILABLE; treat other
 //	                   values the same way.
+//
+// # Independent streams
+//
+// With per_stream=true, a stream may be listed more than once, the format is JSON, and every
+// event that has "stream" also has "index", the stream's place in the URL. fanfare.subscribed
+// also has "position", the resolved start. A stream that is invalid or forbidden, or that
+// fails at any time, ends with this event while the others continue:
+//
+//	fanfare.error      {"stream", "index", "code", "reason", "message", "field"}
+//	                   The reasons PERMISSION_DENIED and INVALID_FIELD are permanent. After
+//	                   LIMIT_REACHED or UNAVAILABLE, request the stream again later.
+//
+// The response ends when every stream has had fanfare.closed or fanfare.error, and is never
+// 204. A 401 or a malformed request still fails as a whole.
 //
 // # Heartbeats
 //

@@ -28,6 +28,7 @@ const (
 	eventCaughtUp   = "fanfare.caught_up"
 	eventStatus     = "fanfare.status"
 	eventClosed     = "fanfare.closed"
+	eventError      = "fanfare.error"
 	eventReconnect  = "fanfare.reconnect"
 	eventHeartbeat  = "fanfare.heartbeat"
 
@@ -136,12 +137,21 @@ func jsonLine(v any) []byte {
 	return bytes.TrimSuffix(b.Bytes(), []byte{'\n'})
 }
 
-func encodeSubscribed(stream clientlib.Stream, resumed, trimmed bool) []byte {
+// encodeSubscribed omits the position if it is nil.
+func encodeSubscribed(c *cursor, position *clientlib.Position) []byte {
 	return encodeEvent(eventSubscribed, jsonLine(struct {
-		Stream  streamJSON `json:"stream"`
-		Resumed bool       `json:"resumed"`
-		Trimmed bool       `json:"trimmed"`
-	}{streamJSON(stream), resumed, trimmed}))
+		Stream   streamJSON          `json:"stream"`
+		Resumed  bool                `json:"resumed"`
+		Trimmed  bool                `json:"trimmed"`
+		Position *clientlib.Position `json:"position,omitempty"`
+	}{streamJSON(c.relay.stream), c.resumed(), c.trimmed, position}))
+}
+
+func encodeError(stream clientlib.Stream, body errorBody) []byte {
+	return encodeEvent(eventError, jsonLine(struct {
+		Stream streamJSON `json:"stream"`
+		errorBody
+	}{streamJSON(stream), body}))
 }
 
 func encodeGap(stream clientlib.Stream, g *clientlib.Gap) []byte {
@@ -177,11 +187,16 @@ func encodeClosed(stream clientlib.Stream, closed *clientlib.Closed) []byte {
 	}{streamJSON(stream), closed.Last, closed.Sealed}))
 }
 
-func encodeHeartbeat(interval, retry time.Duration) []byte {
+func encodeHeartbeat(interval, retry time.Duration, expires time.Time) []byte {
+	var expiresIn int64
+	if !expires.IsZero() {
+		expiresIn = max(1, time.Until(expires).Milliseconds())
+	}
 	return encodeEvent(eventHeartbeat, jsonLine(struct {
-		Interval int64 `json:"interval_ms"`
-		Retry    int64 `json:"retry_in_ms"`
-	}{interval.Milliseconds(), retry.Milliseconds()}))
+		Interval  int64 `json:"interval_ms"`
+		Retry     int64 `json:"retry_in_ms"`
+		ExpiresIn int64 `json:"expires_in_ms,omitempty"`
+	}{interval.Milliseconds(), retry.Milliseconds(), expiresIn}))
 }
 
 func appendReconnect(b []byte, reason, message string, retry time.Duration) []byte {
@@ -207,6 +222,16 @@ const sealedSuffix = ".sealed"
 type streamProgress struct {
 	position clientlib.Position
 	sealed   bool
+}
+
+// jsonEventEnd is the end of an encoded event whose data is a JSON object.
+const jsonEventEnd = "}\n\n"
+
+// insertIndex adds the field "index" to the JSON event at the end of b. Events are encoded once
+// for all connections, but the index differs between them.
+func insertIndex(b []byte, index int) []byte {
+	b = append(b[:len(b)-len(jsonEventEnd)], `,"index":`...)
+	return append(strconv.AppendInt(b, int64(index), 10), jsonEventEnd...)
 }
 
 // insertID adds an id field before the blank line at the end of b. The field comes last

@@ -235,19 +235,19 @@ const allowedMethods = "GET, HEAD, OPTIONS"
 func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 	h.requests.Add(1)
 	req, err := parseRequest(r, h.config.MaxStreams, h.config.Parameters)
-	if fieldErr := (*fieldError)(nil); errors.As(err, &fieldErr) {
-		h.writeError(w, http.StatusBadRequest, errorBody{Message: fieldErr.message, Reason: clientlib.ReasonInvalidField, Field: fieldErr.field})
+	if invalid := asInvalidField(err); invalid != nil {
+		h.writeError(w, http.StatusBadRequest, *invalid)
 		return
 	}
 	if h.client == nil {
 		h.newConn(w, r, req, Grant{}).respondWithReconnect(reasonUnavailable)
 		return
 	}
-	grant, err := h.authorize(r, req.streams)
+	grant, err := h.authorizeStreams(r, &req)
 	if err == nil {
-		err = grant.authorizeJoins(req.joins)
-		if e, ok := errors.AsType[*clientlib.Error](err); ok && e.Reason == clientlib.ReasonInvalidField {
-			h.writeError(w, http.StatusBadRequest, errorBody{Message: e.Message, Reason: e.Reason, Field: e.Field})
+		err = grant.authorizeJoins(&req)
+		if invalid := asInvalidField(err); invalid != nil {
+			h.writeError(w, http.StatusBadRequest, *invalid)
 			return
 		}
 	}
@@ -282,11 +282,46 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
+// authorizeStreams returns the grant for the streams that are not refused. With per_stream, it
+// adds the forbidden streams to req.refusals. The grant always comes from one call for all the
+// remaining streams, so it allows nothing that a request for just those streams would not.
+func (h *Handler) authorizeStreams(r *http.Request, req *streamRequest) (Grant, error) {
+	grant, err := h.authorize(r, req.remainingStreams())
+	if !req.perStream || !isForbidden(err) {
+		return grant, err
+	}
+	for i, stream := range req.streams {
+		if req.refusals[i] != nil {
+			continue
+		}
+		if _, err := h.authorize(r, []clientlib.Stream{stream}); isForbidden(err) {
+			req.refusals[i] = err
+		} else if err != nil {
+			return Grant{}, err
+		}
+	}
+	return h.authorize(r, req.remainingStreams())
+}
+
+func (req *streamRequest) remainingStreams() (streams []clientlib.Stream) {
+	for i, stream := range req.streams {
+		if req.refusals[i] == nil {
+			streams = append(streams, stream)
+		}
+	}
+	return streams
+}
+
+func isForbidden(err error) bool {
+	rejection, ok := errors.AsType[*Rejection](err)
+	return ok && rejection.Status != http.StatusUnauthorized
+}
+
 func (h *Handler) authorize(r *http.Request, streams []clientlib.Stream) (Grant, error) {
-	if h.config.Authorize == nil {
+	if h.config.Authorize == nil || len(streams) == 0 {
 		return Grant{}, nil
 	}
-	g, err := h.config.Authorize(r, slices.Clone(streams))
+	g, err := h.config.Authorize(r, streams)
 	if err == nil && !g.Expires.IsZero() && !time.Now().Before(g.Expires) {
 		return g, &Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "credential has expired"}
 	}
@@ -352,6 +387,37 @@ type errorBody struct {
 	Reason  string `json:"reason,omitempty"`
 	Field   string `json:"field,omitempty"`
 	RetryIn int64  `json:"retry_in_ms,omitempty"`
+}
+
+// asInvalidField returns the body for an error that blames a request field, or else nil.
+func asInvalidField(err error) *errorBody {
+	body := &errorBody{Code: codeByStatus[http.StatusBadRequest], Reason: clientlib.ReasonInvalidField}
+	if e, ok := errors.AsType[*fieldError](err); ok {
+		body.Field, body.Message = e.field, e.message
+	} else if e, ok := errors.AsType[*clientlib.Error](err); ok && e.Reason == body.Reason {
+		body.Field, body.Message = e.Field, e.Message
+	} else {
+		return nil
+	}
+	return body
+}
+
+// streamErrorBody describes the error that ended one stream.
+func streamErrorBody(err error) errorBody {
+	rejection, forbidden := errors.AsType[*Rejection](err)
+	upstream, isUpstream := errors.AsType[*clientlib.Error](err)
+	switch invalid := asInvalidField(err); {
+	case invalid != nil:
+		return *invalid
+	case forbidden: // clients recognize a permanent error by this reason, so it is not Rejection.Reason
+		return errorBody{Code: codeByStatus[http.StatusForbidden], Reason: "PERMISSION_DENIED", Message: rejection.Message}
+	case isUpstream && upstream.Reason == reasonLimitReached:
+		return errorBody{Code: "resource_exhausted", Reason: reasonLimitReached, Message: upstream.Message}
+	case errors.Is(err, errTooManyRelays):
+		return errorBody{Code: "resource_exhausted", Reason: reasonLimitReached, Message: err.Error()}
+	default:
+		return errorBody{Code: codeByStatus[http.StatusServiceUnavailable], Reason: reasonUnavailable, Message: "stream is temporarily unavailable; retry later"}
+	}
 }
 
 // codeByStatus maps an HTTP status to errorBody.Code.

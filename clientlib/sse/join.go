@@ -22,11 +22,14 @@ type Join struct {
 	// Member and Info are the values of the parameters "member" and "join". They may be empty,
 	// and the handler does not validate them.
 	Member, Info string
+
+	index int // of the stream in the request
 }
 
 // Presence lets one request join streams; see [Grant.Presence]. Its methods must not block.
 // A *[clientlib.Error] with the reason INVALID_FIELD produces 400, and one with LIMIT_REACHED is
 // passed on in a fanfare.reconnect event. Other errors are handled as for [Config.Authorize].
+// With per_stream=true, an invalid, forbidden or failed join ends only its own stream.
 type Presence interface {
 	// Authorize decides whether the request may make this join.
 	Authorize(Join) error
@@ -40,18 +43,17 @@ type Membership interface {
 	// Status reports whether the join is confirmed, which the response waits for. An error at
 	// any time tells the client to reconnect later.
 	Status() (confirmed bool, err error)
-	// Leave is called once, when the connection ends.
+	// Leave is called once, when the connection ends or, with per_stream=true, the stream does.
 	Leave()
 }
 
 // parseJoins returns a query's joins in the order of the streams. "join.N" overrides "join".
 func parseJoins(query url.Values, streams []clientlib.Stream) (joins []Join, err error) {
+	if err := checkIndexes(query, len(streams), joinField); err != nil {
+		return nil, err
+	}
 	for name := range query {
-		suffix, indexed := strings.CutPrefix(name, joinField+".")
-		if i, err := strconv.Atoi(suffix); indexed && (err != nil || i < 0 || i >= len(streams) || suffix != strconv.Itoa(i)) {
-			return nil, badField(joinField, "has the invalid index %.32q; use join.0 to join.%d", suffix, len(streams)-1)
-		}
-		if indexed || name == joinField || name == memberField {
+		if field, _, _ := strings.Cut(name, "."); field == joinField || name == memberField {
 			if _, err := singleValue(query, name); err != nil {
 				return nil, err
 			}
@@ -63,7 +65,7 @@ func parseJoins(query url.Values, streams []clientlib.Stream) (joins []Join, err
 			name = joinField
 		}
 		if query.Has(name) {
-			joins = append(joins, Join{Stream: stream, Member: query.Get(memberField), Info: query.Get(name)})
+			joins = append(joins, Join{Stream: stream, Member: query.Get(memberField), Info: query.Get(name), index: i})
 		}
 	}
 	if len(joins) == 0 && query.Has(memberField) {
@@ -72,46 +74,57 @@ func parseJoins(query url.Values, streams []clientlib.Stream) (joins []Join, err
 	return joins, nil
 }
 
-func (g Grant) authorizeJoins(joins []Join) error {
-	for _, join := range joins {
-		if g.Presence == nil {
-			return &Rejection{Status: http.StatusForbidden, Message: "permission denied: this endpoint does not allow joining"}
+func (g Grant) authorizeJoins(req *streamRequest) error {
+	for _, join := range req.joins {
+		if req.refusals[join.index] != nil {
+			continue
 		}
-		if err := g.Presence.Authorize(join); err != nil {
+		var err error = &Rejection{Status: http.StatusForbidden, Message: "permission denied: this endpoint does not allow joining"}
+		if g.Presence != nil {
+			err = g.Presence.Authorize(join)
+		}
+		if err != nil && (!req.perStream || !isForbidden(err) && asInvalidField(err) == nil) {
 			return err
 		}
+		req.refusals[join.index] = err
 	}
 	return nil
 }
 
 func (c *conn) join() error {
 	for _, join := range c.request.joins {
+		if c.request.refusals[join.index] != nil {
+			continue
+		}
 		membership, err := c.grant.Presence.Join(join, c.wake)
-		if err != nil {
+		if err == nil {
+			c.memberships[join.index] = membership
+		} else if !c.endStream(join.index, err) {
 			return err
 		}
-		c.memberships = append(c.memberships, membership)
 	}
 	return nil
+}
+
+// joinStatus is like [Membership.Status] for the i-th stream, which may have no join.
+func (c *conn) joinStatus(i int) (confirmed bool, err error) {
+	if c.memberships[i] == nil {
+		return true, nil
+	}
+	return c.memberships[i].Status()
 }
 
 // joined reports whether all joins are confirmed.
 func (c *conn) joined() (all bool, err error) {
 	all = true
-	for _, membership := range c.memberships {
-		confirmed, err := membership.Status()
-		if err != nil {
+	for i := range c.memberships {
+		if confirmed, err := c.joinStatus(i); err == nil {
+			all = all && confirmed
+		} else if !c.endStream(i, err) {
 			return false, err
 		}
-		all = all && confirmed
 	}
 	return all, nil
-}
-
-func (c *conn) leave() {
-	for _, membership := range c.memberships {
-		membership.Leave()
-	}
 }
 
 // respondToJoinError tells a client whose response has not started to reconnect later.

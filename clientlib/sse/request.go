@@ -1,6 +1,7 @@
 package sse
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"net/http"
@@ -42,6 +43,11 @@ type streamRequest struct {
 	// starts has one element per stream.
 	starts []start
 	joins  []Join
+	// perStream is true if the streams fail independently of each other.
+	perStream bool
+	// refusals has one element per stream, which is not nil if the stream is invalid, is
+	// forbidden or has failed. Without perStream, such a stream fails the request instead.
+	refusals []error
 	// resuming is true if the request has a Last-Event-ID.
 	resuming bool
 	json     bool
@@ -98,21 +104,31 @@ func parseRequest(r *http.Request, maxStreams int, extra []string) (streamReques
 	if req.streams, err = parseStreams(r.URL.EscapedPath(), query, maxStreams); err != nil {
 		return streamRequest{}, err
 	}
+	if req.perStream, err = wantsPerStream(query); err != nil {
+		return streamRequest{}, err
+	}
 	if req.joins, err = parseJoins(query, req.streams); err != nil {
 		return streamRequest{}, err
 	}
-	if req.json, err = wantsJSON(query, req.streams); err != nil {
+	if req.json, err = wantsJSON(query, req.streams, req.perStream); err != nil {
 		return streamRequest{}, err
 	}
 	if req.heartbeatEvents, err = wantsHeartbeatEvents(query); err != nil {
 		return streamRequest{}, err
 	}
-	req.starts, req.resuming, err = parseStarts(lastEventIDs(r.Header, query), query, len(req.streams))
-	return req, err
+	req.refusals = checkStreams(req.streams, req.perStream)
+	if err := req.parseStarts(lastEventIDs(r.Header, query), query); err != nil || req.perStream {
+		return req, err
+	}
+	return req, cmp.Or(req.refusals...)
 }
 
+// startParameters lists the query parameters that select a start. Like "join", each has an
+// indexed form, NAME.N, that applies to the N-th stream.
+var startParameters = []string{"after", "last", "from"}
+
 // streamParameters lists the query parameters that select the streams and how they are sent.
-var streamParameters = []string{"channel", "scope", "stream", "after", "last", "from", "format", "heartbeat", joinField, memberField}
+var streamParameters = []string{"channel", "scope", "stream", "after", "last", "from", "format", "heartbeat", "per_stream", joinField, memberField}
 
 // lastEventIDParameters lists the query parameters that EventSource polyfills send instead
 // of the Last-Event-ID header.
@@ -139,7 +155,9 @@ func lastEventIDs(header http.Header, query url.Values) []string {
 // silently select the wrong stream.
 func checkParameters(query url.Values, extra []string) error {
 	for _, name := range slices.Sorted(maps.Keys(query)) {
-		if !strings.HasPrefix(name, "_") && !strings.HasPrefix(name, joinField+".") && !slices.Contains(acceptedParameters, name) && !slices.Contains(extra, name) {
+		field, _, _ := strings.Cut(name, ".")
+		indexable := field == joinField || slices.Contains(startParameters, field)
+		if !strings.HasPrefix(name, "_") && !indexable && !slices.Contains(acceptedParameters, name) && !slices.Contains(extra, name) {
 			validNames := strings.Join(append(slices.Clone(streamParameters), extra...), ", ")
 			return &fieldError{name, fmt.Sprintf("unknown query parameter %.64q (start its name with an underscore to have it ignored); valid parameters are %s", name, validNames)}
 		}
@@ -147,7 +165,21 @@ func checkParameters(query url.Values, extra []string) error {
 	return nil
 }
 
-// parseStreams returns the one or more streams named by a URL.
+// checkIndexes checks that each parameter of the form FIELD.N refers to a stream.
+func checkIndexes(query url.Values, streamCount int, fields ...string) error {
+	for name := range query {
+		field, suffix, indexed := strings.Cut(name, ".")
+		if !indexed || !slices.Contains(fields, field) {
+			continue
+		}
+		if i, err := strconv.Atoi(suffix); err != nil || i < 0 || i >= streamCount || suffix != strconv.Itoa(i) {
+			return badField(field, "has the invalid index %.32q; use %s.0 to %[2]s.%d", suffix, field, streamCount-1)
+		}
+	}
+	return nil
+}
+
+// parseStreams returns the one or more streams named by a URL. It does not validate the names.
 func parseStreams(escapedPath string, query url.Values, maxStreams int) ([]clientlib.Stream, error) {
 	var streams []clientlib.Stream
 	switch rest, inPath := strings.CutPrefix(escapedPath, basePath+"/"); {
@@ -177,7 +209,7 @@ func parseStreams(escapedPath string, query url.Values, maxStreams int) ([]clien
 	default:
 		streams = append(streams, clientlib.Stream{Channel: query.Get("channel"), Scope: query.Get("scope")})
 	}
-	return streams, checkStreams(streams)
+	return streams, nil
 }
 
 // parseStream parses CHANNEL/SCOPE, where both names are percent-encoded.
@@ -200,31 +232,29 @@ func parseStream(field, text string) (clientlib.Stream, error) {
 	return s, nil
 }
 
-func checkStreams(streams []clientlib.Stream) error {
-	seen := map[clientlib.Stream]bool{}
-	for _, s := range streams {
-		if s.Channel == "" {
-			return badField("channel", "is empty; it must be 1 to %d bytes", maxNameBytes)
+// checkStreams returns one error for each stream, which is nil if the stream is valid.
+func checkStreams(streams []clientlib.Stream, allowRepeats bool) []error {
+	errs := make([]error, len(streams))
+	for i, s := range streams {
+		if errs[i] = checkStream(s); errs[i] == nil && !allowRepeats && slices.Contains(streams[:i], s) {
+			errs[i] = badField("stream", "%s is listed twice; that requires per_stream=true", s)
 		}
-		// presencePrefix does not count towards the limits, also where a feed's scope names a channel.
-		channel, scope := strings.TrimPrefix(s.Channel, presencePrefix), s.Scope
-		if s.Channel == feedChannel {
-			scope = strings.TrimPrefix(scope, presencePrefix)
-		} else if strings.HasPrefix(channel, "fanfare.") {
-			return badField("channel", `must not begin with "fanfare.", which is reserved`)
-		}
-		if err := checkName("channel", channel); err != nil {
-			return err
-		}
-		if err := checkName("scope", scope); err != nil {
-			return err
-		}
-		if seen[s] {
-			return badField("stream", "%s is listed twice", s)
-		}
-		seen[s] = true
 	}
-	return nil
+	return errs
+}
+
+func checkStream(s clientlib.Stream) error {
+	if s.Channel == "" {
+		return badField("channel", "is empty; it must be 1 to %d bytes", maxNameBytes)
+	}
+	// presencePrefix does not count towards the limits, also where a feed's scope names a channel.
+	channel, scope := strings.TrimPrefix(s.Channel, presencePrefix), s.Scope
+	if s.Channel == feedChannel {
+		scope = strings.TrimPrefix(scope, presencePrefix)
+	} else if strings.HasPrefix(channel, "fanfare.") {
+		return badField("channel", `must not begin with "fanfare.", which is reserved`)
+	}
+	return cmp.Or(checkName("channel", channel), checkName("scope", scope))
 }
 
 func checkName(field, name string) error {
@@ -241,7 +271,15 @@ func checkName(field, name string) error {
 	return nil
 }
 
-func wantsJSON(query url.Values, streams []clientlib.Stream) (bool, error) {
+func wantsPerStream(query url.Values) (bool, error) {
+	text, err := singleValue(query, "per_stream")
+	if text != "" && text != "true" && text != "false" {
+		return false, badField("per_stream", `%.32q is invalid; use "true" or "false"`, text)
+	}
+	return text == "true", err
+}
+
+func wantsJSON(query url.Values, streams []clientlib.Stream, perStream bool) (bool, error) {
 	text, err := singleValue(query, "format")
 	switch {
 	case err != nil:
@@ -250,11 +288,11 @@ func wantsJSON(query url.Values, streams []clientlib.Stream) (bool, error) {
 		return true, nil
 	case text == "":
 		// The plain format has no headers, so it would hide the source of a feed's frames.
-		return len(streams) > 1 || streams[0].Channel == feedChannel, nil
-	case text == "plain" && len(streams) == 1:
+		return perStream || len(streams) > 1 || streams[0].Channel == feedChannel, nil
+	case text == "plain" && len(streams) == 1 && !perStream:
 		return false, nil
 	default:
-		return false, badField("format", `%.32q is invalid; use "json" or, for a single stream, "plain"`, text)
+		return false, badField("format", `%.32q is invalid; use "json" or, for a single stream without per_stream, "plain"`, text)
 	}
 }
 
@@ -272,56 +310,68 @@ func wantsHeartbeatEvents(query url.Values) (bool, error) {
 	}
 }
 
-// parseStarts returns each stream's start. Last-Event-ID overrides the query, because
-// EventSource reuses the original URL when it reconnects.
-func parseStarts(lastEventID []string, query url.Values, streamCount int) (starts []start, resuming bool, err error) {
+// parseStarts sets each stream's start. Last-Event-ID overrides the query, because
+// EventSource reuses the original URL when it reconnects. An invalid start of one stream is
+// recorded in req.refusals.
+func (req *streamRequest) parseStarts(lastEventID []string, query url.Values) (err error) {
 	if len(lastEventID) > 1 {
-		return nil, false, badField("Last-Event-ID", "appears %d times; send it once", len(lastEventID))
+		return badField("Last-Event-ID", "appears %d times; send it once", len(lastEventID))
 	}
-	if len(lastEventID) == 1 && lastEventID[0] != "" {
-		starts, err = parsePositions("Last-Event-ID", lastEventID[0], streamCount)
-		return starts, true, err
+	if req.resuming = len(lastEventID) == 1 && lastEventID[0] != ""; req.resuming {
+		req.starts, err = parsePositions("Last-Event-ID", lastEventID[0], len(req.streams))
+		return err
 	}
-	startParameterCount := 0
-	for _, field := range []string{"after", "last", "from"} {
-		text, err := singleValue(query, field)
-		if err != nil {
-			return nil, false, err
-		}
-		if text != "" {
-			startParameterCount++
-		}
+	req.starts = slices.Repeat([]start{{kind: fromOldest}}, len(req.streams))
+	if err := cmp.Or(checkIndexes(query, len(req.streams), startParameters...), overrideStarts(req.starts, query, "")); err != nil {
+		return err
 	}
-	if startParameterCount > 1 {
-		return nil, false, &fieldError{"after", `the parameters "after", "last" and "from" are mutually exclusive`}
+	for i := range req.starts {
+		req.refusals[i] = cmp.Or(req.refusals[i], overrideStarts(req.starts[i:i+1], query, "."+strconv.Itoa(i)))
 	}
-	if text := query.Get("after"); text != "" {
-		starts, err = parsePositions("after", text, streamCount)
-		return starts, false, err
-	}
-	s, err := parseLastOrFrom(query)
-	for range streamCount {
-		starts = append(starts, s)
-	}
-	return starts, false, err
+	return nil
 }
 
-func parseLastOrFrom(query url.Values) (start, error) {
-	if text := query.Get("last"); text != "" {
+// overrideStarts sets starts from the start parameter whose name ends with suffix, if there is one.
+func overrideStarts(starts []start, query url.Values, suffix string) error {
+	found := false
+	for _, name := range startParameters {
+		text, err := singleValue(query, name+suffix)
+		switch {
+		case err != nil:
+			return err
+		case text == "":
+			continue
+		case found:
+			return &fieldError{"after" + suffix, `the parameters "after", "last" and "from" are mutually exclusive`}
+		}
+		parsed, err := parseStart(name, name+suffix, text, len(starts))
+		if err != nil {
+			return err
+		}
+		found = true
+		copy(starts, parsed)
+	}
+	return nil
+}
+
+// parseStart parses the value of one of the startParameters. field is its name in errors.
+func parseStart(name, field, text string, streamCount int) ([]start, error) {
+	s := start{kind: fromOldest}
+	switch {
+	case name == "after":
+		return parsePositions(field, text, streamCount)
+	case name == "last":
 		n, err := strconv.ParseUint(text, 10, 63)
 		if err != nil {
-			return start{}, badField("last", "must be a decimal number below 2^63")
+			return nil, badField(field, "must be a decimal number below 2^63")
 		}
-		return start{kind: fromLast, last: n}, nil
+		s = start{kind: fromLast, last: n}
+	case text == "live":
+		s.kind = fromLive
+	case text != "oldest":
+		return nil, badField(field, `%.32q is invalid; use "oldest" or "live"`, text)
 	}
-	switch text := query.Get("from"); text {
-	case "", "oldest":
-		return start{}, nil
-	case "live":
-		return start{kind: fromLive}, nil
-	default:
-		return start{}, badField("from", `%.32q is invalid; use "oldest" or "live"`, text)
-	}
+	return slices.Repeat([]start{s}, streamCount), nil
 }
 
 // parsePositions parses a comma-separated list with one position per stream.

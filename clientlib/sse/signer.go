@@ -1,6 +1,7 @@
 package sse
 
 import (
+	"cmp"
 	"crypto/hmac"
 	"crypto/sha256"
 	"encoding/base64"
@@ -41,7 +42,9 @@ var signedURLFields = []string{expiresField, signatureField, identityField, quot
 // safe for concurrent use.
 //
 // The signature covers the method (GET, also valid for HEAD), base path, streams and expiry
-// time, and the parameters "join", "join.N" and "member". Clients may change the start, format and heartbeat parameters.
+// time, and the parameters "join", "join.N" and "member". Clients may change the start,
+// format, heartbeat and per_stream parameters. A stream may be listed more than once, but the
+// URL then works only with per_stream=true.
 //
 // The signature also covers the optional parameters "identity" and "quota". Fanfare
 // counts all URLs with the same identity against one subscription quota, so set
@@ -119,7 +122,8 @@ func (s *Signer) findStreams(path string, query url.Values) (streams []clientlib
 			return nil, err
 		}
 		if rest := path[start+len(basePath):]; rest == "" || rest[0] == '/' {
-			if streams, err = parseStreams(path[start:], query, limit); err == nil {
+			streams, err = parseStreams(path[start:], query, limit)
+			if err = cmp.Or(err, cmp.Or(checkStreams(streams, true)...)); err == nil {
 				return streams, nil
 			}
 		}
@@ -136,6 +140,15 @@ func (s *Signer) Verify(r *http.Request, streams []clientlib.Stream) (Grant, err
 		if _, err := singleValue(query, field); err != nil {
 			return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: err.Error()}
 		}
+	}
+	// With per_stream, streams may be only some of those in the URL. The signature covers them all,
+	// and the indexes of the joins refer to the whole list.
+	if n := len(query["stream"]); n > 0 {
+		all, err := parseStreams(basePath, query, n)
+		if err != nil || slices.ContainsFunc(streams, func(s clientlib.Stream) bool { return !slices.Contains(all, s) }) {
+			return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: "URL is not signed for the requested streams"}
+		}
+		streams = all
 	}
 	joins, err := parseJoins(query, streams)
 	if err != nil {

@@ -366,3 +366,12 @@ func (u *upstream) setListening(listening bool) {
 	}
 	u.broadcastLocked(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Status{Status: &fanfarev1.Status{Listening: listening}}})
 }
+
+// refuse ends all calls with a permanent error.
+func (u *upstream) refuse() {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	for c := range u.calls {
+		c.finish(status.Error(codes.PermissionDenied, "injected error"))
+	}
+}

@@ -173,7 +173,7 @@ func TestSignedURL_Errors(t *testing.T) {
 	for _, tc := range []struct{ body, field string }{
 		{`{`, "body"},
 		{`{"streams": []}`, "streams"},
-		{`{"streams": [` + stream + `,` + stream + `]}`, "streams"},
+		{`{"streams": [` + strings.Repeat(stream+`,`, 50) + stream + `]}`, "streams"},
 		{`{"streams": [` + stream + `], "seconds": 3601}`, "seconds"},
 	} {
 		problem := send(t, url, tc.body, reader).requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")

@@ -12,6 +12,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/internal/limits"
 	"github.com/fanfare-io/fanfare/service/internal/presence"
 )
 
@@ -108,4 +109,65 @@ func TestPresence_Credentials(t *testing.T) {
 	} {
 		require.Equal(t, c.want, c.got.status, name)
 	}
+}
+
+func TestPresence_InvalidSubject(t *testing.T) {
+	t.Parallel()
+	f := newAuthFixture(t)
+	permissions := auth.Permissions{Subscribe: subscribePermissions.Subscribe, Presence: subscribePermissions.Subscribe}
+	token, err := auth.Sign(f.key, auth.Grant{Subject: strings.Repeat("x", 256), Lifetime: time.Hour, Permissions: permissions})
+	require.NoError(t, err)
+	problem := get(t, f.url+"/v1/events/c/room-1?join=", withToken(token)).requireJSONError(t, http.StatusBadRequest, "invalid_argument", "INVALID_FIELD")
+	require.Equal(t, "join", problem.Field)
+	require.Contains(t, problem.Message, `"sub"`)
+}
+
+func TestPerStream_Credentials(t *testing.T) {
+	t.Parallel()
+	f := newAuthFixture(t)
+	const events, room = eventsPath + "?per_stream=true", "&stream=c/room-1"
+	s := openEventStream(t, http1Client, f.url+events+room+"&stream=c/room-2"+room+"&join.2=&stream=fanfare.presence.c/room-1&stream=fanfare.revocations/", withCookies(f.readerToken))
+	for _, want := range []string{`"position":"0-0","index":0`, `DENIED","index":1`, `DENIED","index":2`, `DENIED","index":3`, `"field":"channel","index":4`} {
+		require.Contains(t, s.next().Data, want)
+	}
+	require.Equal(t, http.StatusUnauthorized, get(t, f.url+events+room).status)
+	require.Contains(t, get(t, f.url+events+strings.Repeat(room, 21), withToken(f.readerToken)).body, "quota of 20 subscriptions")
+
+	member := f.newToken(t, time.Hour, auth.Permissions{Subscribe: subscribePermissions.Subscribe, Presence: subscribePermissions.Subscribe})
+	const body = `{"streams": [{"channel": "fanfare.presence.c", "scope": "room-1"}, {"channel": "c", "scope": "room-1"}, {"channel": "c", "scope": "room-1", "join": ""}]}`
+	signed := send(t, f.url+signPath, body, withToken(member)).field(t, "url").(string)
+	s = openEventStream(t, http1Client, f.url+signed+"&per_stream=true&from.1=live")
+	for i, channel := range []string{"fanfare.presence.c", "c", "c"} {
+		require.Regexp(t, fmt.Sprintf(`"channel":%q.*"position".*"index":%d`, channel, i), s.next().Data)
+	}
+}
+
+func TestPerStream_ReplacingConnections(t *testing.T) {
+	t.Parallel()
+	auths := newAuthFixture(t)
+	verifier, err := auth.NewVerifier(t.Context(), auth.Config{Keys: []auth.Key{auths.key}})
+	require.NoError(t, err)
+	f := newFixture(t, Config{})
+	var edges []string
+	for range 2 {
+		edges = append(edges, f.startEdge(t, Config{Verifier: verifier, Quotas: limits.NewQuotas(limits.Quota{})}))
+	}
+	all := []auth.Permission{{Channel: "*", Scope: "*"}}
+	token := withToken(auths.newToken(t, time.Hour, auth.Permissions{Subscribe: append(all, auth.Permission{Channel: "fanfare.feed", Scope: "c"}), Presence: all}))
+	watcher := openEventStream(t, http1Client, f.url+"/v1/events/fanfare.presence.c/lobby")
+
+	closeOld := func() {}
+	for i := range 100 {
+		s := openEventStream(t, http1Client, fmt.Sprintf("%s%s?per_stream=true&stream=c/lobby&stream=c/%d&join=here", edges[i/2%2], eventsPath, i), token)
+		require.Equal(t, []string{"fanfare.subscribed", "fanfare.subscribed"}, []string{s.next().Type, s.next().Type})
+		closeOld()
+		closeOld = s.close
+	}
+	openEventStream(t, http1Client, f.url+"/v1/events/c/lobby?join=&member=marker")
+	require.Contains(t, watcher.nextFrame(), `"ann"`)
+	require.Contains(t, watcher.nextFrame(), `"marker"`)
+
+	s := openEventStream(t, http1Client, edges[0]+eventsPath+"?per_stream=true&stream=fanfare.feed/c&stream=c/lobby", token)
+	require.Equal(t, "fanfare.subscribed", s.next().Type)
+	require.Regexp(t, `feed is disabled.*INVALID_FIELD.*"index":0`, s.next().Data)
 }
