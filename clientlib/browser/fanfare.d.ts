@@ -18,56 +18,102 @@ export interface StreamName {
   scope?: string;
 }
 
-/**
- * A stream, up to 50 distinct streams, a stream URL, or a callback that returns a signed
- * URL. The callback runs before each connection, and again before the time in the URL's
- * `expires` parameter (Unix seconds). Every URL that the callback returns must name the
- * same streams. After a 401 response, the callback is called with `refresh: true` until
- * it returns a new URL.
- */
-export type Source =
-  | StreamName
-  | { streams: readonly StreamName[] }
-  | string
-  | URL
-  | { url(request: { refresh: boolean }): string | URL | Promise<string | URL> };
-
-/** Options shared by {@link subscribe} and {@link publish}. */
-export interface ConnectionOptions {
+/** Options for {@link Client}. */
+export interface ClientOptions {
   /**
    * The server's origin and optional path prefix, such as `https://edge.example.com`.
-   * Also applies to a stream URL that starts with a slash. Default: the Fanfare server
+   * Also applies to a signed URL that starts with a slash. Default: the Fanfare server
    * that served this module, or the page's origin if your application ships its own copy
    * of the module.
    */
   server?: string;
   /**
-   * Returns a bearer token. The callback runs before each connection, so it should cache
-   * its result. After a 401, it is called with `refresh: true` until it returns a new
-   * token. If the callback throws, it is called again. For a subscription, the callback
-   * is also retried if it takes too long (see `maxSilence`).
+   * Returns a bearer token, or `null` to stop the client for good. The client caches the
+   * token. It calls again, with `refresh: true`, only before the token expires or after the
+   * server has rejected it. A call that throws or takes over 45 seconds is retried with backoff.
    */
-  token?: (request: { refresh: boolean }) => string | Promise<string>;
+  token?: (request: { refresh: boolean }) => string | null | Promise<string | null>;
+  /**
+   * Returns a signed URL for exactly these streams, in this order, or `null` to stop the
+   * client for good. `streams` is the field of that name in `POST /v1/signed-url`, and may
+   * name a stream twice. The callback runs for each connection and each presence snapshot,
+   * and is retried like `token`. Signed URLs do not authorize publishing.
+   */
+  signUrl?: (request: { streams: (Stream & { join?: string })[]; refresh: boolean }) => string | URL | null | Promise<string | URL | null>;
   /** The cookie policy, as for `fetch`. Default: `same-origin`. */
   credentials?: 'same-origin' | 'include' | 'omit';
-  /** Cancels the subscription or publish. */
-  signal?: AbortSignal;
+  /**
+   * Whether a hidden page gives up its connection while another tab of the origin is
+   * visible. It catches up when it is visible again. A page that starts hidden does not
+   * connect until then. Default: true.
+   */
+  pauseWhenHidden?: boolean;
+  /**
+   * The idle timeout: reconnects after this many milliseconds without a frame or
+   * heartbeat. Must be positive; `Infinity` disables it. Default: three heartbeat
+   * intervals, normally 45,000. The effective minimum is two intervals, and 30,000 while
+   * waiting for the response.
+   */
+  maxSilence?: number;
+  /** Called when the connection's state changes or a connection attempt fails. */
+  onstatus?: (status: ClientStatus) => void;
+  /** Called once if the whole client fails permanently. Each subscription ends with the same error. */
+  onerror?: (error: FanfareError) => void;
 }
 
-/** Options for {@link subscribe}. Set at most one of `after`, `last` and `from`. */
-export interface SubscribeOptions extends ConnectionOptions {
+/**
+ * Carries all of a page's subscriptions over one connection, which exists only while there
+ * are subscriptions. No callback runs before the method that received it has returned.
+ */
+export class Client {
   /**
-   * Starts after this position. For several streams, join their positions with commas,
-   * in order. `null` and `''` mean unset.
+   * Starts nothing, so it is safe during server rendering.
+   * @throws TypeError if an option is invalid.
    */
+  constructor(options?: ClientOptions);
+  /** The status last passed to `onstatus`; initially `idle`. */
+  readonly status: ClientStatus;
+  /**
+   * Subscribes to a stream. A client can follow 50 streams; subscriptions with the same
+   * stream, position and join count once. A subscription over that limit ends with
+   * `LIMIT_REACHED`, and one with an invalid name with `INVALID_FIELD`.
+   *
+   * @throws TypeError if an argument has the wrong type or the start is invalid.
+   */
+  subscribe(stream: StreamName, options?: SubscribeOptions): Subscription;
+  /**
+   * Publishes a frame and resolves once it is committed. Transient errors are retried if
+   * the frame has an idempotency key or was definitely not published.
+   *
+   * @throws FanfareError If the reason is `OUTCOME_UNKNOWN`, the frame may have been
+   * published. After any other failure, the frame was not published.
+   */
+  publish(frame: FrameInput, options?: PublishOptions): Promise<PublishResult>;
+  /** Loads a snapshot of rows and keeps it current from a `fanfare.send_row` stream. */
+  liveRows<Row = Record<string, any>>(stream: StreamName, options: LiveRowsOptions<Row>): Live<RowsState<Row>>;
+  /** Watches a stream's members, and optionally joins them. Joining counts as a second stream. */
+  presence(stream: StreamName, options?: PresenceOptions): Presence;
+  /** Ends all subscriptions. Live views, publishes and later calls fail with `CANCELLED`. It is idempotent. */
+  close(): void;
+}
+
+/** Options for {@link Client.subscribe}. Set at most one of `after`, `last` and `from`. */
+export interface SubscribeOptions {
+  /** Starts after this position. `null` and `''` mean unset. */
   after?: string | null;
-  /** Starts with the last N frames of each stream. */
+  /** Starts with the last N frames. */
   last?: number;
   /** Starts with the oldest retained frame (the default) or the next frame published. */
   from?: 'oldest' | 'live';
+  /** Joins the stream's members with this info, of 0 to 1,024 bytes. */
+  join?: string;
+  /** The member's name on a server without authentication. All of a client's joins must use the same name. */
+  member?: string;
+  /** Ends the subscription. */
+  signal?: AbortSignal;
 
   /**
-   * Called once for each stream on every connection, before that stream's frames.
+   * Called when delivery starts, and when it resumes after an interruption.
    * `trimmed` is true if the stream's first frames are no longer retained. `resumed` is
    * true if delivery continues from a position without a gap.
    */
@@ -76,32 +122,14 @@ export interface SubscribeOptions extends ConnectionOptions {
   onframe?: (frame: Frame, subscription: Subscription) => void;
   /** Called when frames were missed. */
   ongap?: (gap: Gap, subscription: Subscription) => void;
-  /** Called when the backlog replay is complete, once per stream and connection. */
+  /** Called when the backlog replay is complete, and again after each interruption or gap. */
   oncaughtup?: (caughtUp: { readonly stream: Stream; readonly position: string }, subscription: Subscription) => void;
-  /** Called when a stream is closed or sealed, with its final position if known. */
-  onclosed?: (closed: { readonly stream: Stream; readonly last: string | undefined; readonly sealed: boolean }, subscription: Subscription) => void;
+  /** Called when the stream is closed or sealed, with its final position. The subscription then ends. */
+  onclosed?: (closed: { readonly stream: Stream; readonly last: string; readonly sealed: boolean }, subscription: Subscription) => void;
   /** Called when the state changes or a connection attempt fails. */
   onstatus?: (status: SubscriptionStatus, subscription: Subscription) => void;
   /** Called when the subscription fails permanently. No callback follows. */
   onerror?: (error: FanfareError, subscription: Subscription) => void;
-
-  /**
-   * Disconnects after the page has been hidden for this many milliseconds, and catches
-   * up when it becomes visible. Default: never.
-   */
-  pauseWhenHidden?: number;
-  /**
-   * The idle timeout: reconnects after this many milliseconds without a frame or
-   * heartbeat. Must be positive; `Infinity` disables it. Default: three heartbeat
-   * intervals, normally 45,000. The effective minimum is two intervals.
-   *
-   * This option is also the timeout for response headers and for the `token` and `url`
-   * callbacks. That timeout is at least 30,000 ms, plus any reconnect delay that the
-   * server requested.
-   */
-  maxSilence?: number;
-  /** Forces `fetch` instead of EventSource. */
-  transport?: 'fetch';
 }
 
 /** The state of a subscription. */
@@ -121,16 +149,17 @@ export interface SubscriptionStatus {
   readonly listening: boolean;
   /** The cause of the `waiting` or `ended` state. */
   readonly error?: FanfareError;
-  /** Milliseconds until the next attempt. Unset while EventSource manages the retry. */
+  /** Milliseconds until the next attempt. */
   readonly retryIn?: number;
 }
 
-/** Subscribes to one or more streams. No callback runs before this function returns. */
-export function subscribe(source: Source, options?: SubscribeOptions): Subscription;
+/** The state of a client's connection. It is `idle` while there are no subscriptions. */
+export interface ClientStatus extends Omit<SubscriptionStatus, 'state'> {
+  readonly state: 'idle' | SubscriptionStatus['state'];
+}
 
-/** A subscription, made by {@link subscribe}. */
-export class Subscription {
-  private constructor();
+/** A subscription, made by {@link Client.subscribe}. */
+export interface Subscription {
   /**
    * The position that the subscription has reached. To resume from there, pass it as
    * {@link SubscribeOptions.after}. Undefined until the start position is known.
@@ -141,6 +170,94 @@ export class Subscription {
   /** Ends the subscription, with one final `onstatus` call. It is idempotent. */
   close(): void;
 }
+
+/** A value that the client keeps current. */
+export interface Live<State> {
+  /** The state last passed to `onchange`. It is immutable, and replaced on each change. */
+  readonly state: State;
+  /** Stops following changes. No callback follows. It is idempotent. */
+  close(): void;
+}
+
+/** The part of the state that all live values share. */
+export interface LiveState {
+  /** True until the first snapshot has loaded or the error is permanent. Reloads keep the old data. */
+  readonly loading: boolean;
+  /** The latest failure, until a retry succeeds. A forbidden stream or an ended client is not retried. */
+  readonly error?: Error;
+}
+
+/** The state of {@link Client.liveRows}. */
+export interface RowsState<Row> extends LiveState {
+  /** The rows in the snapshot's order, followed by those inserted since. */
+  readonly rows: readonly Row[];
+}
+
+/** Rows, and the result of `fanfare.head` from the same or an earlier SQL statement. */
+export interface Snapshot<Row> {
+  /** `null`, which `json_agg` returns for no rows, means empty. */
+  rows: readonly Row[] | null;
+  position: string;
+}
+
+/** Options for {@link Client.liveRows}. */
+export interface LiveRowsOptions<Row> {
+  /**
+   * Loads the rows, with the same columns as the trigger sends. A Response must have status
+   * 200 and a {@link Snapshot} as its body, which is parsed with {@link parseJSON}. A call
+   * that fails or takes over 45 seconds is retried with backoff.
+   */
+  snapshot: (request: { signal: AbortSignal }) => Response | Snapshot<Row> | Promise<Response | Snapshot<Row>>;
+  /** The primary key's columns. Values are compared as text. Default: `id`. */
+  key?: string | readonly string[];
+  /** Receives each new state. Changes within 16 ms are reported together. */
+  onchange?: (state: RowsState<Row>) => void;
+  /** Stops following changes. */
+  signal?: AbortSignal;
+}
+
+/** The payload of a `fanfare.send_row` frame. If `truncated` is set, the rows hold at most their primary key. */
+export type RowChange<Row = Record<string, any>> = { readonly table: string } & (
+  | { readonly op: 'insert'; readonly old: null; readonly new: Row; readonly truncated?: undefined }
+  | { readonly op: 'update'; readonly old: Row; readonly new: Row; readonly truncated?: undefined }
+  | { readonly op: 'delete'; readonly old: Row; readonly new: null; readonly truncated?: undefined }
+  | { readonly op: 'truncate'; readonly old: null; readonly new: null; readonly truncated?: undefined }
+  | { readonly op: 'insert' | 'update' | 'delete'; readonly old: Partial<Row> | null; readonly new: Partial<Row> | null; readonly truncated: true }
+);
+
+/** A member of a stream. */
+export interface Member {
+  /** The subject of the member's token. Without authentication, the member chooses it. */
+  readonly name: string;
+  /** Chosen by the member, so treat it as untrusted input. */
+  readonly info: string;
+}
+
+/** The state of {@link Client.presence}. `error` also reports a failed join, such as `LIMIT_REACHED` for a full room. */
+export interface PresenceState extends LiveState {
+  readonly members: readonly Member[];
+}
+
+/** Options for {@link Client.presence}. Omit `join` to watch without joining. */
+export interface PresenceOptions extends Pick<SubscribeOptions, 'join' | 'member' | 'signal'> {
+  /** Receives each new state. Changes within 16 ms are reported together. */
+  onchange?: (state: PresenceState) => void;
+}
+
+/** The members of a stream, made by {@link Client.presence}. */
+export interface Presence extends Live<PresenceState> {
+  /** Joins, or changes the info without leaving. `undefined` leaves but keeps watching. */
+  update(info: string | undefined): void;
+}
+
+/**
+ * Like `JSON.parse`, but keeps every digit. An integer outside the safe range, or a decimal
+ * that would not survive conversion to a number and back, becomes a string. Trailing zeros
+ * do not count, so `1.50` is the number 1.5.
+ *
+ * @throws SyntaxError if the text is not JSON.
+ */
+export function parseJSON<T = any>(text: string): T;
 
 /** A delivered frame. */
 export class Frame {
@@ -156,14 +273,16 @@ export class Frame {
   readonly eventType: string;
   /** The publisher's headers. */
   readonly headers: Readonly<Record<string, string>>;
+  /** The subject of the publisher's token, as verified by the server, or empty. */
+  readonly sender: string;
   /** When the frame was published, by the store's clock. */
   readonly created: Date;
   /** The payload as text. Invalid UTF-8 becomes U+FFFD. */
   readonly text: string;
   /** The exact published bytes. Each access returns a new copy. */
   readonly payload: Uint8Array;
-  /** Parses the payload. @throws SyntaxError if it is not JSON. */
-  json(): any;
+  /** Parses the payload with {@link parseJSON}. @throws SyntaxError if it is not JSON. */
+  json<T = any>(): T;
 }
 
 /** Frames after `requested` are unavailable. Reload your state from its source. */
@@ -180,7 +299,7 @@ export interface Gap {
   readonly reason: 'TRIMMED' | 'EPOCH_CHANGED' | 'AHEAD' | 'EPHEMERAL_MAYBE_MISSED' | (string & {});
   /** The position from which delivery could not continue. */
   readonly requested: string;
-  /** The oldest sequence that can be replayed. */
+  /** The oldest sequence that can be replayed. It may be 0 for `EPHEMERAL_MAYBE_MISSED`. */
   readonly oldest: bigint;
   /** The stream's newest position. */
   readonly head: string;
@@ -254,28 +373,21 @@ export interface FrameInput {
   expected?: { sequence: bigint | number; epoch?: bigint };
 }
 
-/** Options for {@link publish}. */
-export interface PublishOptions extends ConnectionOptions {
+/** Options for {@link Client.publish}. */
+export interface PublishOptions {
   /** Milliseconds allowed, including retries. Default: 30,000. */
   timeout?: number;
+  /** Cancels the publish. */
+  signal?: AbortSignal;
 }
 
-/**
- * Publishes a frame and resolves once it is committed. Transient errors are retried if
- * the frame has an idempotency key or was definitely not published.
- *
- * @throws FanfareError If the reason is `OUTCOME_UNKNOWN`, the frame may have been
- * published. After any other failure, the frame was not published.
- */
-export function publish(
-  frame: FrameInput,
-  options?: PublishOptions,
-): Promise<{
+/** The result of {@link Client.publish}. */
+export interface PublishResult {
   /** Undefined if the frame is ephemeral. */
   readonly position: string | undefined;
   /** True if the idempotency key was already used. `position` then refers to the original frame. */
   readonly duplicate: boolean;
-}>;
+}
 
 /** An incremental text/event-stream parser. Chunks may be split at any byte. */
 export class EventStreamParser {

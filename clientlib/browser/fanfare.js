@@ -3,19 +3,6 @@
 // It is a single file so that pages can load it in one request, or copy it, without a
 // build step.
 
-/**
- * Subscribes to one or more streams over one connection. No callback runs before this
- * function returns.
- *
- * @param {import('./fanfare.js').Source} source
- * @param {import('./fanfare.js').SubscribeOptions} [options]
- * @returns {Subscription}
- * @throws {TypeError} if a source or an option is invalid
- */
-export function subscribe(source, options = {}) {
-  return new Subscription(source, options);
-}
-
 // A Fanfare server sets this to import.meta.url when it serves the module. It stays
 // undefined in a packaged or bundled copy, whose URL does not identify the server.
 const moduleURL = undefined;
@@ -24,8 +11,8 @@ const moduleURL = undefined;
 const browser = {
   server: moduleURL && new URL('.', moduleURL).href,
   fetch: (...args) => fetch(...args),
-  get EventSource() {
-    return globalThis.EventSource;
+  get BroadcastChannel() {
+    return globalThis.BroadcastChannel;
   },
   setTimeout: (...args) => setTimeout(...args),
   clearTimeout: (id) => clearTimeout(id),
@@ -58,74 +45,89 @@ const [defaultIdleHeartbeats, minIdleHeartbeats] = [3, 2];
 // lets a page that was suspended process the data that arrived in the meantime.
 const idleGraceMs = 500;
 
-// A retry delay is random. Its upper bound starts at minBackoffMs and grows to maxBackoffMs.
-const [minBackoffMs, maxBackoffMs] = [100, 5_000];
+// The time allowed for a token, signUrl or snapshot callback.
+const callbackTimeoutMs = 45_000;
+
+// A replaced connection may still have ephemeral frames in flight. It is read for overlapMs
+// after its replacement has caught up, or for maxDrainMs if the replacement does not.
+const [overlapMs, maxDrainMs] = [250, 5_000];
+
+// The minimum time between renewals, in case they keep yielding the same expiry.
+const minRenewalMs = 500;
+
+// A live view reports the changes of this period together, because each report copies all items.
+const batchMs = 16;
+
+// A live view resets its backoff once it has needed no reload for this long.
+const stableViewMs = 10_000;
 
 // How long publish may retry with an idempotency key that it generated. This is safely
 // below the 15 minutes for which the server keeps such a key. A later retry could store
 // the frame twice.
 const generatedKeyLifetimeMs = 600_000;
 
-// The subscription fails after this many consecutive skipped frames or malformed events.
+// A subscription fails after this many consecutive skipped frames or malformed events.
 const maxProtocolErrors = 5;
+
+// The server's limits.
+const [maxStreams, maxNameBytes, maxInfoBytes] = [50, 255, 1024];
+
+const presencePrefix = 'fanfare.presence.';
 
 // Browsers silently queue requests beyond their concurrency limit. A page cannot detect
 // this, so timeout errors mention it as a possible cause.
 const requestLimitHint =
-  'the server is unresponsive, or open subscriptions have reached the limit on concurrent requests (6 over HTTP/1.1, often 100 over HTTP/2)';
+  'the server is unresponsive, or the browser has reached its limit on concurrent requests (6 over HTTP/1.1, often 100 over HTTP/2)';
 
-/** A subscription; see {@link subscribe}. */
-export class Subscription {
+// Statuses without an error are shared, so that a change can be detected by identity.
+const statuses = {
+  idle: newStatus('idle'),
+  connecting: newStatus('connecting'),
+  open: newStatus('open'),
+  notListening: newStatus('open', { listening: false }),
+  waiting: newStatus('waiting'),
+  paused: newStatus('paused'),
+};
+
+function newStatus(state, details) {
+  return Object.freeze({ state, listening: true, ...details });
+}
+
+/**
+ * Carries all subscriptions over one connection.
+ *
+ * A connection's streams are fixed, so the client replaces it to change them or to renew
+ * its credential. The replacement (#next) takes over from #current once it has started,
+ * and the old connection (#draining) then delivers only its remaining ephemeral frames.
+ * #next and #draining never exist together.
+ */
+export class Client {
   #env;
   #options;
-  #source;
-  // The PositionTracker. It is created once the first URL is known, because the URL names
-  // the streams.
-  #tracker;
-  // True once the server has sent an event ID. Last-Event-ID is not sent before then, because
-  // the server would take the request for a reconnect and might report missed ephemeral frames.
-  #receivedId = false;
-  // The current connection. Events from earlier connections are ignored.
-  #conn;
-  // The latest connection attempt. It becomes #conn once it has a URL and a token;
-  // superseded attempts are abandoned.
-  #attempt;
-  // The server's heartbeat interval in milliseconds, once known.
-  #heartbeatMs;
-  #status = { state: 'connecting', listening: true };
-  // Consecutive failed connection attempts.
-  #failures = 0;
-  // Consecutive skipped frames or malformed events.
-  #protocolErrors = 0;
-  // True after a 401, until the `url` and `token` callbacks return new credentials.
-  #needsRefresh = false;
-  // True from the time the credentials are refreshed until the server accepts them. A 401
-  // in that period ends the subscription.
-  #justRefreshed = false;
-  // A new EventSource cannot send Last-Event-ID; only its built-in reconnects can. Any
-  // reconnect that this class starts must therefore use fetch.
-  #useFetch;
-  #timers = new Map();
-  #controller = new AbortController();
+  #credentials;
+  #page;
+  #subscribers = new Set();
+  #current;
+  #next;
+  #draining;
+  #status = statuses.idle;
+  #backoff;
+  #retryTimer;
+  // The status to report while #retryTimer is pending.
+  #retryStatus;
+  // True if the latest attempt got a 401. A second one in a row stops the client.
+  #rejected = false;
+  #reconcileQueued = false;
+  // Aborted when the client ends. The reason is the error for further calls.
+  #lifetime = new AbortController();
 
-  /** Use {@link subscribe}. `env` is for tests. */
-  constructor(source, options, env = browser) {
+  /** `env` is for tests. */
+  constructor(options = {}, env = browser) {
     this.#env = env;
-    this.#options = checkOptions(options);
-    this.#source = normalizeSource(source, options, env);
-    // EventSource cannot set headers, change its URL or omit same-origin cookies.
-    const { token, transport, credentials } = options;
-    this.#useFetch = Boolean(token || this.#source.renewable || transport || credentials === 'omit' || !env.EventSource);
-    if (options.signal?.aborted) {
-      this.#status = { state: 'ended', listening: true };
-      return;
-    }
-    this.#watchPage();
-    queueMicrotask(() => this.#status.state === 'connecting' && !this.#attempt && this.#connect());
-  }
-
-  get position() {
-    return this.#tracker ? this.#tracker.position : this.#source.start.after;
+    this.#options = checkClientOptions(options);
+    this.#credentials = new Credentials(env, options, this.#lifetime.signal, (error) => this.#finish(error));
+    this.#backoff = new Backoff(env);
+    this.#retryTimer = new Timer(env);
   }
 
   get status() {
@@ -136,520 +138,1217 @@ export class Subscription {
     this.#finish();
   }
 
-  #watchPage() {
-    const { document, window } = this.#env;
-    const on = (target, type, f) => target?.addEventListener?.(type, f, { signal: this.#controller.signal });
-    on(this.#options.signal, 'abort', () => this.close());
-    on(window, 'online', () => this.#checkConnection());
-    if (!document) {
-      return; // running in a worker
-    }
-    const checkVisibility = () => this.#setVisible(document.visibilityState !== 'hidden');
-    // A page must not hold a connection while frozen or in the back/forward cache. It
-    // may still be hidden when it resumes.
-    const suspend = () => this.#pause();
-    const restore = () => {
-      this.#resume();
-      checkVisibility();
+  subscribe(stream, options = {}) {
+    const subscriber = new Subscriber(this.#env, stream, options, () => this.#queueReconcile());
+    this.#subscribers.add(subscriber);
+    this.#queueReconcile();
+    return subscriber.handle;
+  }
+
+  publish(frame, options = {}) {
+    return publish(this.#env, this.#credentials, frame, options, this.#lifetime.signal);
+  }
+
+  liveRows(stream, options) {
+    return this.#follow(toStream(stream), rowSource(options), options).handle;
+  }
+
+  presence(room, options = {}) {
+    checkSubscribeOptions(options);
+    const { channel, scope } = toStream(room);
+    const stream = { channel: presencePrefix + channel, scope };
+    const view = this.#follow(stream, memberSource(this.#credentials, stream), options);
+    // The join is a separate subscription, so that it outlasts the view's reloads and a
+    // full room can still be watched.
+    let membership;
+    const update = (join) => {
+      membership?.close();
+      view.setJoinError(undefined);
+      if (join !== undefined) {
+        membership = this.subscribe(stream, {
+          from: 'live',
+          join,
+          member: options.member,
+          signal: view.signal,
+          onclosed: () => update(join),
+          onstatus: ({ state, error }) => (error || state === 'open') && view.setJoinError(error),
+        });
+      }
     };
-    on(window, 'pagehide', suspend);
-    on(window, 'pageshow', restore);
-    on(document, 'freeze', suspend);
-    on(document, 'resume', restore);
-    on(document, 'visibilitychange', checkVisibility);
-    checkVisibility();
+    update(options.join);
+    return Object.assign(view.handle, { update });
   }
 
-  #setVisible(visible) {
-    if (visible) {
-      this.#clearTimer('hidden');
-      this.#resume();
-      this.#checkConnection();
-    } else if (this.#options.pauseWhenHidden !== undefined) {
-      this.#setTimer('hidden', this.#options.pauseWhenHidden, () => this.#pause());
+  #follow(stream, source, options) {
+    return new LiveView(this.#env, source, options, this.#lifetime.signal, (callbacks) => this.subscribe(stream, callbacks));
+  }
+
+  // Batches the changes of one tick, and keeps callbacks from reentering #reconcile.
+  #queueReconcile() {
+    if (!this.#reconcileQueued) {
+      this.#reconcileQueued = true;
+      queueMicrotask(() => {
+        this.#reconcileQueued = false;
+        this.#reconcile();
+      });
     }
   }
 
-  #pause() {
-    if (!['paused', 'ended'].includes(this.#status.state)) {
-      this.#useFetch = true;
-      this.#disconnect();
-      this.#setStatus('paused');
-    }
-  }
-
-  #resume() {
-    if (this.#status.state === 'paused') {
-      this.#connect();
-    }
-  }
-
-  // Called when the page becomes visible or the network returns. If a retry is pending,
-  // reconnects immediately. Otherwise checks that the connection is still alive.
-  #checkConnection() {
-    if (this.#status.state === 'waiting') {
-      this.#useFetch = true;
-      this.#disconnect();
-      this.#connect();
-    } else {
-      [this.#conn, this.#attempt].forEach((conn) => conn && this.#checkIdle(conn));
-    }
-  }
-
-  // Returns the monotonic time and the wall-clock time. Both are needed, because the
-  // monotonic clock may stop during system sleep, and the wall clock may be set back.
-  get #clocks() {
-    return [this.#env.now(), this.#env.date()];
-  }
-
-  // Starts the timeout for a response, or for the `url` and `token` callbacks.
-  #startResponseTimeout(conn) {
-    Object.assign(conn, { lastActivity: this.#clocks, responded: false });
-    this.#checkIdle(conn);
-  }
-
-  // Records incoming data, which may also mean that EventSource has reconnected.
-  #recordActivity(conn) {
-    conn.lastActivity = this.#clocks;
-    if (!conn.responded) {
-      Object.assign(conn, { responded: true, error: undefined });
-      this.#checkIdle(conn);
-    }
-  }
-
-  // Returns the milliseconds since the last activity.
-  #idleTime({ lastActivity }) {
-    return Math.max(...this.#clocks.map((clock, i) => clock - lastActivity[i]));
-  }
-
-  // Returns the idle timeout in milliseconds. No heartbeats arrive before the response
-  // headers, so until then the timeout has a higher minimum and includes the reconnect
-  // delay of EventSource.
-  #idleTimeout({ responded, retryIn = 0 }) {
-    const heartbeat = this.#heartbeatMs ?? defaultHeartbeatMs;
-    const minimum = minIdleHeartbeats * (responded ? heartbeat : Math.max(heartbeat, defaultHeartbeatMs));
-    const { maxSilence = defaultIdleHeartbeats * heartbeat } = this.#options;
-    return Math.max(maxSilence, minimum) + (responded ? 0 : retryIn);
-  }
-
-  // Detects a silently dropped connection. EventSource reports only complete events, so
-  // the slow download of a large frame can also cause a timeout. That timeout does not
-  // repeat, because the retry uses fetch, for which every chunk counts as activity.
-  #checkIdle(conn, afterGrace = false) {
-    const idleTime = this.#idleTime(conn);
-    const remaining = this.#idleTimeout(conn) - idleTime;
-    if (remaining <= 0 && afterGrace) {
-      const problem = conn.close ? 'no data received for' : 'url or token callback timed out after';
-      const hint = conn.close && !conn.responded ? `; ${requestLimitHint}` : '';
-      this.#fail(conn, new FanfareError(`${problem} ${Math.round(idleTime)} ms${hint}`));
-    } else if (remaining < Infinity) {
-      // Timers stop during system sleep, so cap the interval between checks.
-      const name = this.#isRenewal(conn) ? 'renewal' : 'idle';
-      this.#setTimer(name, remaining > 0 ? Math.min(remaining, defaultHeartbeatMs) : idleGraceMs, () => this.#checkIdle(conn, remaining <= 0));
-    }
-  }
-
-  // Reports whether conn is an attempt to replace a connection that is still open.
-  #isRenewal(conn) {
-    return this.#conn && this.#conn !== conn;
-  }
-
-  // Fetches a URL and a token, then connects. An existing connection stays open until
-  // both are available.
-  async #connect() {
-    const attempt = (this.#attempt = {});
-    this.#startResponseTimeout(attempt);
-    if (!this.#conn) {
-      this.#setStatus('connecting');
-    }
-    try {
-      const request = { refresh: this.#needsRefresh };
-      const [url, token] = await Promise.all([this.#source.url(request), this.#options.token?.(request)]);
-      if (attempt === this.#attempt) {
-        this.#justRefreshed ||= this.#needsRefresh;
-        this.#needsRefresh = false;
-        this.#open(attempt, url, token);
+  // Brings the connections and statuses in line with the subscribers and the page.
+  #reconcile() {
+    const { aborted, reason } = this.#lifetime.signal;
+    for (const subscriber of this.#subscribers) {
+      if (aborted || subscriber.invalid) {
+        subscriber.end(subscriber.invalid ?? reason);
       }
-    } catch (error) {
-      if (attempt === this.#attempt) {
-        this.#fail(attempt, FanfareError.from(error));
+      if (subscriber.ended) {
+        this.#subscribers.delete(subscriber);
       }
     }
-  }
-
-  #fail(conn, error) {
-    if (this.#isRenewal(conn)) {
-      this.#attempt = undefined;
-      this.#setTimer('renewal', this.#nextBackoff(), () => this.#connect());
-    } else {
-      this.#retry(error);
-    }
-  }
-
-  #open(conn, url, token) {
-    this.#tracker ??= new PositionTracker(parseStreams(url), this.#source.start.after);
-    const isResuming = this.#receivedId && this.#tracker.allPositionsKnown;
-    const headers = {};
-    if (token !== undefined) {
-      headers.Authorization = `Bearer ${token}`;
-    }
-    if (isResuming) {
-      headers['Last-Event-ID'] = this.#tracker.eventId;
-    }
-    this.#conn?.close();
-    this.#conn = conn;
-    const ifCurrent = (f) => (arg) => this.#conn === conn && f(arg);
-    const connect = this.#useFetch ? openFetch : openEventSource;
-    const { close } = connect(
-      this.#env,
-      withQuery(url, { format: 'json', heartbeat: 'event', ...(isResuming ? {} : this.#source.start) }),
-      { headers, credentials: this.#options.credentials },
-      {
-        activity: ifCurrent(() => this.#recordActivity(conn)),
-        id: ifCurrent((lastEventId) => {
-          this.#catchProtocolError(() => this.#handleId(lastEventId));
-          if (lastEventId !== '') {
-            // Report 'open' only after the rest of the chunk is parsed. The chunk may
-            // contain a fanfare.reconnect event, which means that the connection is
-            // ending.
-            queueMicrotask(ifCurrent(() => conn.error ?? this.#markOpen(conn)));
-          }
-        }),
-        event: ifCurrent((event) => this.#catchProtocolError(() => this.#handleEvent(event))),
-        retry: ifCurrent((milliseconds) => (conn.retryIn = milliseconds)),
-        interrupted: ifCurrent(() => {
-          conn.opened = false;
-          this.#startResponseTimeout(conn);
-          this.#setStatus('waiting', { error: conn.error });
-        }),
-        stoppedRetrying: ifCurrent(() => this.#retry(new FanfareError('EventSource stopped reconnecting'))),
-        rejected: ifCurrent((error) => this.#handleRejection(error)),
-        end: ifCurrent((error) => this.#retry(conn.error ?? error)),
-      },
-    );
-    conn.close = close;
-    this.#startResponseTimeout(conn);
-    this.#scheduleRenewal(url);
-  }
-
-  // Schedules a reconnect after 50-70% of a signed URL's remaining lifetime. If the local
-  // clock is wrong, the server's 401 triggers the renewal instead.
-  #scheduleRenewal(url) {
-    const remaining = Number(queryParams(url).get('expires')) * 1000 - this.#env.date();
-    if (this.#source.renewable && remaining > 0) {
-      this.#setTimer('renewal', remaining * (0.5 + 0.2 * this.#env.random()), () => this.#connect());
-    }
-  }
-
-  // Runs an event handler and reconnects if it detects a protocol error.
-  #catchProtocolError(f) {
-    try {
-      f();
-    } catch (error) {
-      this.#protocolErrors++;
-      if (this.#protocolErrors < maxProtocolErrors) {
-        this.#retry(FanfareError.from(error));
-      } else {
-        this.#finish(FanfareError.from(error));
-      }
-    }
-  }
-
-  // Reports 'open' on the first stream data. A 200 alone is not enough: proxies send one
-  // during an outage to keep EventSource retrying.
-  #markOpen(conn) {
-    if (!conn.opened) {
-      conn.opened = true;
-      this.#setStatus('open');
-    }
-  }
-
-  #handleId(lastEventId) {
-    if (lastEventId !== '') {
-      this.#receivedId = true;
-      this.#failures = 0;
-      this.#justRefreshed = false;
-      this.#tracker.applyId(lastEventId);
-    }
-  }
-
-  #handleEvent({ type, data, lastEventId }) {
-    if (type !== 'message' && !controlEvents.includes(type)) {
-      return; // ignore events added by newer servers
-    }
-    const body = JSON.parse(data);
-    if (body.retry_in_ms >= 0) {
-      this.#conn.retryIn = body.retry_in_ms; // EventSource hides the retry field
-    }
-    if (type === 'fanfare.reconnect') {
-      this.#conn.error = new FanfareError(`the server requested a reconnect: ${body.reason}`, { reason: body.reason });
-      this.#handleId(lastEventId);
+    if (this.#lifetime.signal.aborted) {
       return;
     }
-    if (type === 'fanfare.subscribed') {
-      this.#handleId(lastEventId); // callbacks may read the start position
+    if (this.#subscribers.size === 0) {
+      this.#suspend(statuses.idle);
+      return;
     }
-    this.#markOpen(this.#conn);
-    if (!this.#conn) {
-      return; // a callback closed the subscription
+    this.#page ??= new PageMonitor(this.#env, this.#options, this.#lifetime.signal, () => this.#handlePageChange());
+    if (this.#page.paused) {
+      this.#suspend(statuses.paused);
+      return;
     }
-    if (type === 'fanfare.heartbeat') {
-      this.#heartbeatMs = body.interval_ms > 0 ? body.interval_ms : undefined;
-      this.#checkIdle(this.#conn);
-    } else {
-      this.#handleStreamEvent(this.#tracker.find(body.stream), type, body);
+    if (this.#current?.entries.every(({ ended }) => ended)) {
+      this.#dropCurrent();
     }
-    // Ignore the ID of a gap event, because older servers send the ID from before the
-    // gap.
-    if (this.#conn && type !== 'fanfare.gap') {
-      this.#handleId(lastEventId);
+    this.#checkDrain();
+    if (!this.#next && !this.#draining && !this.#retryTimer.pending && this.#needsConnection()) {
+      this.#connect();
+    }
+    this.#report(this.#retryTimer.pending ? this.#retryStatus : this.#next || this.#current ? statuses.connecting : statuses.waiting);
+  }
+
+  #needsConnection() {
+    const isUnused = (entry) => !entry.ended && !entry.subscribers.some((subscriber) => subscriber.entry === entry);
+    return [...this.#subscribers].some(({ needsConnection }) => needsConnection) || this.#current?.expiring || this.#current?.entries.some(isUnused);
+  }
+
+  // Reports the status of whatever is not connected.
+  #report(status) {
+    const subscribers = [...this.#subscribers];
+    subscribers.forEach((subscriber) => subscriber.needsConnection && subscriber.setStatus(status));
+    if (this.#current) {
+      status = subscribers.every(({ handle }) => handle.status.listening) ? statuses.open : statuses.notListening;
+    }
+    if (status !== this.#status && !this.#lifetime.signal.aborted) {
+      this.#status = status;
+      notify(this.#env, this.#options.onstatus, status);
     }
   }
 
-  #handleStreamEvent(stream, type, body) {
-    const tracker = this.#tracker;
+  // After any change of the page or the network, retrying at once is worthwhile, and the
+  // connections may have died unnoticed.
+  #handlePageChange() {
+    this.#retryTimer.clear();
+    [this.#current, this.#next].forEach((connection) => connection?.checkIdle());
+    this.#queueReconcile();
+  }
+
+  async #connect() {
+    const connection = new Connection(this.#env, this.#options.maxSilence, {
+      start: () => this.#promote(connection),
+      event: (entry, type, body) => this.#dispatch(connection, entry, type, body),
+      expiring: () => this.#renew(connection),
+    });
+    this.#next = connection;
+    try {
+      const credential = await this.#credentials.get();
+      connection.signal.throwIfAborted();
+      const { entries, member } = planEntries(this.#subscribers);
+      if (entries.length === 0) {
+        this.#dropNext();
+        return;
+      }
+      const url = await this.#credentials.eventsURL(credential, entries, member);
+      await connection.read(credential, entries, withStarts(url, entries), this.#credentials.requestInit(credential, resumeHeaders(entries)));
+    } catch (error) {
+      if (!connection.signal.aborted) {
+        this.#handleFailure(connection, FanfareError.from(error));
+      }
+    } finally {
+      this.#queueReconcile();
+    }
+  }
+
+  #promote(connection) {
+    [this.#draining, this.#current, this.#next] = [this.#current, connection, undefined];
+    this.#draining?.closeTimer.set(maxDrainMs, () => this.#endDrain(false));
+    this.#backoff.reset();
+    this.#rejected = false;
+  }
+
+  #dispatch(connection, entry, type, body) {
+    const ephemeral = body.ephemeral || body.reason === 'EPHEMERAL_MAYBE_MISSED';
+    if (connection === this.#draining && !ephemeral) {
+      return;
+    }
+    if (type === 'fanfare.gap' && !ephemeral) {
+      this.#dropNext(); // it would resume from before the gap
+    }
+    for (const subscriber of entry.subscribers) {
+      subscriber.receive(entry, type, body, Boolean(this.#next ?? this.#draining));
+    }
+    if (type !== 'message') {
+      this.#queueReconcile();
+    }
+  }
+
+  // The subscribers that have moved from the draining connection to the current one.
+  get #moved() {
+    return this.#draining?.entries.flatMap(({ subscribers }) => subscribers).filter(({ entry }) => entry) ?? [];
+  }
+
+  #checkDrain() {
+    const moved = this.#moved;
+    if (moved.length === 0) {
+      this.#endDrain(true);
+    } else if (!this.#draining.overtaken && moved.every(({ entry }) => entry.caughtUp)) {
+      this.#draining.overtaken = true;
+      this.#draining.closeTimer.set(overlapMs, () => this.#endDrain(true));
+    }
+  }
+
+  #endDrain(complete) {
+    if (this.#draining) {
+      this.#moved.forEach((subscriber) => (subscriber.ephemeralGapDue ||= !complete));
+      this.#draining.close();
+      this.#draining = undefined;
+      this.#queueReconcile();
+    }
+  }
+
+  // The old credential stays in use until there is a new one.
+  async #renew(connection) {
+    while (!connection.expiring && !connection.signal.aborted) {
+      try {
+        await this.#credentials.renew(connection.credential);
+        connection.expiring = true;
+        this.#queueReconcile();
+      } catch {
+        // Credentials backs off before it calls the token callback again.
+      }
+    }
+  }
+
+  #handleFailure(connection, error) {
+    if (connection === this.#draining) {
+      // An expiry ends the response in order, so everything that was in flight has arrived.
+      this.#endDrain(connection.overtaken && error.reason === 'TOKEN_EXPIRED');
+      return;
+    }
+    if (error.status === 401 || error.reason === 'TOKEN_EXPIRED') {
+      this.#credentials.reject(connection.credential, error.retryIn);
+    }
+    if (connection === this.#current) {
+      this.#dropCurrent();
+    } else {
+      this.#dropNext();
+    }
+    // A 401 with a retry time follows a revocation, and a later token may be accepted.
+    const rejected = error.status === 401 && error.retryIn === undefined && !this.#current;
+    const permanent = error.status === 401 ? rejected && this.#rejected : error.final && !this.#current;
+    this.#rejected = rejected;
+    if (permanent) {
+      this.#finish(error);
+    } else if (!this.#next) {
+      const retryIn = Math.round((error.retryIn ?? connection.retryIn) + this.#backoff.next());
+      this.#retryStatus = newStatus('waiting', { error, retryIn });
+      this.#retryTimer.set(retryIn, () => this.#queueReconcile());
+    }
+  }
+
+  #dropNext() {
+    this.#next?.close();
+    this.#next = undefined;
+  }
+
+  #dropCurrent() {
+    this.#endDrain(false);
+    this.#current?.close();
+    this.#current = undefined;
+    this.#subscribers.forEach((subscriber) => subscriber.entry && subscriber.detach());
+  }
+
+  // Closes all connections and forgets earlier failures.
+  #suspend(status) {
+    this.#dropNext();
+    this.#dropCurrent();
+    this.#retryTimer.clear();
+    this.#backoff.reset();
+    this.#rejected = false;
+    this.#subscribers.forEach((subscriber) => subscriber.detach());
+    this.#report(status);
+  }
+
+  #finish(error) {
+    if (this.#lifetime.signal.aborted) {
+      return;
+    }
+    this.#status = newStatus('ended', error && { error });
+    this.#lifetime.abort(error ?? new FanfareError('the client is closed', { code: 'CANCELLED' }));
+    [...this.#subscribers].forEach((subscriber) => subscriber.end(error));
+    this.#suspend(this.#status);
+    notify(this.#env, this.#options.onstatus, this.#status);
+    if (error) {
+      notify(this.#env, this.#options.onerror, error);
+    }
+  }
+}
+
+// Groups subscribers into the entries of a request. Subscribers share an entry if they have
+// the same stream, start and join. Those that do not fit into the request are ended.
+function planEntries(subscribers) {
+  const entries = new Map();
+  let member;
+  for (const subscriber of [...subscribers].filter(({ ended, invalid }) => !ended && !invalid)) {
+    const { stream, start, join, position } = subscriber;
+    const key = JSON.stringify([stream, start, join]);
+    if (!entries.has(key) && entries.size === maxStreams) {
+      const message = `too many subscriptions: a client can follow at most ${maxStreams} streams`;
+      subscriber.end(new FanfareError(message, { status: 429, code: 'RESOURCE_EXHAUSTED', reason: 'LIMIT_REACHED' }));
+    } else if (member && subscriber.member && subscriber.member !== member) {
+      subscriber.end(invalidField('member', `must be the same in all of a client's subscriptions: ${JSON.stringify(member)}`));
+    } else {
+      member ||= subscriber.member;
+      entries.set(key, entries.get(key) ?? { stream, start, join, position, subscribers: [], answered: false, caughtUp: false, ended: false });
+      entries.get(key).subscribers.push(subscriber);
+    }
+  }
+  return { entries: [...entries.values()], member };
+}
+
+// Appends to the URL without re-encoding it, because it may be signed.
+function withStarts(url, entries) {
+  const starts = entries.flatMap(({ start }, i) => Object.entries(start).map(([name, value]) => `&${name}.${i}=${value}`));
+  return `${url}${url.includes('?') ? '&' : '?'}per_stream=true&heartbeat=event${starts.join('')}`;
+}
+
+// Last-Event-ID makes the server report possibly missed ephemeral frames, even on streams
+// where this client has seen none. It applies to all entries, so all must have been interrupted.
+function resumeHeaders(entries) {
+  const interrupted = entries.every(({ subscribers }) => subscribers.every(({ entry, ephemeralGapDue }) => !entry && ephemeralGapDue));
+  return interrupted ? { 'Last-Event-ID': entries.map(({ position }) => position).join(',') } : {};
+}
+
+/** One event stream request. It has started once the server has answered for every entry. */
+class Connection {
+  entries = [];
+  credential;
+  /** The reconnect delay that the server asked for, in milliseconds. */
+  retryIn = 0;
+  /** True once a newer credential is available. */
+  expiring = false;
+  /** True once the replacement has caught up. */
+  overtaken = false;
+  closeTimer;
+  #env;
+  #maxSilence;
+  #on;
+  #controller = new AbortController();
+  // The events received before the start; undefined afterwards.
+  #held = [];
+  #heartbeatMs = defaultHeartbeatMs;
+  #responded = false;
+  // Returns the milliseconds since the request was sent or data last arrived.
+  #idleTime;
+  #idleTimer;
+  #onIdle;
+  #renewalTimer;
+  #renewalScheduled = false;
+
+  constructor(env, maxSilence, on) {
+    this.#env = env;
+    this.#maxSilence = maxSilence;
+    this.#on = on;
+    [this.closeTimer, this.#idleTimer, this.#renewalTimer] = [new Timer(env), new Timer(env), new Timer(env)];
+  }
+
+  get signal() {
+    return this.#controller.signal;
+  }
+
+  close() {
+    this.#controller.abort();
+    [this.closeTimer, this.#idleTimer, this.#renewalTimer].forEach((timer) => timer.clear());
+  }
+
+  /** Sends the request and delivers its events. Always rejects, with the reason for the end. */
+  read(credential, entries, url, init) {
+    this.signal.throwIfAborted();
+    Object.assign(this, { credential, entries });
+    return new Promise((_, reject) => {
+      this.#onIdle = reject;
+      this.#idleTime = stopwatch(this.#env);
+      this.checkIdle();
+      this.#readResponse(url, init).catch(reject);
+    });
+  }
+
+  async #readResponse(url, init) {
+    const response = await this.#env.fetch(url, { ...init, cache: 'no-store', signal: this.signal });
+    if (response.status !== 200) {
+      throw await errorFromResponse(response);
+    }
+    const type = response.headers.get('Content-Type') ?? '';
+    if (!/^text\/event-stream *(;|$)/i.test(type)) {
+      throw new FanfareError(`expected an event stream, got Content-Type ${JSON.stringify(type)}`, { status: 200 });
+    }
+    this.#responded = true;
+    const parser = new EventStreamParser({ event: (event) => this.#handleEvent(event), retry: (milliseconds) => (this.retryIn = milliseconds) });
+    const reader = response.body.getReader();
+    for (;;) {
+      this.#idleTime = stopwatch(this.#env);
+      const { done, value } = await reader.read();
+      if (done) {
+        throw new FanfareError('the server closed the connection');
+      }
+      parser.push(value);
+    }
+  }
+
+  #handleEvent({ type, data }) {
+    this.signal.throwIfAborted();
+    if (type === 'fanfare.heartbeat') {
+      this.#handleHeartbeat(JSON.parse(data));
+    } else if (type === 'fanfare.reconnect') {
+      const { reason, message = reason, retry_in_ms: retryIn } = JSON.parse(data);
+      throw new FanfareError(`the server requested a reconnect: ${message}`, { reason, retryIn: retryIn >= 0 ? retryIn : undefined });
+    } else if (streamEvents.includes(type)) {
+      this.#handleStreamEvent(type, JSON.parse(data));
+    }
+  }
+
+  #handleHeartbeat({ interval_ms: interval, expires_in_ms: expiresIn }) {
+    this.#heartbeatMs = interval > 0 ? interval : defaultHeartbeatMs;
+    this.#idleTime = stopwatch(this.#env);
+    this.checkIdle();
+    if (expiresIn >= 0 && !this.#renewalScheduled) {
+      this.#renewalScheduled = true;
+      // Renew after 50-70% of the remaining lifetime. The credential keeps the earliest such
+      // time, or else frequent replacements would postpone it until the expiry.
+      const now = this.#env.now();
+      const delay = Math.max(minRenewalMs, expiresIn * (0.5 + 0.2 * this.#env.random()));
+      this.credential.renewAt = Math.min(this.credential.renewAt, now + delay);
+      this.#renewalTimer.set(this.credential.renewAt - now, this.#on.expiring);
+    }
+  }
+
+  #handleStreamEvent(type, body) {
+    const entry = this.entries[body.index];
+    if (!entry) {
+      throw new FanfareError(`received an event for unknown stream index ${body.index}; the server may not support per_stream`);
+    }
+    entry.answered = true;
+    entry.caughtUp ||= type === 'fanfare.caught_up';
+    entry.ended ||= type === 'fanfare.closed' || type === 'fanfare.error';
+    if (!this.#held) {
+      this.#on.event(entry, type, body);
+      return;
+    }
+    this.#held.push([entry, type, body]);
+    if (this.entries.every(({ answered }) => answered)) {
+      const held = this.#held;
+      this.#held = undefined;
+      this.#on.start();
+      held.forEach((event) => this.#on.event(...event));
+    }
+  }
+
+  /** Detects a silently dropped connection. */
+  checkIdle(afterGrace = false) {
+    if (!this.#idleTime) {
+      return; // the request has not been sent
+    }
+    const idleTime = this.#idleTime();
+    const timeout = Math.max(this.#maxSilence ?? defaultIdleHeartbeats * this.#heartbeatMs, minIdleHeartbeats * this.#heartbeatMs);
+    const remaining = timeout - idleTime;
+    if (remaining <= 0 && afterGrace) {
+      this.#onIdle(new FanfareError(`no data received for ${Math.round(idleTime)} ms${this.#responded ? '' : `; ${requestLimitHint}`}`));
+    } else if (remaining < Infinity) {
+      // Timers stop during system sleep, so cap the interval between checks.
+      this.#idleTimer.set(remaining > 0 ? Math.min(remaining, defaultHeartbeatMs) : idleGraceMs, () => this.checkIdle(remaining <= 0));
+    }
+  }
+}
+
+// Other events, such as those added by newer servers, are ignored.
+const streamEvents = ['message', 'fanfare.subscribed', 'fanfare.gap', 'fanfare.caught_up', 'fanfare.status', 'fanfare.closed', 'fanfare.error'];
+
+/** The state of one subscription, which outlasts connections. Applications see only `handle`. */
+class Subscriber {
+  stream;
+  join;
+  member;
+  /** The error to end with if the server would reject the stream, join or member. */
+  invalid;
+  position;
+  /** The entry of the current connection that serves this subscriber, if any. */
+  entry;
+  /** True if ephemeral frames may have been missed and that has not been reported. */
+  ephemeralGapDue = false;
+  ended = false;
+  handle;
+  #env;
+  #options;
+  #onChange;
+  #status;
+  #caughtUp = false;
+  // True while a replacement connection repeats frames that its predecessor has delivered.
+  #repeating = false;
+  // The head of the closed stream whose reopening the subscriber awaits.
+  #closedHead;
+  #sawEphemeral = false;
+  // Maps the ephemeral frames received during an overlap to the entry that delivered them.
+  #overlapFrames = new Map();
+  #protocolErrors = 0;
+  #backoff;
+  #retryTimer;
+  #stopListening;
+
+  constructor(env, stream, options, onChange) {
+    this.#env = env;
+    this.#options = checkSubscribeOptions(options);
+    this.#onChange = onChange;
+    // Each retry replaces the connection of all subscribers, so retries are less frequent.
+    this.#backoff = new Backoff(env, 1_000, 30_000);
+    this.#retryTimer = new Timer(env);
+    this.stream = toStream(stream);
+    this.join = options.join;
+    this.member = options.join === undefined ? undefined : options.member;
+    this.invalid = findInvalidField(this);
+    this.position = options.after ? Position.parse(options.after) : undefined;
+    const subscriber = this;
+    this.handle = {
+      get position() {
+        return subscriber.position?.text;
+      },
+      get status() {
+        return subscriber.#status ?? statuses.connecting;
+      },
+      close: () => this.end(),
+    };
+    if (options.signal?.aborted) {
+      this.ended = true;
+      this.#status = newStatus('ended');
+    } else {
+      this.#stopListening = onAbort([options.signal], () => this.end());
+    }
+  }
+
+  /** The start parameter for the next connection. */
+  get start() {
+    return this.position ? { after: this.position.text } : startParams(this.#options);
+  }
+
+  get needsConnection() {
+    return !this.ended && !this.entry && !this.#retryTimer.pending;
+  }
+
+  setStatus(status) {
+    if (status !== this.#status && !this.ended) {
+      this.#status = status;
+      this.#emit('onstatus', status);
+    }
+  }
+
+  /** Records that delivery has been interrupted. */
+  detach() {
+    this.ephemeralGapDue ||= Boolean(this.entry);
+    this.entry = undefined;
+    this.#caughtUp = false;
+    this.#retryTimer.clear();
+  }
+
+  end(error) {
+    if (this.ended) {
+      return;
+    }
+    this.ended = true;
+    this.detach();
+    this.#stopListening();
+    this.#onChange();
+    this.#status = newStatus('ended', error && { error });
+    notify(this.#env, this.#options.onstatus, this.#status, this.handle);
+    if (error) {
+      notify(this.#env, this.#options.onerror, error, this.handle);
+    }
+  }
+
+  /** Handles an event. `overlap` is true while the client has two connections. */
+  receive(entry, type, body, overlap) {
+    if (this.ended) {
+      return;
+    }
+    try {
+      if (type === 'fanfare.error') {
+        this.#handleError(body);
+      } else if (type === 'fanfare.subscribed') {
+        this.#attach(entry, body);
+      } else if (this.entry && body.ephemeral) {
+        this.#handleEphemeral(entry, body, overlap);
+      } else if (this.entry) {
+        this.#handleEvent(type, body);
+      }
+    } catch (error) {
+      if (++this.#protocolErrors < maxProtocolErrors) {
+        this.#retry(FanfareError.from(error));
+      } else {
+        this.end(FanfareError.from(error));
+      }
+    }
+  }
+
+  #attach(entry, { position: text, resumed, trimmed }) {
+    const [start, seamless] = [Position.parse(text), Boolean(this.entry)];
+    // The start may change the epoch of a known position. It never advances the sequence,
+    // because that could hide a skipped frame.
+    if (!this.position || (resumed && start.sequence === this.position.sequence)) {
+      this.position = start;
+    }
+    this.entry = entry;
+    this.#repeating = entry.position?.sequence < this.position.sequence;
+    this.#retryTimer.clear();
+    this.setStatus(statuses.open);
+    if (!seamless) {
+      this.#emit('onsubscribed', { stream: this.stream, resumed, trimmed });
+    }
+  }
+
+  #handleEvent(type, body) {
     switch (type) {
       case 'message':
-        if (body.ephemeral) {
-          this.#emit('onframe', new Frame(body));
-        } else if (tracker.applyFrame(stream, body.position)) {
-          this.#protocolErrors = 0;
-          this.#emit('onframe', new Frame(body));
-        }
-        break;
-      case 'fanfare.subscribed':
-        this.#emit('onsubscribed', body);
+        this.#handleFrame(body);
         break;
       case 'fanfare.gap':
-        if (tracker.applyGap(stream, body)) {
-          this.#emit('ongap', parseGap(body));
-        }
+        this.#handleGap(body);
         break;
       case 'fanfare.caught_up':
-        tracker.checkNotAhead(stream, body.position, type);
-        this.#emit('oncaughtup', { stream: body.stream, position: body.position });
+        this.#checkNotAhead(type, body.position);
+        this.#handleCaughtUp();
         break;
       case 'fanfare.status':
-        this.#setStatus(this.#status.state, { listening: body.listening });
+        this.setStatus(body.listening ? statuses.open : statuses.notListening);
         break;
       case 'fanfare.closed':
-        tracker.checkNotAhead(stream, body.last, type);
-        this.#handleClosed(stream, body.last, body.sealed);
+        this.#checkNotAhead(type, body.last);
+        this.#emit('onclosed', { stream: this.stream, last: body.last, sealed: Boolean(body.sealed) });
+        this.end();
         break;
     }
   }
 
-  #handleClosed(stream, last, sealed = false) {
-    if (!this.#conn) {
-      return; // a callback has closed the subscription
+  #handleFrame(body) {
+    const [position, previous] = [Position.parse(body.position), this.position];
+    // The epoch may change after a database restart, but the sequence stays contiguous. If
+    // the repeats end in another epoch than the originals did, the history has changed.
+    this.#repeating &&= position.sequence < previous.sequence;
+    if (this.#repeating || (position.sequence <= previous.sequence && position.epoch === previous.epoch)) {
+      return;
     }
-    if (!stream.closed || (sealed && !stream.sealed)) {
-      Object.assign(stream, { closed: true, sealed });
-      this.#emit('onclosed', { stream: { channel: stream.channel, scope: stream.scope }, last, sealed });
+    if (position.sequence !== previous.sequence + 1n) {
+      throw new FanfareError(`received frame ${position} after ${previous} without a gap notice`);
     }
-    if (this.#tracker.streams.every(({ closed }) => closed)) {
-      this.#finish();
+    this.position = position;
+    this.#protocolErrors = 0;
+    this.#emit('onframe', new Frame(body));
+  }
+
+  #handleEphemeral(entry, body, overlap) {
+    this.#sawEphemeral = true;
+    // A repeat may arrive just after the overlap, so the frames are kept until a new one does.
+    const key = (overlap || this.#overlapFrames.size > 0) && JSON.stringify({ ...body, index: undefined });
+    if ((this.#overlapFrames.get(key) ?? entry) !== entry) {
+      return;
+    }
+    if (overlap) {
+      this.#overlapFrames.set(key, entry);
+    } else {
+      this.#overlapFrames.clear();
+    }
+    this.#reportEphemeralGap();
+    this.#emit('onframe', new Frame(body));
+  }
+
+  #handleGap({ reason, requested, oldest, head, resume_after: resumeAfter }) {
+    const gap = { stream: this.stream, reason, requested, oldest: BigInt(oldest), head, resumeAfter };
+    if (reason === 'EPHEMERAL_MAYBE_MISSED') {
+      this.ephemeralGapDue = false;
+      this.#emit('ongap', gap);
+      return;
+    }
+    const [position, previous] = [Position.parse(resumeAfter), this.position];
+    if (this.#repeating && reason !== 'TRIMMED') {
+      throw new FanfareError(`received a gap at ${requested} after frame ${previous}`);
+    }
+    if (this.#repeating && position.sequence <= previous.sequence) {
+      this.#repeating = position.sequence < previous.sequence;
+      return; // the trimmed frames have been delivered
+    }
+    // A subscription that waits for a closed stream to reopen is at position 0-0, so the
+    // server sends a gap on every reconnect. If the head is unchanged, no frame was missed.
+    const stillClosed = resumeAfter === '0-0' && previous.text === '0-0' && this.#closedHead === head;
+    this.#closedHead = resumeAfter === '0-0' ? head : undefined;
+    this.position = position;
+    this.#repeating = false;
+    if (!stillClosed) {
+      this.#caughtUp = false;
+      this.#emit('ongap', gap);
     }
   }
 
-  // Handles a response that is not an event stream.
-  #handleRejection(error) {
-    const renewable = this.#options.token || this.#source.renewable;
-    if (error.status === 204) {
-      for (const stream of this.#tracker.streams) {
-        this.#handleClosed(stream, stream.position?.text);
-      }
-    } else if (error.status === 401 && renewable && !this.#justRefreshed) {
-      this.#needsRefresh = true;
-      this.#disconnect();
-      this.#connect();
-    } else if (error.final) {
-      this.#finish(error);
+  #handleCaughtUp() {
+    this.#backoff.reset();
+    if (this.#sawEphemeral) {
+      this.#reportEphemeralGap();
+    }
+    if (!this.#caughtUp) {
+      this.#caughtUp = true;
+      this.#emit('oncaughtup', { stream: this.stream, position: this.position.text });
+    }
+  }
+
+  // Reports an interruption that the server has not reported; see resumeHeaders.
+  #reportEphemeralGap() {
+    if (this.ephemeralGapDue) {
+      const { text } = this.position;
+      this.#handleGap({ reason: 'EPHEMERAL_MAYBE_MISSED', requested: text, oldest: 0, head: text, resume_after: text });
+    }
+  }
+
+  #checkNotAhead(type, text) {
+    if (Position.parse(text).sequence > this.position.sequence) {
+      throw new FanfareError(`${type} position ${text} is ahead of ${this.position}`);
+    }
+  }
+
+  #handleError({ code, reason, message, field }) {
+    const status = { PERMISSION_DENIED: 403, INVALID_FIELD: 400 }[reason];
+    const error = new FanfareError(message, { status, code: code?.toUpperCase(), reason, field });
+    if (status) {
+      this.end(error);
     } else {
       this.#retry(error);
     }
   }
 
   #retry(error) {
-    // Subtract the time that EventSource has already waited.
-    const waited = this.#conn?.responded === false ? this.#idleTime(this.#conn) : 0;
-    const serverDelay = error.retryIn ?? Math.max(0, (this.#conn?.retryIn ?? 0) - waited);
-    this.#useFetch = true;
-    this.#disconnect();
-    const retryIn = Math.round(serverDelay + this.#nextBackoff());
-    this.#setTimer('retry', retryIn, () => this.#connect());
-    this.#setStatus('waiting', { error, retryIn });
+    const retryIn = Math.round(this.#backoff.next());
+    this.detach();
+    this.#retryTimer.set(retryIn, this.#onChange);
+    this.#onChange();
+    this.setStatus(newStatus('waiting', { error, retryIn }));
   }
 
-  // Returns the next delay in milliseconds: exponential backoff with full jitter, so
-  // that clients do not reconnect in lockstep.
-  #nextBackoff() {
-    const bound = Math.min(maxBackoffMs, minBackoffMs * 2 ** Math.max(this.#failures, this.#protocolErrors));
-    this.#failures++;
-    return this.#env.random() * bound;
-  }
-
-  #finish(error) {
-    if (this.#status.state === 'ended') {
-      return;
-    }
-    this.#disconnect();
-    this.#clearTimer('hidden');
-    this.#controller.abort();
-    this.#setStatus('ended', { error });
-    if (error) {
-      this.#emit('onerror', error);
-    }
-  }
-
-  // Closes the connection and abandons any pending attempt.
-  #disconnect() {
-    this.#conn?.close?.();
-    this.#conn = this.#attempt = undefined;
-    ['retry', 'idle', 'renewal'].forEach((name) => this.#clearTimer(name));
-  }
-
-  #setStatus(state, { error, retryIn, listening } = {}) {
-    // The server's `listening` status applies only to the current connection.
-    listening ??= state === 'open' ? this.#status.listening : true;
-    this.#status = { state, listening, ...(error && { error }), ...(retryIn !== undefined && { retryIn }) };
-    this.#emit('onstatus', this.#status);
-  }
-
-  // Runs an application callback. Exceptions are reported as for an event listener.
   #emit(name, event) {
-    try {
-      this.#options[name]?.(event, this);
-    } catch (error) {
-      this.#env.reportError(error);
+    if (!this.ended) {
+      notify(this.#env, this.#options[name], event, this.handle);
     }
   }
-
-  #setTimer(name, milliseconds, f) {
-    this.#clearTimer(name);
-    this.#timers.set(name, this.#env.setTimeout(f, Math.min(milliseconds, maxTimerMs)));
-  }
-
-  #clearTimer(name) {
-    this.#env.clearTimeout(this.#timers.get(name));
-    this.#timers.delete(name);
-  }
-}
-
-const controlEvents = ['fanfare.subscribed', 'fanfare.gap', 'fanfare.caught_up', 'fanfare.status', 'fanfare.closed', 'fanfare.heartbeat', 'fanfare.reconnect'];
-
-// openEventSource and openFetch take the same `on` argument, an object of event handlers.
-
-function openEventSource(env, url, { credentials }, on) {
-  const source = new env.EventSource(url, { withCredentials: credentials === 'include' });
-  source.onopen = on.activity;
-  for (const type of ['message', ...controlEvents]) {
-    source.addEventListener(type, (event) => {
-      on.activity();
-      on.event(event);
-    });
-  }
-  source.onerror = () => (source.readyState === 2 /* CLOSED */ ? on.stoppedRetrying() : on.interrupted());
-  return { close: () => source.close() };
-}
-
-function openFetch(env, url, { headers, credentials = 'same-origin' }, on) {
-  const controller = new AbortController();
-  const read = async () => {
-    const response = await env.fetch(url, { headers, credentials, cache: 'no-store', signal: controller.signal });
-    if (response.status !== 200) {
-      on.rejected(await errorFromResponse(response));
-      return;
-    }
-    const type = response.headers.get('Content-Type') ?? '';
-    if (!/^text\/event-stream *(;|$)/i.test(type)) {
-      on.rejected(new FanfareError(`expected an event stream, got Content-Type ${JSON.stringify(type)}`, { status: 200 }));
-      return;
-    }
-    on.activity();
-    const parser = new EventStreamParser(on);
-    const reader = response.body.getReader();
-    for (let part = await reader.read(); !part.done; part = await reader.read()) {
-      on.activity();
-      parser.push(part.value);
-    }
-    on.end(new FanfareError('the server closed the connection'));
-  };
-  read().catch((error) => on.end(FanfareError.from(error)));
-  return { close: () => controller.abort() };
 }
 
 /**
- * Publishes a frame, and returns when it is committed.
- *
- * @param {import('./fanfare.js').FrameInput} frame
- * @param {import('./fanfare.js').PublishOptions} [options]
- * @returns {Promise<{ position: string | undefined, duplicate: boolean }>}
+ * Obtains and caches the credential that all of a client's requests share. With cookies or
+ * signed URLs, a credential has no token and serves only to time renewals.
  */
-export async function publish(frame, options = {}, env = browser) {
-  const { token, signal, timeout = 30_000 } = options;
+class Credentials {
+  #env;
+  #options;
+  #signal;
+  #stop;
+  #cached;
+  #pending;
+  #refresh = false;
+  // The earliest time at which to ask for a new credential.
+  #notBefore = 0;
+  #backoff;
+
+  constructor(env, options, signal, stop) {
+    this.#env = env;
+    this.#options = options;
+    this.#signal = signal;
+    this.#stop = stop;
+    this.#backoff = new Backoff(env);
+  }
+
+  get hasToken() {
+    return Boolean(this.#options.token);
+  }
+
+  async get() {
+    return this.#cached ?? this.#load();
+  }
+
+  /** Replaces a credential, unless that has already happened. */
+  async renew(credential) {
+    return credential === this.#cached ? this.#load() : this.get();
+  }
+
+  /** Discards a credential. A token issued within retryIn milliseconds would be revoked too. */
+  reject(credential, retryIn = 0) {
+    if (credential === this.#cached) {
+      this.#cached = undefined;
+      this.#notBefore = this.#env.now() + retryIn;
+    }
+  }
+
+  requestInit({ token }, headers = {}) {
+    return { credentials: this.#options.credentials ?? 'same-origin', headers: token ? { ...headers, Authorization: `Bearer ${token}` } : headers };
+  }
+
+  /** Sends a request and parses the response. A 401 discards the credential. */
+  async fetchJSON(credential, url, init) {
+    try {
+      return await readJSON(await this.#env.fetch(url, { ...init, ...this.requestInit(credential, init.headers) }));
+    } catch (error) {
+      if (error.status === 401) {
+        this.reject(credential, error.retryIn);
+      }
+      throw error;
+    }
+  }
+
+  /** Returns the URL of a path on the server, which may have a path prefix. */
+  url(path) {
+    const { server = this.#env.server ?? '' } = this.#options;
+    return new URL(String(server).replace(/\/$/, '') + path, this.#env.base).href;
+  }
+
+  /** Returns the URL that names the entries' streams and joins. */
+  async eventsURL(credential, entries, member) {
+    if (this.#options.signUrl) {
+      return this.#sign(credential, entries.map(({ stream, join }) => (join === undefined ? { ...stream } : { ...stream, join })));
+    }
+    const query = new URLSearchParams(member ? { member } : {});
+    entries.forEach(({ stream, join }, i) => {
+      query.append('stream', `${encodeURIComponent(stream.channel)}/${encodeURIComponent(stream.scope)}`);
+      if (join !== undefined) {
+        query.append(`join.${i}`, join);
+      }
+    });
+    return this.url(`/v1/events?${query}`);
+  }
+
+  /** Returns the URL of the members whose changes the stream carries. */
+  async presenceURL(credential, stream) {
+    const signed = this.#options.signUrl && (await this.#sign(credential, [{ ...stream }]));
+    const query = new URLSearchParams({ channel: stream.channel.slice(presencePrefix.length), scope: stream.scope });
+    return signed ? signed.replace('/v1/events?', '/v1/presence?') : this.url(`/v1/presence?${query}`);
+  }
+
+  async #sign(credential, streams) {
+    const address = String(await this.#call('signUrl', { streams, refresh: credential.refresh }));
+    credential.refresh = false;
+    // A server behind a proxy may not know its path prefix, so the prefix is added here.
+    return address.startsWith('/v1/events') ? this.url(address) : new URL(address, address.startsWith('/') ? this.url('/') : this.#env.base).href;
+  }
+
+  #load() {
+    return (this.#pending ??= this.#request().finally(() => (this.#pending = undefined)));
+  }
+
+  async #request() {
+    const [refresh, delay] = [this.#refresh, this.#notBefore - this.#env.now()];
+    if (delay > 0) {
+      await sleep(this.#env, delay, this.#signal);
+    }
+    try {
+      const token = this.#options.token && (await this.#call('token', { refresh }));
+      this.#backoff.reset();
+      this.#refresh = true;
+      return (this.#cached = { token, refresh, renewAt: Infinity });
+    } catch (error) {
+      this.#notBefore = this.#env.now() + this.#backoff.next();
+      throw error;
+    }
+  }
+
+  async #call(name, request) {
+    const result = await withTimeout(this.#env, `${name} callback`, this.#signal, () => this.#options[name](request)).catch((cause) => {
+      throw new FanfareError(cause?.message ?? String(cause), { cause }); // never final
+    });
+    if (result === null) {
+      this.#stop(new FanfareError(`not authenticated: the ${name} callback returned null`, { status: 401, code: 'UNAUTHENTICATED', reason: 'UNAUTHENTICATED' }));
+    }
+    this.#signal.throwIfAborted();
+    return result;
+  }
+}
+
+/**
+ * Decides when the page must give up its connection. Over HTTP/1.1, all tabs share six.
+ *
+ * A hidden tab pauses when it hears from a visible one. A tab announces that it is visible
+ * when it becomes so, and again whenever another tab becomes hidden. The order in which two
+ * tabs learn of a switch therefore does not matter.
+ */
+class PageMonitor {
+  #env;
+  #pauseWhenHidden;
+  #onChange;
+  #channel;
+  // True while the page is frozen or in the back/forward cache.
+  #frozen = false;
+  // False from the time the page yields to other tabs until it is visible again.
+  #entitled = false;
+
+  constructor(env, { pauseWhenHidden = true }, signal, onChange) {
+    const { document, window } = env;
+    this.#env = env;
+    this.#pauseWhenHidden = pauseWhenHidden;
+    this.#onChange = onChange;
+    const on = (target, type, f) => target?.addEventListener?.(type, f, { signal });
+    on(window, 'online', onChange);
+    if (!document) {
+      this.#entitled = true; // running in a worker or on a server
+      return;
+    }
+    on(window, 'pagehide', () => this.#update(true));
+    on(window, 'pageshow', () => this.#update(false));
+    on(document, 'freeze', () => this.#update(true));
+    on(document, 'resume', () => this.#update(false));
+    on(document, 'visibilitychange', () => this.#update(this.#frozen && !this.#visible));
+    onAbort([signal], () => this.#closeChannel());
+    this.#update(false);
+  }
+
+  get paused() {
+    return this.#frozen || (this.#pauseWhenHidden && !this.#entitled);
+  }
+
+  get #visible() {
+    return this.#env.document.visibilityState !== 'hidden';
+  }
+
+  #update(frozen) {
+    const wasPaused = this.paused;
+    this.#frozen = frozen;
+    if (frozen) {
+      this.#closeChannel(); // a message would evict the page from the back/forward cache
+    } else {
+      this.#openChannel();
+    }
+    this.#entitled = !frozen && (this.#visible || (this.#entitled && Boolean(this.#channel)));
+    this.#channel?.postMessage(this.#visible ? 'visible' : 'hidden');
+    if (this.#visible || this.paused !== wasPaused) {
+      this.#onChange();
+    }
+  }
+
+  #openChannel() {
+    if (!this.#channel && this.#env.BroadcastChannel) {
+      this.#channel = new this.#env.BroadcastChannel('fanfare.visibility');
+      this.#channel.onmessage = ({ data }) => this.#handleMessage(data);
+      this.#channel.unref?.(); // Node.js with a simulated DOM
+    }
+  }
+
+  #closeChannel() {
+    this.#channel?.close();
+    this.#channel = undefined;
+  }
+
+  #handleMessage(message) {
+    if (message === 'hidden' && this.#visible) {
+      this.#channel?.postMessage('visible');
+    } else if (message === 'visible' && !this.#visible && this.#entitled) {
+      this.#entitled = false;
+      this.#onChange();
+    }
+  }
+}
+
+/**
+ * Loads a snapshot, follows a stream from the snapshot's position, and reloads when the
+ * stream no longer suffices. Applications see only `handle`. The source provides:
+ *
+ * - `field`, the name of the items in the state;
+ * - `load(signal)`, which resolves to a position and a Map of items;
+ * - `apply(items, frame)`, which returns false if the frame calls for a reload;
+ * - `isPermanent(error)`, which tells whether to give up after a failed load.
+ */
+class LiveView {
+  handle;
+  #env;
+  #source;
+  #onchange;
+  #subscribe;
+  #controller = new AbortController();
+  #state;
+  #items;
+  #itemsChanged = false;
+  #error;
+  #joinError;
+  #subscription;
+  // True from the request for a load until it has finished. Further requests are redundant,
+  // because the next subscription repeats whatever the snapshot lacks.
+  #loading = true;
+  #loadedAt;
+  #backoff;
+  #batchTimer;
+
+  constructor(env, source, { onchange, signal }, clientSignal, subscribe) {
+    this.#env = env;
+    this.#source = source;
+    this.#onchange = onchange;
+    this.#subscribe = subscribe;
+    this.#backoff = new Backoff(env);
+    this.#batchTimer = new Timer(env);
+    this.#state = Object.freeze({ [source.field]: Object.freeze([]), loading: true });
+    const view = this;
+    this.handle = {
+      get state() {
+        return view.#state;
+      },
+      close: () => this.#close(),
+    };
+    // No callback may run before the application has the handle.
+    queueMicrotask(() => {
+      const stopListening = onAbort([clientSignal], () => this.#fail(clientSignal.reason));
+      onAbort([this.signal], stopListening);
+      this.#load();
+    });
+    onAbort([this.signal], onAbort([signal], this.handle.close));
+  }
+
+  /** Aborted when the view ends. */
+  get signal() {
+    return this.#controller.signal;
+  }
+
+  setJoinError(error) {
+    this.#joinError = error;
+    this.#queueReport();
+  }
+
+  async #load() {
+    try {
+      const { items, position } = await withTimeout(this.#env, 'snapshot', this.signal, this.#source.load);
+      this.#follow(Position.parse(position).text);
+      [this.#items, this.#itemsChanged, this.#error] = [items, true, undefined];
+      [this.#loading, this.#loadedAt] = [false, this.#env.now()];
+      this.#report();
+    } catch (error) {
+      [this.#loading, this.#loadedAt] = [false, undefined];
+      if (this.#source.isPermanent(error)) {
+        this.#fail(error);
+      } else {
+        this.#reload(error instanceof Error ? error : FanfareError.from(error));
+      }
+    }
+  }
+
+  // The previous subscription has kept the old items as current as it could until now.
+  #follow(after) {
+    this.#subscription?.close();
+    this.#subscription = this.#subscribe({
+      after,
+      signal: this.signal,
+      onframe: (frame) => frame.ephemeral || this.#apply(frame),
+      ongap: ({ reason }) => reason === 'EPHEMERAL_MAYBE_MISSED' || this.#reload(),
+      onclosed: ({ sealed }) => sealed || this.#reload(),
+      onerror: (error) => this.#fail(error),
+    });
+  }
+
+  #apply(frame) {
+    try {
+      if (this.#source.apply(this.#items, frame)) {
+        this.#itemsChanged = true;
+        this.#queueReport();
+      } else {
+        this.#reload();
+      }
+    } catch (error) {
+      this.#reload(error);
+    }
+  }
+
+  async #reload(error) {
+    if (error) {
+      this.#error = error;
+      this.#queueReport();
+    }
+    if (this.#loading || this.signal.aborted) {
+      return;
+    }
+    this.#loading = true;
+    if (this.#env.now() - this.#loadedAt >= stableViewMs) {
+      this.#backoff.reset();
+    }
+    await sleep(this.#env, (error?.retryIn ?? 0) + this.#backoff.next(), this.signal);
+    this.#load();
+  }
+
+  #queueReport() {
+    if (!this.#batchTimer.pending && !this.signal.aborted) {
+      this.#batchTimer.set(batchMs, () => this.#report());
+    }
+  }
+
+  #report(loading = !this.#items) {
+    const { field } = this.#source;
+    const error = this.#error ?? this.#joinError;
+    if (this.signal.aborted || (!this.#itemsChanged && error === this.#state.error && loading === this.#state.loading)) {
+      return;
+    }
+    const items = this.#itemsChanged ? Object.freeze([...this.#items.values()]) : this.#state[field];
+    this.#itemsChanged = false;
+    this.#state = Object.freeze({ [field]: items, loading, ...(error && { error }) });
+    notify(this.#env, this.#onchange, this.#state);
+  }
+
+  #fail(error) {
+    this.#error = error;
+    this.#report(false);
+    this.#close();
+  }
+
+  #close() {
+    this.#controller.abort();
+    this.#batchTimer.clear();
+  }
+}
+
+// Returns the LiveView source for a table whose changes fanfare.send_row publishes.
+function rowSource({ snapshot, key = 'id' } = {}) {
+  const columns = [key].flat();
+  if (typeof snapshot !== 'function') {
+    throw new TypeError('option "snapshot" must be a function');
+  }
+  if (columns.length === 0 || columns.some((column) => typeof column !== 'string')) {
+    throw new TypeError('option "key" must be a column name or a non-empty array of column names');
+  }
+  // Keys are compared as text, because a database driver may return "5" where the trigger sends 5.
+  const keyOf = (row) => {
+    const missing = columns.find((column) => row[column] === undefined);
+    if (missing !== undefined) {
+      throw new TypeError(`row has no key column "${missing}"; check the option "key" and the columns of the snapshot and the trigger`);
+    }
+    return JSON.stringify(columns.map((column) => String(row[column])));
+  };
+  return {
+    field: 'rows',
+    isPermanent: () => false,
+    async load(signal) {
+      const result = await snapshot({ signal });
+      const { rows, position } = (typeof result?.text === 'function' ? await readJSON(result) : result) ?? {};
+      // json_agg returns null if there are no rows.
+      if (!(rows === null || Array.isArray(rows)) || typeof position !== 'string') {
+        throw new TypeError('invalid snapshot: expected { rows: array, position: string }');
+      }
+      return { items: new Map(rows?.map((row) => [keyOf(row), row])), position };
+    },
+    // The snapshot may already contain a change. Applying it again by key is harmless,
+    // because all later changes follow.
+    apply(rows, frame) {
+      const change = frame.json();
+      if (change.truncated || !['insert', 'update', 'delete'].includes(change.op)) {
+        return false;
+      }
+      const [oldKey, newKey] = [change.old, change.new].map((row) => row && keyOf(row));
+      if (oldKey !== newKey) {
+        rows.delete(oldKey);
+      }
+      if (newKey) {
+        rows.set(newKey, change.new);
+      }
+      return true;
+    },
+  };
+}
+
+// Returns the LiveView source for a stream of presence changes.
+function memberSource(credentials, stream) {
+  const store = (members, list) => list.reduce((map, { name, info = '' }) => map.set(name, { name, info }), members);
+  return {
+    field: 'members',
+    isPermanent: (error) => error.final && error.status !== 401,
+    async load(signal) {
+      const invalid = findInvalidField({ stream });
+      if (invalid) {
+        throw invalid;
+      }
+      const credential = await credentials.get();
+      const url = await credentials.presenceURL(credential, stream);
+      const { members = [], position } = await credentials.fetchJSON(credential, url, { cache: 'no-store', signal });
+      return { items: store(new Map(), members), position };
+    },
+    apply(members, frame) {
+      const { joined, updated, left } = frame.json();
+      left.forEach((name) => members.delete(name));
+      store(members, [...joined, ...updated]);
+      return true;
+    },
+  };
+}
+
+// Publishes a frame, and returns when it is committed.
+async function publish(env, credentials, frame, { signal, timeout = 30_000 }, clientSignal) {
   const body = buildPublishRequest(frame);
   const controller = new AbortController();
   const abort = () => controller.abort();
-  const timer = env.setTimeout(abort, Math.min(timeout, maxTimerMs));
-  const keyExpiry = body.frame.generated_key && watchKeyExpiry(env, abort);
-  signal?.addEventListener('abort', abort, { once: true });
-  if (signal?.aborted) {
-    abort();
-  }
+  const timer = new Timer(env);
+  timer.set(timeout, abort);
+  const keyExpiry = body.frame.generated_key ? watchKeyExpiry(env, abort) : undefined;
+  const stopListening = onAbort([signal, clientSignal], abort);
+  const backoff = new Backoff(env);
   // Once an attempt may have succeeded, retrying requires an idempotency key.
   let maybePublished = false;
-  let refresh = false;
+  // True if the latest request got a 401 without a retry time. A second one is final.
+  let rejected = false;
   try {
-    for (let bound = minBackoffMs; ; bound = Math.min(maxBackoffMs, 2 * bound)) {
+    for (;;) {
       let failure;
       let sent = false;
       try {
         controller.signal.throwIfAborted();
-        const credential = token && (await abortable(controller.signal, token({ refresh })));
+        const credential = await abortable(controller.signal, credentials.get());
         keyExpiry?.check();
         controller.signal.throwIfAborted();
         sent = true;
-        return await post(env, body, credential, options, controller.signal);
+        return await post(credentials, credential, body, controller.signal);
       } catch (error) {
         failure = FanfareError.from(error);
       }
-      const shouldRefreshToken = failure.status === 401 && token && !refresh;
+      const canRefresh = failure.status === 401 && credentials.hasToken && (!rejected || failure.retryIn !== undefined);
+      if (sent) {
+        rejected = failure.status === 401 && failure.retryIn === undefined;
+      }
       // An error with any reason other than these three guarantees that nothing was stored.
       maybePublished ||= sent && !failure.final && ['', 'OUTCOME_UNKNOWN', 'INTERNAL'].includes(failure.reason);
-      const permanent = failure.final || (maybePublished && !body.frame.idempotency_key);
-      if (!shouldRefreshToken && !permanent && !controller.signal.aborted) {
-        await sleep(env, (failure.retryIn ?? 0) + env.random() * bound, controller.signal);
+      const permanent = !canRefresh && (failure.final || (maybePublished && !body.frame.idempotency_key));
+      if (!canRefresh && !permanent) {
+        await sleep(env, (failure.retryIn ?? 0) + backoff.next(), controller.signal);
       }
-      if (controller.signal.aborted || (permanent && !shouldRefreshToken)) {
+      if (clientSignal.aborted) {
+        throw finalError(clientSignal.reason, maybePublished, false);
+      }
+      if (controller.signal.aborted || permanent) {
         throw finalError(failure, maybePublished, controller.signal.aborted && !signal?.aborted);
       }
-      // If the token callback failed, the refresh is still pending.
-      refresh = Boolean(shouldRefreshToken || (refresh && !sent));
     }
   } finally {
-    env.clearTimeout(timer);
+    timer.clear();
     keyExpiry?.stop();
-    signal?.removeEventListener('abort', abort);
+    stopListening();
   }
 }
 
-// Calls abort after generatedKeyLifetimeMs. It polls the wall clock as well as the
-// monotonic clock, because timers and the monotonic clock stop while the device sleeps.
+// Calls abort after generatedKeyLifetimeMs. It polls, because timers stop while the device sleeps.
 function watchKeyExpiry(env, abort) {
-  const [monotonicStart, wallStart] = [env.now(), env.date()];
-  let timer;
-  const stop = () => env.clearTimeout(timer);
-  const check = () => {
-    stop();
-    if (Math.max(env.now() - monotonicStart, env.date() - wallStart) >= generatedKeyLifetimeMs) {
-      abort();
-    } else {
-      timer = env.setTimeout(check, 1000);
-    }
-  };
+  const [elapsed, timer] = [stopwatch(env), new Timer(env)];
+  const check = () => (elapsed() >= generatedKeyLifetimeMs ? abort() : timer.set(1000, check));
   check();
-  return { check, stop };
+  return { check, stop: () => timer.clear() };
 }
 
 // Returns the error to throw after the last attempt. KEY_CONFLICT, EXPECTATION_FAILED or
@@ -667,17 +1366,9 @@ function finalError(failure, maybePublished, timedOut) {
   return failure;
 }
 
-async function post(env, body, token, { server = env.server, credentials = 'same-origin' }, signal) {
-  const headers = { 'Content-Type': 'application/json' };
-  if (token !== undefined) {
-    headers.Authorization = `Bearer ${token}`;
-  }
-  const url = new URL(joinURL(server, '/v1/publish'), env.base).href;
-  const response = await env.fetch(url, { method: 'POST', headers, credentials, signal, body: JSON.stringify(body) });
-  if (response.status !== 200) {
-    throw await errorFromResponse(response);
-  }
-  const { position, duplicate } = await response.json();
+async function post(credentials, credential, body, signal) {
+  const init = { method: 'POST', headers: { 'Content-Type': 'application/json' }, signal, body: JSON.stringify(body) };
+  const { position, duplicate } = await credentials.fetchJSON(credential, credentials.url('/v1/publish'), init);
   if (!position && !body.frame.ephemeral) {
     throw new FanfareError('invalid publish response: no position; is this a Fanfare server?', { status: 200 });
   }
@@ -718,116 +1409,135 @@ function randomKey() {
   return Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, '0')).join('');
 }
 
-function sleep(env, milliseconds, signal) {
-  return new Promise((resolve) => {
-    const end = () => {
-      env.clearTimeout(timer);
-      signal.removeEventListener('abort', end);
-      resolve();
+/** Exponential backoff with full jitter, so that clients do not retry in lockstep. */
+class Backoff {
+  #env;
+  #minMs;
+  #maxMs;
+  #failures = 0;
+
+  constructor(env, minMs = 100, maxMs = 5_000) {
+    this.#env = env;
+    this.#minMs = minMs;
+    this.#maxMs = maxMs;
+  }
+
+  /** Returns the next delay in milliseconds. */
+  next() {
+    return this.#env.random() * Math.min(this.#maxMs, this.#minMs * 2 ** this.#failures++);
+  }
+
+  reset() {
+    this.#failures = 0;
+  }
+}
+
+/** A timer with at most one pending callback. */
+class Timer {
+  #env;
+  #id;
+
+  constructor(env) {
+    this.#env = env;
+  }
+
+  get pending() {
+    return this.#id !== undefined;
+  }
+
+  set(milliseconds, f) {
+    this.clear();
+    const fire = () => {
+      this.#id = undefined;
+      f();
     };
-    const timer = env.setTimeout(end, Math.min(milliseconds, maxTimerMs));
-    signal.addEventListener('abort', end);
-  });
+    this.#id = this.#env.setTimeout(fire, Math.max(0, Math.min(milliseconds, maxTimerMs)));
+  }
+
+  clear() {
+    this.#env.clearTimeout(this.#id);
+    this.#id = undefined;
+  }
+}
+
+// Returns a function that gives the milliseconds since this call. It reads two clocks, because
+// the monotonic clock may stop during system sleep, and the wall clock may be set back.
+function stopwatch(env) {
+  const [monotonicStart, wallStart] = [env.now(), env.date()];
+  return () => Math.max(env.now() - monotonicStart, env.date() - wallStart);
+}
+
+// Calls f when any of the optional signals is aborted, or at once if one already is.
+// Returns a function that stops listening.
+function onAbort(signals, f) {
+  signals.forEach((signal) => signal?.addEventListener('abort', f));
+  if (signals.some((signal) => signal?.aborted)) {
+    f();
+  }
+  return () => signals.forEach((signal) => signal?.removeEventListener('abort', f));
+}
+
+// Resolves after the delay, or earlier on abort.
+async function sleep(env, milliseconds, signal) {
+  const timer = new Timer(env);
+  await abortable(signal, new Promise((resolve) => timer.set(milliseconds, resolve))).catch(() => timer.clear());
 }
 
 // Awaits a promise that does not support cancellation, but rejects on abort.
-async function abortable(signal, promise) {
-  let end;
-  const aborted = new Promise((_, reject) => {
-    end = () => reject(signal.reason);
-    signal.addEventListener('abort', end);
-  });
+function abortable(signal, promise) {
+  let stopListening;
+  const aborted = new Promise((_, reject) => (stopListening = onAbort([signal], () => reject(signal.reason))));
+  return Promise.race([aborted, promise]).finally(stopListening);
+}
+
+// Awaits f(signal) for at most callbackTimeoutMs, and only until the parent signal is aborted.
+async function withTimeout(env, name, parent, f) {
+  parent.throwIfAborted();
+  const [controller, timer] = [new AbortController(), new Timer(env)];
+  const stopListening = onAbort([parent], () => controller.abort(parent.reason));
+  timer.set(callbackTimeoutMs, () => controller.abort(new FanfareError(`${name} timed out after ${callbackTimeoutMs} ms`)));
   try {
-    return await Promise.race([promise, aborted]);
+    return await abortable(controller.signal, f(controller.signal));
   } finally {
-    signal.removeEventListener('abort', end);
+    timer.clear();
+    stopListening();
   }
 }
 
-const sealedSuffix = '.sealed';
+// Runs an application callback. Exceptions are reported as for an event listener.
+function notify(env, callback, ...args) {
+  try {
+    callback?.(...args);
+  } catch (error) {
+    env.reportError(error);
+  }
+}
 
-/** Tracks each stream's position, to drop duplicates and detect skipped frames. */
-class PositionTracker {
-  constructor(streams, after) {
-    this.streams = streams.map(({ channel, scope }) => ({ channel, scope, position: undefined, closedHead: undefined, closed: false, sealed: false }));
-    if (after !== undefined) {
-      this.applyId(after);
+/** Like JSON.parse, but a number that would lose digits becomes a string. */
+export function parseJSON(text) {
+  // Parsing first rejects invalid input, so the scan below can assume valid JSON.
+  const value = JSON.parse(text);
+  if (!/\d[\d.]{15}|\d[eE]/.test(text)) {
+    return value; // any number of up to 15 digits is exact
+  }
+  let inString = false;
+  const quoted = String(text).replace(/\\.|"|-?\d[\d.eE+-]*/g, (token) => {
+    if (token === '"') {
+      inString = !inString;
+      return token;
     }
-  }
+    return inString || isExactNumber(token) ? token : `"${token}"`;
+  });
+  return quoted === text ? value : JSON.parse(quoted);
+}
 
-  /** Whether every stream's position is known. */
-  get allPositionsKnown() {
-    return this.streams.every(({ position }) => position);
+function isExactNumber(literal) {
+  const number = Number(literal);
+  if (/^-?\d+$/.test(literal)) {
+    return Number.isSafeInteger(number);
   }
-
-  get position() {
-    return this.allPositionsKnown ? this.streams.map(({ position }) => position.text).join(',') : undefined;
-  }
-
-  /** The Last-Event-ID value. Sealed streams get a suffix that tells the server to skip them. */
-  get eventId() {
-    return this.streams.map(({ position, sealed }) => position.text + (sealed ? sealedSuffix : '')).join(',');
-  }
-
-  find(name) {
-    const stream = this.streams.find(({ channel, scope }) => channel === name.channel && scope === name.scope);
-    if (!stream) {
-      throw new FanfareError(`received an event for unexpected stream ${name.channel}/${name.scope}`);
-    }
-    return stream;
-  }
-
-  // Applies an event ID, which lists each stream's position. The ID initializes a position
-  // that is not yet known, and may change the epoch of a known position. It never advances
-  // a sequence number, because that could hide a skipped frame.
-  applyId(text) {
-    const parts = text.replaceAll(sealedSuffix, '').split(',').map(Position.parse);
-    if (parts.length !== this.streams.length) {
-      return;
-    }
-    this.streams.forEach((stream, i) => {
-      if (!stream.position || stream.position.sequence === parts[i].sequence) {
-        stream.position = parts[i];
-      }
-    });
-  }
-
-  /** Advances the position. Returns false for a duplicate; throws if frames were skipped. */
-  applyFrame(stream, text) {
-    const [position, previous] = [Position.parse(text), stream.position];
-    if (previous && position.sequence <= previous.sequence && position.epoch === previous.epoch) {
-      return false;
-    }
-    // The epoch may change after a database restart, but the sequence stays contiguous.
-    if (previous && position.sequence !== previous.sequence + 1n) {
-      throw new FanfareError(`received frame ${position.text} after ${previous.text} without a gap notice`);
-    }
-    stream.position = position;
-    return true;
-  }
-
-  /** Applies a gap and returns whether to report it. */
-  applyGap(stream, { reason, head, resume_after: text }) {
-    if (reason === 'EPHEMERAL_MAYBE_MISSED') {
-      return true;
-    }
-    const [previous, position] = [stream.position, Position.parse(text)];
-    // A subscription that waits for a closed stream to reopen is at position 0-0, so the
-    // server sends a gap on every reconnect. If the head is unchanged, no frame was
-    // missed.
-    const stillClosed = position.text === '0-0' && previous?.text === '0-0' && stream.closedHead === head;
-    Object.assign(stream, { position, closedHead: position.text === '0-0' ? head : undefined, closed: false });
-    return !stillClosed;
-  }
-
-  /** Throws if a control event's position is past the last frame received. */
-  checkNotAhead(stream, text, notice) {
-    const position = Position.parse(text);
-    stream.position ??= position;
-    if (position.sequence > stream.position.sequence) {
-      throw new FanfareError(`${notice} position ${position.text} is ahead of ${stream.position.text}`);
-    }
-  }
+  const significantDigits = (text) => /[1-9](\d*[1-9])?/.exec(text.split(/e/i)[0].replace('.', ''))?.[0];
+  return significantDigits(literal) === significantDigits(String(number));
 }
 
 /** A position in a stream. Its parts are bigints because they range up to 2^63-1. */
@@ -839,8 +1549,8 @@ export class Position {
 
   static parse(text) {
     const parts = /^(0|[1-9][0-9]{0,18})-(0|[1-9][0-9]{0,18})$/.exec(text);
-    if (!parts) {
-      throw new TypeError(`invalid position ${JSON.stringify(text)}: expected EPOCH-SEQUENCE, two decimal numbers`);
+    if (!parts || parts.slice(1).some((part) => BigInt(part) >= 2n ** 63n)) {
+      throw new TypeError(`invalid position ${JSON.stringify(text)}: expected EPOCH-SEQUENCE, two decimal numbers below 2^63`);
     }
     return new Position(BigInt(parts[1]), BigInt(parts[2]));
   }
@@ -870,6 +1580,7 @@ export class Frame {
     this.contentType = body.content_type ?? '';
     this.eventType = body.event_type ?? '';
     this.headers = body.headers ?? {};
+    this.sender = body.sender ?? '';
     this.created = new Date(body.created);
     this.#text = body.payload;
     this.#base64 = body.payload_base64;
@@ -885,12 +1596,8 @@ export class Frame {
   }
 
   json() {
-    return JSON.parse(this.text);
+    return parseJSON(this.text);
   }
-}
-
-function parseGap({ stream, reason, requested, oldest, head, resume_after: resumeAfter }) {
-  return { stream, reason, requested, oldest: BigInt(oldest), head, resumeAfter };
 }
 
 function decodeBase64(base64) {
@@ -956,13 +1663,29 @@ async function errorFromResponse(response) {
   });
 }
 
-function checkOptions(options) {
+async function readJSON(response) {
+  if (response.status !== 200) {
+    throw await errorFromResponse(response);
+  }
+  return parseJSON(await response.text());
+}
+
+function checkClientOptions(options) {
+  const { credentials = 'same-origin', maxSilence = 1 } = options;
+  if (!['same-origin', 'include', 'omit'].includes(credentials)) {
+    throw new TypeError(`option "credentials" must be 'same-origin', 'include' or 'omit', got ${JSON.stringify(credentials)}`);
+  }
+  if (!(maxSilence > 0)) {
+    throw new TypeError(`option "maxSilence" must be a positive number of milliseconds, got ${maxSilence}`);
+  }
+  checkTypes(options, { token: 'function', signUrl: 'function', pauseWhenHidden: 'boolean' });
+  return options;
+}
+
+function checkSubscribeOptions(options) {
   const startOptions = Object.keys(startParams(options));
   if (startOptions.length > 1) {
     throw new TypeError(`options "${startOptions.join('" and "')}" are mutually exclusive`);
-  }
-  if (startOptions[0] === 'after') {
-    options.after.split(',').forEach(Position.parse);
   }
   if (options.from !== undefined && !['oldest', 'live'].includes(options.from)) {
     throw new TypeError(`option "from" must be 'oldest' or 'live', got ${JSON.stringify(options.from)}`);
@@ -970,22 +1693,16 @@ function checkOptions(options) {
   if (options.last !== undefined && !(Number.isSafeInteger(options.last) && options.last >= 0)) {
     throw new TypeError(`option "last" must be a non-negative integer, got ${options.last}`);
   }
-  for (const [name, values] of [
-    ['transport', ['fetch']],
-    ['credentials', ['same-origin', 'include', 'omit']],
-  ]) {
-    if (options[name] !== undefined && !values.includes(options[name])) {
-      throw new TypeError(`${name} must be one of ${values.join(', ')}; got ${JSON.stringify(options[name])}`);
+  checkTypes(options, { join: 'string', member: 'string' });
+  return options;
+}
+
+function checkTypes(options, types) {
+  for (const [name, type] of Object.entries(types)) {
+    if (options[name] !== undefined && typeof options[name] !== type) {
+      throw new TypeError(`option "${name}" must be a ${type}, got ${typeof options[name]}`);
     }
   }
-  const { pauseWhenHidden = 0, maxSilence = 1 } = options;
-  if (!(pauseWhenHidden >= 0)) {
-    throw new TypeError(`pauseWhenHidden must be a non-negative number of milliseconds, got ${pauseWhenHidden}`);
-  }
-  if (!(maxSilence > 0)) {
-    throw new TypeError(`maxSilence must be a positive number of milliseconds, got ${maxSilence}`);
-  }
-  return options;
 }
 
 // Returns the start options that are set. An `after` of null or '' counts as unset,
@@ -994,72 +1711,41 @@ function startParams({ after, last, from }) {
   return Object.fromEntries(Object.entries({ after: after || undefined, last, from }).filter(([, value]) => value !== undefined));
 }
 
-// Converts a URL, a URL callback or stream names to { start, renewable, url }. `renewable`
-// is true if the source is a callback, which can supply a new URL for each connection.
-function normalizeSource(source, options, env) {
-  const resolve = (address) => resolveURL(String(address), options.server ?? env.server, env.base);
-  const start = startParams(options);
-  if (typeof source?.url === 'function') {
-    return { start, renewable: true, url: async (request) => resolve(await source.url(request)) };
+function toStream(name) {
+  if (typeof name?.channel !== 'string' || typeof (name.scope ?? '') !== 'string') {
+    throw new TypeError('stream must be { channel: string, scope?: string }');
   }
-  const href = resolve(typeof source === 'string' || source instanceof URL ? source : eventsPath(source));
-  parseStreams(href); // throws if a stream name is malformed
-  return { start, renewable: false, url: () => href };
+  return Object.freeze({ channel: name.channel, scope: name.scope ?? '' });
 }
 
-// Resolves an absolute path against the server, and any other address against the page. A
-// server behind a proxy may not know its path prefix, so the prefix is added to signed
-// URLs that start with /v1/events.
-function resolveURL(address, server = '', base) {
-  if (address.startsWith('/v1/events')) {
-    return new URL(joinURL(server, address), base).href;
+// Applies the server's rules, so that one subscription cannot fail the request of all. Names
+// often come from user input, so the error is returned for onerror rather than thrown.
+function findInvalidField({ stream, join = '', member = '' }) {
+  // The presence prefix does not count towards the limits, also where a feed's scope names a channel.
+  const unprefixed = (name) => (name.startsWith(presencePrefix) ? name.slice(presencePrefix.length) : name);
+  const isFeed = stream.channel === 'fanfare.feed';
+  const [channel, scope] = [unprefixed(stream.channel), isFeed ? unprefixed(stream.scope) : stream.scope];
+  if (channel === '') {
+    return invalidField('channel', `is empty; it must be 1 to ${maxNameBytes} bytes`);
   }
-  return new URL(address, address.startsWith('/') ? new URL(server, base) : base).href;
-}
-
-// Appends a path to a server URL that may end in a slash.
-function joinURL(server = '', path) {
-  return String(server).replace(/\/$/, '') + path;
-}
-
-function eventsPath(source) {
-  const streams = source?.streams ?? [source];
-  const names = streams.map((stream) => {
-    if (typeof stream?.channel !== 'string' || typeof (stream.scope ?? '') !== 'string') {
-      throw new TypeError('source must be a URL, { url: function }, { channel, scope } or { streams: [{ channel, scope }, …] }');
+  if (channel.startsWith('fanfare.') && !isFeed) {
+    return invalidField('channel', 'must not begin with "fanfare.", which is reserved');
+  }
+  for (const [field, text] of Object.entries({ channel, scope, member, join })) {
+    const [limit, forbidden] = field === 'join' ? [maxInfoBytes, /[\0\p{Cs}]/u] : [maxNameBytes, /[\p{Cc}\p{Cs}]/u];
+    const { length } = new TextEncoder().encode(text);
+    if (length > limit) {
+      return invalidField(field, `is too long: ${length} bytes; the limit is ${limit}`);
     }
-    return `${encodeURIComponent(stream.channel)}/${encodeURIComponent(stream.scope ?? '')}`;
-  });
-  return `/v1/events?${names.map((name) => `stream=${encodeURIComponent(name)}`).join('&')}`;
-}
-
-function queryParams(url) {
-  return new URL(url).searchParams;
-}
-
-function parseStreams(url) {
-  const query = queryParams(url);
-  const parseName = (text) => {
-    const [channel, scope = ''] = text.split('/').map(decodeURIComponent);
-    return { channel, scope };
-  };
-  const path = /\/v1\/events\/([^/]+\/[^/]*)$/.exec(new URL(url).pathname);
-  if (path) {
-    return [parseName(path[1])];
+    if (forbidden.test(text)) {
+      return invalidField(field, 'contains a control character or an unpaired surrogate');
+    }
   }
-  return query.has('stream') ? query.getAll('stream').map(parseName) : [{ channel: query.get('channel') ?? '', scope: query.get('scope') ?? '' }];
+  return undefined;
 }
 
-// Sets the given query parameters. The URL's other parameters are not re-encoded, because
-// they may be signed.
-function withQuery(url, fields) {
-  const [, before, query = '', hash = ''] = /^([^?#]*)(?:\?([^#]*))?(#.*)?$/.exec(url);
-  // The start parameters are mutually exclusive, so setting one removes the others.
-  const starts = ['after', 'last', 'from'];
-  const replaced = new Set([...Object.keys(fields), ...(starts.some((name) => name in fields) ? starts : [])]);
-  const kept = query.split('&').filter((pair) => pair !== '' && !replaced.has(pair.split('=')[0]));
-  const added = Object.entries(fields).map(([name, value]) => `${name}=${encodeURIComponent(value)}`);
-  return `${before}?${[...kept, ...added].join('&')}${hash}`;
+function invalidField(field, problem) {
+  return new FanfareError(`${field} ${problem}`, { status: 400, code: 'INVALID_ARGUMENT', reason: 'INVALID_FIELD', field });
 }
 
 /**

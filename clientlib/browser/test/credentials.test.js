@@ -1,202 +1,144 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
-import { subscribe, stream, sseBlock, FakeBrowser } from './fake-browser.js';
+import { setup } from './fake-server.js';
 
-const viaFetch = { transport: 'fetch' };
+const expired = (details) => [401, { code: 'unauthenticated', message: 'expired', reason: 'TOKEN_EXPIRED', ...details }];
 
-/** The client extends each timeout by this many milliseconds, so that pending data can arrive. */
-const gracePeriod = 500;
+/** Like setup, with a token callback that records its refresh flags and calls issue with their count. */
+function setupTokens(issue = (n) => `t${n}`) {
+  const calls = [];
+  return { calls, ...setup({ maxSilence: Infinity, token: async ({ refresh }) => issue(calls.push(refresh)) }) };
+}
 
-/** The minimum timeout for the `url` and `token` callbacks, in milliseconds. */
-const callbackTimeout = 30_000 + gracePeriod;
-
-test('sends the token on each connection and refreshes it once after a 401', async () => {
-  const refreshFlags = [];
-  let tokenVersion = 0;
-  const token = async ({ refresh }) => {
-    refreshFlags.push(refresh);
-    return `token-${refresh ? ++tokenVersion : tokenVersion}`;
-  };
-  const { env, subscription, events } = await subscribe(stream, { token });
-  assert.deepEqual([env.lastRequest(1).kind, env.lastRequest().headers.Authorization], ['fetch', 'Bearer token-0']);
-  await env.lastRequest().open(sseBlock.id('7-1'));
-  await env.lastRequest().send(sseBlock.event('fanfare.reconnect', { reason: 'TOKEN_EXPIRED', retry_in_ms: 0 }));
-  await env.lastRequest().end();
-  await env.advance(100);
-  await env.lastRequest(2).respond(401);
-  assert.equal(env.lastRequest(3).headers.Authorization, 'Bearer token-1', 'must retry without backoff');
-  assert.equal(env.lastRequest().headers['Last-Event-ID'], '7-1');
-  await env.lastRequest().open(sseBlock.frame('7-2'));
-  await env.lastRequest().end();
-  await env.advance(100);
-  await env.lastRequest(4).respond(401);
-  await env.lastRequest(5).respond(401, { message: 'access revoked' });
-  assert.deepEqual(refreshFlags, [false, false, true, false, true]);
-  assert.deepEqual(events.slice(-2), ['ended', 'error access revoked']);
-  await env.advance(60_000);
-  assert.equal(env.requests.length, 5);
-  assert.equal(subscription.status.error.status, 401);
+test('publishes and connections share one token request', async () => {
+  const { env, client, calls, open } = setupTokens();
+  client.publish({ channel: 'a' });
+  client.publish({ channel: 'a' });
+  await open('a');
+  await open('b');
+  assert.deepEqual([calls, env.requests.map(({ headers }) => headers.Authorization)], [[false], Array(4).fill('Bearer t1')]);
 });
 
-test('keeps requesting a refresh until the callback returns a token', async () => {
-  const refreshFlags = [];
-  const failures = [() => Promise.reject(new Error('the login server is unavailable')), () => new Promise(() => {}), () => new Promise(() => {})];
-  const token = ({ refresh }) => {
-    refreshFlags.push(refresh);
-    return refresh && failures.length > 0 ? failures.shift()() : `token-${refresh}`;
-  };
-  const { env, subscription } = await subscribe(stream, { token, maxSilence: 3000 });
-  await env.lastRequest(1).respond(401);
-  assert.equal(subscription.status.error.message, 'the login server is unavailable');
-  await env.advance(100);
-  await env.advance(callbackTimeout);
-  assert.match(subscription.status.error.message, /callback timed out/);
-  await env.advance(200);
-  await env.fire('pagehide');
-  await env.fire('pageshow');
-  assert.deepEqual(refreshFlags, [false, true, true, true, true]);
-  assert.equal(env.lastRequest(2).headers.Authorization, 'Bearer token-true');
-  await env.lastRequest().respond(401, { message: 'access revoked' });
-  assert.equal(subscription.status.state, 'ended');
-});
-
-test('retries a token callback that throws', async () => {
-  let calls = 0;
-  const token = async () => {
-    if (++calls < 3) {
-      throw new Error('the login server is unavailable');
-    }
-    return 'good';
-  };
-  const { env, subscription } = await subscribe(stream, { token });
-  assert.equal(subscription.status.error.message, 'the login server is unavailable');
-  assert.equal(env.requests.length, 0);
-  await env.advance(100);
-  await env.advance(200);
-  assert.equal(env.lastRequest(1).headers.Authorization, 'Bearer good');
-  subscription.close();
-});
-
-test('retries a token callback that hangs', async () => {
-  const resolvers = [];
-  const { env, subscription, drainEvents } = await subscribe(stream, { token: () => new Promise((resolve) => resolvers.push(resolve)), maxSilence: 3000 });
-  await env.advance(callbackTimeout - 1);
-  assert.deepEqual(drainEvents(), ['connecting'], 'a short maxSilence must not shorten the callback timeout');
-  await env.advance(1);
-  assert.deepEqual(drainEvents(), ['waiting']);
-  assert.match(subscription.status.error.message, /callback timed out after 30500 ms/);
-  await env.advance(100);
-  assert.equal(resolvers.length, 2);
-  resolvers[0]('late');
-  await env.settle();
-  assert.equal(env.requests.length, 0);
-  resolvers[1]('good');
-  await env.settle();
-  assert.equal(env.lastRequest(1).headers.Authorization, 'Bearer good');
-  subscription.close();
-});
-
-test('ignores a token that arrives after close', async () => {
-  let resolveToken;
-  const { env, subscription } = await subscribe(stream, { token: () => new Promise((resolve) => (resolveToken = resolve)) });
-  subscription.close();
-  resolveToken('late');
-  await env.settle();
-  assert.equal(env.requests.length, 0);
-});
-
-test('renews a signed URL before expiry while the old connection stays open', async () => {
-  const env = new FakeBrowser();
-  env.randomValue = 0;
-  const refreshFlags = [];
-  let pendingUrl;
-  const url = ({ refresh }) => {
-    refreshFlags.push(refresh);
-    return new Promise((resolve, reject) => (pendingUrl = { resolve, reject }));
-  };
-  const urlExpiringIn = (seconds) => `/v1/events?stream=${encodeURIComponent('chat%2Fmessages/lobby')}&expires=${env.time / 1000 + seconds}&signature=s${refreshFlags.length}`;
-  const { subscription, drainEvents } = await subscribe({ url }, { maxSilence: Infinity }, env);
-  assert.equal(env.requests.length, 0);
-  pendingUrl.resolve(urlExpiringIn(100));
-  await env.settle();
-  assert.equal(env.lastRequest(1).url.searchParams.get('signature'), 's1');
-  await env.lastRequest().open(sseBlock.id('7-1'));
-  drainEvents();
-
-  // With randomValue 0, the client renews the URL halfway through its 100 s lifetime.
-  await env.advance(49_000);
-  assert.equal(refreshFlags.length, 1);
-  await env.advance(1_000);
-  assert.equal(refreshFlags.length, 2);
-  await env.lastRequest(1).send(sseBlock.frame('7-2'));
-  assert.deepEqual(drainEvents(), ['frame 7-2 payload 7-2']);
-  pendingUrl.reject(new Error('signer unavailable'));
-  await env.settle();
-  await env.advance(0);
-  assert.equal(refreshFlags.length, 3, 'the renewal must be retried');
-  assert.deepEqual(drainEvents(), [], 'the connection must stay open');
-  pendingUrl.resolve(urlExpiringIn(100));
-  await env.settle();
-  assert.ok(env.requests[0].aborted);
-  assert.equal(env.lastRequest(2).url.searchParams.get('signature'), 's3');
-  assert.equal(env.lastRequest().headers['Last-Event-ID'], '7-2');
-  await env.lastRequest().open(sseBlock.frame('7-3'));
-  assert.deepEqual(drainEvents(), ['open', 'frame 7-3 payload 7-3']);
-
-  await env.lastRequest().end();
-  await env.advance(0);
-  pendingUrl.resolve(urlExpiringIn(-1));
-  await env.settle();
-  await env.lastRequest(3).respond(401);
-  assert.deepEqual(refreshFlags, [false, false, false, false, true], 'a 401 must request a refresh');
-  pendingUrl.resolve(urlExpiringIn(-1));
-  await env.settle();
-  await env.lastRequest(4).respond(401);
-  assert.equal(subscription.status.state, 'ended');
-});
-
-test('retries a hanging signed URL renewal while the old connection stays open', async () => {
-  const env = new FakeBrowser();
-  env.randomValue = 0;
-  const resolvers = [];
-  const { subscription, drainEvents } = await subscribe({ url: () => new Promise((resolve) => resolvers.push(resolve)) }, { maxSilence: 3000 }, env);
-  const resolveUrlCall = (n) => resolvers[n](`/v1/events?stream=${encodeURIComponent('chat%2Fmessages/lobby')}&expires=${env.time / 1000 + 100}&signature=s${n}`);
-  resolveUrlCall(0);
-  await env.settle();
-  await env.lastRequest(1).open(sseBlock.id('7-1') + sseBlock.heartbeat(60_000));
-  drainEvents();
-  await env.advance(50_000);
-  assert.equal(resolvers.length, 2);
-  await env.lastRequest(1).send(sseBlock.heartbeat(60_000));
-  // The callback times out after two heartbeat intervals (120 s) plus the grace period.
-  await env.advance(119_999);
-  assert.equal(resolvers.length, 2);
-  await env.lastRequest(1).send(sseBlock.frame('7-2'));
-  env.randomValue = 1;
-  await env.advance(1 + gracePeriod);
-  await env.fire('online');
-  await env.advance(100);
-  assert.equal(resolvers.length, 3);
-  env.randomValue = 0;
-  assert.deepEqual(drainEvents(), ['frame 7-2 payload 7-2'], 'the status must not change');
-  resolveUrlCall(1);
-  await env.settle();
-  assert.equal(env.requests.length, 1);
-  resolveUrlCall(2);
-  await env.settle();
-  assert.equal(env.lastRequest(2).url.searchParams.get('signature'), 's2');
-  await env.lastRequest().open(sseBlock.frame('7-3'));
-  await env.advance(49_000);
-  assert.deepEqual([drainEvents(), resolvers.length], [['open', 'frame 7-3 payload 7-3'], 3]);
-  subscription.close();
-  assert.equal(env.pendingTimers, 0);
-});
-
-test('exposes the reason for a 401', async () => {
-  for (const reason of ['UNAUTHENTICATED', 'TOKEN_EXPIRED']) {
-    const { env, subscription } = await subscribe(stream, viaFetch);
-    await env.lastRequest(1).respond(401, { code: 'unauthenticated', message: 'access denied', reason });
-    assert.equal(subscription.status.error.reason, reason);
+test('renews a token before it expires, without an interruption', async () => {
+  for (const lifetime of [3000, 30 * 86_400_000, 365 * 86_400_000]) {
+    const { env, server, calls, open } = setupTokens();
+    server.expiresIn = () => lifetime;
+    const a = await open('a');
+    await env.advance(Math.min(0.7 * lifetime, 2 ** 31 - 1) - 251);
+    assert.deepEqual(calls, [false]);
+    await env.advance(251);
+    assert.deepEqual([calls, server.open.map(({ request }) => request.headers.Authorization), a.takeEvents()], [[false, true], ['Bearer t2'], []]);
   }
+});
+
+test('frequent replacements do not postpone the renewal', async () => {
+  const { env, server, calls, open } = setupTokens();
+  const expiry = env.time + 3000;
+  server.expiresIn = () => expiry - env.time;
+  while (calls.length < 2 && env.time < expiry) {
+    await open(`c${env.time}`);
+  }
+  assert.ok(env.time < expiry);
+});
+
+test('keeps using the old token while the renewal fails', async () => {
+  const { env, server, calls, open } = setupTokens((n) => (n === 1 || n > 5 ? `t${n}` : assert.fail()));
+  server.expiresIn = () => 10_000;
+  const a = await open('a');
+  await env.advance(7000);
+  const b = await open('b');
+  assert.deepEqual([b.status.state, env.lastRequest().headers.Authorization], ['open', 'Bearer t1']);
+  await env.advance(1500);
+  assert.deepEqual([calls.length, env.lastRequest().headers.Authorization, a.takeEvents()], [6, 'Bearer t6', []]);
+});
+
+test('an unchanging token or cookie is renewed a few times, and then stops the client', async () => {
+  for (const token of [() => 'same', undefined]) {
+    const { env, server, errors, open } = setup({ token, maxSilence: Infinity });
+    const expiry = env.time + 3_600_000;
+    server.expiresIn = () => expiry - env.time;
+    server.reject = () => env.time >= expiry && expired();
+    const a = await open('a');
+    await env.advance(expiry - env.time);
+    assert.deepEqual(a.takeEvents(), []);
+    server.open.forEach((connection) => connection.send('fanfare.reconnect', { reason: 'TOKEN_EXPIRED', retry_in_ms: 1000 }));
+    await env.advance(60_000);
+    assert.deepEqual(errors.map(({ reason }) => reason), ['TOKEN_EXPIRED']);
+    assert.ok(env.requests.length < 15, `${env.requests.length} requests`);
+  }
+});
+
+test('refreshes a rejected token, and stops if the new one is rejected too', async () => {
+  for (const [accepted, state] of [['Bearer t2', 'open'], ['Bearer t3', 'ended']]) {
+    const { server, calls, open } = setupTokens();
+    server.reject = ({ headers }) => headers.Authorization !== accepted && expired();
+    assert.deepEqual([(await open('a')).status.state, calls], [state, [false, true]]);
+  }
+});
+
+test('after a revocation, waits for the retry time before asking for a token', async () => {
+  const { env, server, calls, open } = setupTokens();
+  const a = await open('a');
+  server.reject = () => calls.length < 4 && expired({ retry_in_ms: 3000 });
+  server.open[0].send('fanfare.reconnect', { reason: 'TOKEN_EXPIRED', retry_in_ms: 3000 });
+  for (const n of [1, 2, 3]) {
+    await env.settle();
+    await env.fire('online');
+    await env.advance(2999);
+    assert.equal(calls.length, n);
+    await env.advance(1);
+  }
+  assert.equal(a.status.state, 'open');
+});
+
+test('a null token stops the client with one error', async () => {
+  const { env, server, client, errors, calls, subscribe, open } = setupTokens((n) => (n === 1 ? 't' : null));
+  const a = await open('a');
+  const rows = client.liveRows({ channel: 'b' }, { snapshot: () => new Promise(() => {}) });
+  server.open[0].send('fanfare.reconnect', { reason: 'TOKEN_EXPIRED', retry_in_ms: 1000 });
+  await env.settle();
+  const publishError = client.publish({ channel: 'a' }).catch((error) => error);
+  await env.advance(60_000);
+  const late = subscribe('a');
+  await env.fire('online');
+  const reported = [await publishError, await client.publish({ channel: 'a' }).catch((error) => error), a.status.error, late.status.error, rows.state.error];
+  assert.deepEqual(errors.map(({ reason }) => reason), ['UNAUTHENTICATED']);
+  reported.forEach((error) => assert.equal(error, errors[0]));
+  assert.deepEqual([calls.length, env.requests.length, env.pendingTimers], [2, 1, 0]);
+});
+
+test('retries a token callback that throws or hangs', async () => {
+  const { env, calls, subscribe } = setupTokens((n) => (n === 1 ? assert.fail() : n === 2 ? new Promise(() => {}) : 't'));
+  const a = subscribe('a');
+  await env.advance(45_299);
+  assert.deepEqual([calls.length, a.status.state], [2, 'waiting']);
+  await env.advance(1);
+  assert.equal(a.status.state, 'open');
+});
+
+test('ignores a token or URL that arrives after the last unsubscribe', async () => {
+  for (const name of ['token', 'signUrl']) {
+    let resolve;
+    const { env, open } = setup({ [name]: () => new Promise((r) => (resolve = r)) });
+    (await open('a')).close();
+    await env.settle();
+    resolve('/v1/events?stream=a/');
+    await env.settle();
+    assert.deepEqual([env.requests.length, env.pendingTimers], [0, 0]);
+  }
+});
+
+test('signs a URL for each connection, and renews it', async () => {
+  const requests = [];
+  const signUrl = (request) => (requests.push(request) > 2 ? null : '/v1/events?stream=a%2f&signature=x~y');
+  const { env, server, errors, open } = setup({ server: '/prefix', signUrl });
+  server.expiresIn = () => 10_000;
+  const a = await open('a', { join: 'hi', member: 'ann' });
+  await env.advance(7000);
+  assert.deepEqual(requests, [false, true].map((refresh) => ({ streams: [{ channel: 'a', scope: '', join: 'hi' }], refresh })));
+  assert.equal(env.lastRequest(2).url.href, 'https://page.example/prefix/v1/events?stream=a%2f&signature=x~y&per_stream=true&heartbeat=event&after.0=7-0');
+  assert.deepEqual(a.takeEvents(), []);
+  await env.advance(7000);
+  assert.deepEqual([errors.length, server.open.length], [1, 0]);
 });

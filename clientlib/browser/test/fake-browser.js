@@ -1,8 +1,6 @@
 import assert from 'node:assert/strict';
 import { webcrypto } from 'node:crypto';
 
-import { Subscription } from '../fanfare.js';
-
 // Node.js 18 has no global crypto.
 globalThis.crypto ??= webcrypto;
 
@@ -18,6 +16,8 @@ export class FakeBrowser {
   sleptMs = 0;
   /** The requests, oldest first. */
   requests = [];
+  /** If set, called for each request. */
+  onrequest;
   /** Exceptions that the subscription's callbacks threw, as passed to reportError(). */
   reportedErrors = [];
   #timers = new Map();
@@ -41,17 +41,27 @@ export class FakeBrowser {
       const request = new FakeRequest(url, init, resolve, reject);
       init.signal.addEventListener('abort', () => request.abort());
       this.requests.push(request);
+      this.onrequest?.(request);
     });
 
-  get EventSource() {
+  /** The open broadcast channels. Tabs of one origin share the set. */
+  channels = new Set();
+  BroadcastChannel = (() => {
     const env = this;
-    return class extends FakeEventSource {
-      constructor(url, init) {
-        super(url, init);
-        env.requests.push(this);
+    return class {
+      constructor() {
+        env.channels.add(this);
+      }
+
+      postMessage(data) {
+        env.channels.forEach((channel) => channel !== this && queueMicrotask(() => env.channels.has(channel) && channel.onmessage({ data })));
+      }
+
+      close() {
+        env.channels.delete(this);
       }
     };
-  }
+  })();
 
   /** Returns the latest request. If n is given, asserts that exactly n requests were made. */
   lastRequest(n) {
@@ -119,7 +129,6 @@ export class FakeBrowser {
 
 /** A pending fetch() call. The test supplies the response. */
 class FakeRequest {
-  kind = 'fetch';
   aborted = false;
   #responseController;
 
@@ -146,10 +155,14 @@ class FakeRequest {
   }
 
   async send(text) {
-    if (text !== '') {
+    this.write(text);
+    await settle();
+  }
+
+  write(text) {
+    if (text !== '' && !this.aborted) {
       this.#responseController.enqueue(new TextEncoder().encode(text));
     }
-    await settle();
   }
 
   async end() {
@@ -173,83 +186,4 @@ class FakeRequest {
   }
 }
 
-/** An EventSource without a network. */
-class FakeEventSource extends EventTarget {
-  kind = 'EventSource';
-  readyState = 0;
-  aborted = false;
-  headers = {};
-
-  constructor(url, { withCredentials }) {
-    super();
-    this.url = new URL(url);
-    this.credentials = withCredentials ? 'include' : 'same-origin';
-  }
-
-  close() {
-    this.readyState = 2;
-    this.aborted = true;
-  }
-
-  async open() {
-    this.readyState = 1;
-    this.onopen?.(new Event('open'));
-    await settle();
-  }
-
-  async emit(type, data, lastEventId) {
-    this.dispatchEvent(Object.assign(new Event(type), { data: JSON.stringify(data), lastEventId }));
-    await settle();
-  }
-
-  /** Drops the connection. EventSource keeps retrying unless `permanent` is true. */
-  async disconnect(permanent = false) {
-    this.readyState = permanent ? 2 : 0;
-    this.onerror?.(new Event('error'));
-    await settle();
-  }
-}
-
 const settle = () => new Promise(setImmediate);
-
-/** Subscribes in a fake browser and records each callback as a line in `events`. */
-export async function subscribe(source, options = {}, env = new FakeBrowser()) {
-  const events = [];
-  const recordCallback = (name, format) => ({
-    [name]: (event, subscription) => {
-      events.push(format(event));
-      options[name]?.(event, subscription);
-    },
-  });
-  const subscription = new Subscription(
-    source,
-    {
-      ...options,
-      ...recordCallback('onframe', (frame) => `frame ${frame.position ?? 'ephemeral'} ${frame.text}`),
-      ...recordCallback('ongap', ({ reason, resumeAfter }) => `gap ${reason} ${resumeAfter}`),
-      ...recordCallback('oncaughtup', ({ position }) => `caught up ${position}`),
-      ...recordCallback('onclosed', ({ last }) => `closed ${last}`),
-      ...recordCallback('onstatus', ({ state }) => state),
-      ...recordCallback('onerror', ({ message }) => `error ${message}`),
-    },
-    env,
-  );
-  await env.settle();
-  return { env, subscription, events, drainEvents: () => events.splice(0) };
-}
-
-export const stream = { channel: 'chat/messages', scope: 'lobby' };
-
-/** Functions that format server-sent events as the server does. Each block of text ends with a blank line. */
-export const sseBlock = {
-  id: (position) => `id: ${position}\n\n`,
-  event: (type, body) => `event: ${type}\ndata: ${JSON.stringify({ stream, ...body })}\n\n`,
-  frame: (position, payload = `payload ${position}`, extra = {}) =>
-    `id: ${position}\ndata: ${JSON.stringify({ stream, position, payload, ...extra })}\n\n`,
-  ephemeral: (payload) => `data: ${JSON.stringify({ stream, payload, ephemeral: true })}\n\n`,
-  gap: (reason, requested, resumeAfter, head = resumeAfter) =>
-    sseBlock.event('fanfare.gap', { reason, requested, oldest: '1', head, resume_after: resumeAfter }) +
-    (reason === 'EPHEMERAL_MAYBE_MISSED' ? '' : sseBlock.id(resumeAfter)),
-  heartbeat: (milliseconds) => `event: fanfare.heartbeat\ndata: {"interval_ms":${milliseconds}}\n\n`,
-  caughtUp: (position) => sseBlock.event('fanfare.caught_up', { position }),
-};

@@ -2,6 +2,7 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
 import { EventStreamParser } from '../fanfare.js';
+import { seededRandom } from './fake-server.js';
 
 const utf8 = (text) => new TextEncoder().encode(text);
 
@@ -142,14 +143,7 @@ function referenceParse(text) {
 }
 
 test('matches the reference parser on random input split at random offsets', () => {
-  let seed = 20260102;
-  const random = (n) => {
-    // A seeded xorshift generator keeps failures reproducible.
-    seed ^= seed << 13;
-    seed ^= seed >>> 17;
-    seed ^= seed << 5;
-    return (seed >>> 0) % n;
-  };
+  const random = seededRandom(20260102);
   const pieces = ['data', 'event', 'id', 'retry', ':', ': ', ' ', '\n', '\n', '\r', '\r\n', '\n\n', '12', 'é', '𝄞', '\uFEFF', '\0', '\u2028', '\u0085', 'x'];
   for (let round = 0; round < 3000; round++) {
     const text = Array.from({ length: 1 + random(30) }, () => pieces[random(pieces.length)]).join('');

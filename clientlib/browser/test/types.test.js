@@ -20,12 +20,13 @@ test('package.json lists the module and its type declarations in "exports" and "
 test('fanfare.d.ts declares exactly the members of each class', async () => {
   const types = await readFile(new URL('../fanfare.d.ts', import.meta.url), 'utf8');
   for (const [name, instance] of Object.entries({
+    Client: new fanfare.Client(),
     Position: fanfare.Position.parse('1-2'),
     Frame: new fanfare.Frame({ payload: '', created: 0 }),
     FanfareError: new fanfare.FanfareError(''),
   })) {
     const body = new RegExp(`^export class ${name}\\b[^]*?^}`, 'm').exec(types)[0];
-    const declaredNames = [...body.matchAll(/^ {2}(?!private|static)(?:readonly )?(\w+)[:(]/gm)].map(([, member]) => member);
+    const declaredNames = [...body.matchAll(/^ {2}(?!private|static|constructor)(?:readonly )?(\w+)[:(<]/gm)].map(([, member]) => member);
     const inheritedNames = name === 'FanfareError' ? ['cause', 'message', 'stack'] : [];
     const actualNames = [...Object.keys(instance), ...Object.getOwnPropertyNames(fanfare[name].prototype)].filter(
       (member) => !['constructor', 'name', ...inheritedNames].includes(member),
