@@ -14,6 +14,7 @@ import (
 	"net/http/httputil"
 	"net/url"
 	"os"
+	"path/filepath"
 	"regexp"
 	"strconv"
 	"strings"
@@ -29,6 +30,7 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/browsertest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
@@ -48,9 +50,8 @@ func TestSubscribe_AfterServerRenderedPosition(t *testing.T) {
 	want := []string{"after render 1", "after render 2", "after load", "after subscribe"}
 	chromium := browsertest.Start(t)
 	for name, script := range map[string]string{
-		"fanfare.js":            "subscribeWithClient(" + lobbyJS + ", {after: rendered})",
-		"fanfare.js over fetch": "subscribeWithClient(" + lobbyJS + `, {after: rendered, transport: "fetch"})`,
-		"EventSource":           `subscribeWithEventSource("` + lobbyURL + `&after=" + rendered)`,
+		"fanfare.js":  "subscribeWithClient(" + lobbyJS + ", {after: rendered})",
+		"EventSource": `subscribeWithEventSource("` + lobbyURL + `&after=" + rendered)`,
 	} {
 		page := chromium.Open(f.url + "/rendered")
 		page.Wait("fanfare.js to load", "window.ready")
@@ -152,27 +153,24 @@ func TestSubscribe_PreservesPayloadBytes(t *testing.T) {
 		allBytes, nil, []byte("\uFEFFmarked"), []byte("a\rb\r\nc\n\nd\n"), []byte("nul\x00"), []byte("\u2028\u0085 𝄞"),
 		[]byte("x\ndata: forged\n\nid: 1-1"), []byte("cut \xe2\x82"),
 	}
-	for _, transport := range []string{"undefined", `"fetch"`} {
-		page.Run("bytes = []; subscribeWithClient(" + lobbyJS + ", {from: 'live', transport: " + transport + ", onframe: (frame) => bytes.push([frame.eventType, frame.headers, ...frame.payload])})")
-		page.Wait("catch-up", `events.some((line) => line.startsWith("caughtup"))`)
-		var want []any
-		for i, payload := range payloads {
-			// The event type resembles the reserved "fanfare." prefix, and the header value tries
-			// to inject an SSE field.
-			eventType, header := "fanfarer", strconv.Itoa(i)+"\r\ndata: forged\n\n"
-			publishFrame(t, f.client, clientlib.FrameInput{Stream: lobby, Payload: payload, EventType: eventType, Headers: map[string]string{"n": header}})
-			line := []any{eventType, map[string]string{"n": header}}
-			for _, b := range payload {
-				line = append(line, b)
-			}
-			want = append(want, line)
+	page.Run("bytes = []; subscribeWithClient(" + lobbyJS + ", {from: 'live', onframe: (frame) => bytes.push([frame.eventType, frame.headers, ...frame.payload])})")
+	page.Wait("catch-up", `events.some((line) => line.startsWith("caughtup"))`)
+	var want []any
+	for i, payload := range payloads {
+		// The event type resembles the reserved "fanfare." prefix, and the header value tries
+		// to inject an SSE field.
+		eventType, header := "fanfarer", strconv.Itoa(i)+"\r\ndata: forged\n\n"
+		publishFrame(t, f.client, clientlib.FrameInput{Stream: lobby, Payload: payload, EventType: eventType, Headers: map[string]string{"n": header}})
+		line := []any{eventType, map[string]string{"n": header}}
+		for _, b := range payload {
+			line = append(line, b)
 		}
-		page.Wait("all frames", fmt.Sprintf("bytes.length === %d", len(payloads)), "bytes.length")
-		wantJSON, err := json.Marshal(want)
-		require.NoError(t, err)
-		require.JSONEq(t, string(wantJSON), browsertest.Eval[string](page, "JSON.stringify(bytes)"), "transport %s", transport)
-		page.Run("subscription.close()")
+		want = append(want, line)
 	}
+	page.Wait("all frames", fmt.Sprintf("bytes.length === %d", len(payloads)), "bytes.length")
+	wantJSON, err := json.Marshal(want)
+	require.NoError(t, err)
+	require.JSONEq(t, string(wantJSON), browsertest.Eval[string](page, "JSON.stringify(bytes)"))
 }
 
 func TestSubscribe_MaximumPayloadSize(t *testing.T) {
@@ -189,14 +187,11 @@ func TestSubscribe_MaximumPayloadSize(t *testing.T) {
 		}
 	}
 	page := openPage(t, f.url)
-	for _, transport := range []string{"undefined", `"fetch"`} {
-		page.Run("payloads = []; subscribeWithClient(" + lobbyJS + ", {transport: " + transport + ", onframe: ({payload}) => payloads.push(payload)})")
-		page.Wait("all frames", fmt.Sprintf("payloads.length === %d", len(want)), "payloads.length", "events")
-		got := browsertest.Eval[[]string](page, `Promise.all(payloads.map(async (payload) =>
+	page.Run("payloads = []; subscribeWithClient(" + lobbyJS + ", {onframe: ({payload}) => payloads.push(payload)})")
+	page.Wait("all frames", fmt.Sprintf("payloads.length === %d", len(want)), "payloads.length", "events")
+	got := browsertest.Eval[[]string](page, `Promise.all(payloads.map(async (payload) =>
 			Array.from(new Uint8Array(await crypto.subtle.digest("SHA-256", payload)), (byte) => byte.toString(16).padStart(2, "0")).join("")))`)
-		require.Equal(t, want, got, "transport %s", transport)
-		page.Run("subscription.close()")
-	}
+	require.Equal(t, want, got)
 }
 
 func TestSubscribe_FollowsRedirects(t *testing.T) {
@@ -205,21 +200,16 @@ func TestSubscribe_FollowsRedirects(t *testing.T) {
 	f.mux.HandleFunc("/old/v1/events", func(w http.ResponseWriter, r *http.Request) {
 		http.Redirect(w, r, "/v1/events?"+r.URL.RawQuery, http.StatusTemporaryRedirect)
 	})
-	chromium := browsertest.Start(t)
-	for _, transport := range []string{"undefined", `"fetch"`} {
-		page := chromium.Open(f.url)
-		page.Wait("fanfare.js to load", "window.ready")
-		page.Allow(disconnectErrors)
-		page.Run("subscribeWithClient(" + lobbyJS + ", {from: 'live', server: '/old/', transport: " + transport + "})")
-		page.Wait("catch-up", `events.at(-1)?.startsWith("caughtup")`, "events")
-		f.publish("one")
-		awaitPayloadsThrough(page, "one")
-		f.server.CloseClientConnections()
-		page.Wait("the disconnect", `events.includes("waiting")`, "events")
-		f.publish("two")
-		require.Equal(t, []string{"one", "two"}, awaitPayloadsThrough(page, "two"), "over transport "+transport)
-		page.Close()
-	}
+	page := openPage(t, f.url)
+	page.Allow(disconnectErrors)
+	page.Run("subscribeWithClient(" + lobbyJS + ", {from: 'live'}, {server: '/old/'})")
+	page.Wait("catch-up", `events.at(-1)?.startsWith("caughtup")`, "events")
+	f.publish("one")
+	awaitPayloadsThrough(page, "one")
+	f.server.CloseClientConnections()
+	page.Wait("the disconnect", `events.includes("waiting")`, "events")
+	f.publish("two")
+	require.Equal(t, []string{"one", "two"}, awaitPayloadsThrough(page, "two"))
 }
 
 func TestSubscribe_ReportsGapAndClose(t *testing.T) {
@@ -233,18 +223,16 @@ func TestSubscribe_ReportsGapAndClose(t *testing.T) {
 	page := openPage(t, f.url)
 	page.Run(fmt.Sprintf("subscribeWithClient(%s, {after: %q})", lobbyJS, first))
 	require.Equal(t, []string{"reopened"}, awaitPayloadsThrough(page, "reopened"))
-	page.Wait("catch-up", `events.at(-1).startsWith("caughtup")`, "events")
+	page.Wait("catch-up", `events.at(-1)?.startsWith("caughtup")`, "events")
 	require.Equal(t, []string{"connecting", "open", "gap EPOCH_CHANGED " + epochStart.String(), "frame reopened", "caughtup " + reopenedPosition.String()}, browsertest.Eval[[]string](page, "events"))
 
 	closeStream(t, f)
 	page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
 	require.Equal(t, []string{"closed " + reopenedPosition.String(), "ended"}, browsertest.Eval[[]string](page, "events.slice(-2)"))
 
-	for _, transport := range []string{"undefined", `"fetch"`} {
-		page.Run(fmt.Sprintf("subscribeWithClient(%s, {after: %q, transport: %s})", lobbyJS, reopenedPosition, transport))
-		page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
-		require.Equal(t, []string{"closed " + reopenedPosition.String(), "ended"}, browsertest.Eval[[]string](page, "events.slice(-2)"))
-	}
+	page.Run(fmt.Sprintf("subscribeWithClient(%s, {after: %q})", lobbyJS, reopenedPosition))
+	page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
+	require.Equal(t, []string{"closed " + reopenedPosition.String(), "ended"}, browsertest.Eval[[]string](page, "events.slice(-2)"))
 }
 
 func closeStream(t testing.TB, f *fixture) {
@@ -262,7 +250,7 @@ func TestSubscribe_BeforeStreamExists(t *testing.T) {
 	f := newFixture(t, nil)
 	chromium := browsertest.Start(t)
 	for n, script := range []string{
-		"subscribeWithClient(%s)", "subscribeWithClient(%s, {after: '0-0'})", "subscribeWithClient(%s, {transport: 'fetch'})",
+		"subscribeWithClient(%s)", "subscribeWithClient(%s, {after: '0-0'})",
 	} {
 		stream := clientlib.Stream{Channel: "new", Scope: strconv.Itoa(n)}
 		publishNew := func(payload string, ephemeral bool) {
@@ -296,9 +284,9 @@ type replicaProcess struct {
 	httpAddr string
 }
 
-func startReplica(t testing.TB, store, allowedOrigin string) *replicaProcess {
+func startReplica(t testing.TB, store, allowedOrigin string, args ...string) *replicaProcess {
 	t.Helper()
-	process, grpcAddr := servicetest.Serve(t, "--store", store, "--http-allowed-origin", allowedOrigin)
+	process, grpcAddr := servicetest.Serve(t, append(args, "--store", store, "--http-allowed-origin", allowedOrigin)...)
 	match, err := process.AwaitOutput(t.Context(), `console on http://([^/]+)/`)
 	require.NoError(t, err)
 	return &replicaProcess{Process: process, client: newClient(t, grpcAddr), httpAddr: match[1]}
@@ -315,9 +303,8 @@ func TestSubscribe_FailsOverWhenReplicaIsKilled(t *testing.T) {
 	chromium := browsertest.Start(t)
 	pages := map[string]*browsertest.Page{}
 	for name, script := range map[string]string{
-		"fanfare.js":            fmt.Sprintf("subscribeWithClient(%s, {server: %q})", lobbyJS, server),
-		"fanfare.js over fetch": fmt.Sprintf("subscribeWithClient(%s, {server: %q, transport: 'fetch'})", lobbyJS, server),
-		"EventSource":           fmt.Sprintf("subscribeWithEventSource(%q)", server+lobbyURL),
+		"fanfare.js":  fmt.Sprintf("subscribeWithClient(%s, {}, {server: %q})", lobbyJS, server),
+		"EventSource": fmt.Sprintf("subscribeWithEventSource(%q)", server+lobbyURL),
 	} {
 		page := chromium.Open(f.url)
 		page.Allow(disconnectErrors)
@@ -338,37 +325,36 @@ func TestSubscribe_FailsOverWhenReplicaIsKilled(t *testing.T) {
 	}
 }
 
-// subscribeAndHide opens a page, subscribes, and hides the page after the first frame.
-func subscribeAndHide(f *fixture, options string) *browsertest.Page {
-	f.t.Helper()
-	page := openPage(f.t, f.url)
-	page.Run("subscribeWithClient(" + lobbyJS + ", " + options + ")")
+func TestSubscribe_HiddenTabYieldsToVisibleTab(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	chromium := browsertest.Start(t)
+	open := func(options string) *browsertest.Page {
+		page := chromium.Open(f.url)
+		page.Wait("fanfare.js to load", "window.ready")
+		page.Run("subscribeWithClient(" + lobbyJS + ", {}, " + options + ")")
+		return page
+	}
 	f.publish("visible")
+	page := open("{}")
 	awaitPayloadsThrough(page, "visible")
 	page.Hide()
-	return page
-}
+	f.publish("only tab")
+	awaitPayloadsThrough(page, "only tab")
 
-func TestSubscribe_PausesWhenHidden(t *testing.T) {
-	t.Parallel()
-	f := newFixture(t, nil)
-	page := subscribeAndHide(f, "{pauseWhenHidden: 100}")
+	other := open("{pauseWhenHidden: false}")
 	page.Wait("the pause", `subscription.status.state === "paused"`, "events")
-	f.awaitConnections(0)
-	f.publish("hidden 1", "hidden 2")
+	awaitPayloadsThrough(other, "only tab")
+	f.awaitConnections(1)
+	other.Hide()
+	f.publish("paused")
 	page.Show()
-	awaitPayloadsThrough(page, "hidden 2")
+	awaitPayloadsThrough(page, "paused")
 	f.publish("visible again")
-	require.Equal(t, []string{"visible", "hidden 1", "hidden 2", "visible again"}, awaitPayloadsThrough(page, "visible again"))
-}
-
-func TestSubscribe_StaysConnectedWhenHiddenByDefault(t *testing.T) {
-	t.Parallel()
-	f := newFixture(t, nil)
-	page := subscribeAndHide(f, "{}")
-	f.publish("hidden")
-	awaitPayloadsThrough(page, "hidden")
-	require.Equal(t, []string{"connecting", "open"}, subscriptionStates(page))
+	for _, tab := range []*browsertest.Page{page, other} {
+		require.Equal(t, []string{"visible", "only tab", "paused", "visible again"}, awaitPayloadsThrough(tab, "visible again"))
+	}
+	require.Equal(t, []string{"connecting", "open"}, subscriptionStates(other))
 }
 
 func TestSubscribe_ResumesFromBackForwardCache(t *testing.T) {
@@ -395,7 +381,8 @@ func TestSubscribe_ResumesAfterFreeze(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)
 	page := openPage(t, f.url)
-	page.Run("subscribeWithClient(" + lobbyJS + ")")
+	// The page is still hidden when it thaws.
+	page.Run("subscribeWithClient(" + lobbyJS + ", {}, {pauseWhenHidden: false})")
 	f.publish("before")
 	awaitPayloadsThrough(page, "before")
 	page.Freeze()
@@ -411,48 +398,40 @@ func TestSubscribe_SkipsBackoffWhenNetworkReturns(t *testing.T) {
 	f := newFixture(t, func(o *options) { o.sseConfig.Retry = time.Hour })
 	page := openPage(t, f.url)
 	page.Allow("ERR_INTERNET_DISCONNECTED|" + disconnectErrors)
-	for _, transport := range []string{"undefined", `"fetch"`} {
-		page.Run("subscribeWithClient(" + lobbyJS + ", {from: 'live', transport: " + transport + "})")
-		page.Wait("catch-up", `events.at(-1).startsWith("caughtup")`)
-		page.SetOffline(true)
-		f.server.CloseClientConnections()
-		page.Wait("the disconnect", `events.at(-1) === "waiting"`, "events")
-		f.publish("while disconnected")
-		page.SetOffline(false)
-		require.Equal(t, []string{"while disconnected"}, awaitPayloadsThrough(page, "while disconnected"))
-		page.Run("subscription.close()")
-	}
+	page.Run("subscribeWithClient(" + lobbyJS + ", {from: 'live'})")
+	page.Wait("catch-up", `events.at(-1)?.startsWith("caughtup")`)
+	page.SetOffline(true)
+	f.server.CloseClientConnections()
+	page.Wait("the disconnect", `events.at(-1) === "waiting"`, "events")
+	f.publish("while disconnected")
+	page.SetOffline(false)
+	require.Equal(t, []string{"while disconnected"}, awaitPayloadsThrough(page, "while disconnected"))
 }
 
 func TestSubscribe_DetectsSilentlyDroppedConnection(t *testing.T) {
 	t.Parallel()
-	for name, transport := range map[string]string{"EventSource": "undefined", "fetch": `"fetch"`} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			f := newFixture(t, func(o *options) { o.sseConfig.Heartbeat = 200 * time.Millisecond })
-			proxy := pgtest.Proxy(t, f.server.Listener.Addr().String())
-			page := openPage(t, "http://"+proxy.Addr())
-			page.Allow(disconnectErrors)
-			page.Run("subscribeWithClient(" + lobbyJS + `, {from: "live", transport: ` + transport + `, maxSilence: 4000})`)
-			page.Wait("catch-up", `events.at(-1).startsWith("caughtup")`, "events")
-			// Heartbeats alone must keep the connection alive for longer than maxSilence.
-			page.Run(`heartbeats = 0; heartbeatSource = new EventSource("` + lobbyURL + `&heartbeat=event"); heartbeatSource.addEventListener("fanfare.heartbeat", () => heartbeats++); 0`)
-			page.Wait("more than 30 heartbeats", "heartbeats > 30", "heartbeats")
-			page.Run("heartbeatSource.close()")
-			require.Empty(t, browsertest.Eval[[]string](page, "errorMessages"))
+	f := newFixture(t, func(o *options) { o.sseConfig.Heartbeat = 200 * time.Millisecond })
+	proxy := pgtest.Proxy(t, f.server.Listener.Addr().String())
+	page := openPage(t, "http://"+proxy.Addr())
+	page.Allow(disconnectErrors)
+	page.Run("subscribeWithClient(" + lobbyJS + `, {from: "live"}, {maxSilence: 2000})`)
+	page.Wait("catch-up", `events.at(-1)?.startsWith("caughtup")`, "events")
+	// Heartbeats alone must keep the connection alive for longer than maxSilence.
+	page.Run(`heartbeats = 0; heartbeatSource = new EventSource("` + lobbyURL + `&heartbeat=event"); heartbeatSource.addEventListener("fanfare.heartbeat", () => heartbeats++); 0`)
+	page.Wait("more than 15 heartbeats", "heartbeats > 15", "heartbeats")
+	page.Run("heartbeatSource.close()")
+	require.Empty(t, browsertest.Eval[[]string](page, "errorMessages"))
 
-			proxy.Blackhole(pgtest.BothWays)
-			f.publish("missed")
-			page.Wait("the idle timeout", `errorMessages.at(-1)?.startsWith("no data received for ")`, "errorMessages")
-			// The message gives the timeout in milliseconds. If the client had ignored the
-			// server's heartbeat interval, the timeout would be at least 30 seconds.
-			require.Less(t, browsertest.Eval[int](page, `Number(errorMessages.at(-1).match(/\d+/))`), 30_000)
-			// Cut the stalled connections so that only a new one can deliver the frame.
-			proxy.Cut()
-			proxy.Restore()
-			require.Equal(t, []string{"missed"}, awaitPayloadsThrough(page, "missed"))
-		})
-	}
+	proxy.Blackhole(pgtest.BothWays)
+	f.publish("missed")
+	page.Wait("the idle timeout", `errorMessages.at(-1)?.startsWith("no data received for ")`, "errorMessages")
+	// The message gives the timeout in milliseconds. If the client had ignored the
+	// server's heartbeat interval, the timeout would be at least 30 seconds.
+	require.Less(t, browsertest.Eval[int](page, `Number(errorMessages.at(-1).match(/\d+/))`), 30_000)
+	// Cut the stalled connections so that only a new one can deliver the frame.
+	proxy.Cut()
+	proxy.Restore()
+	require.Equal(t, []string{"missed"}, awaitPayloadsThrough(page, "missed"))
 }
 
 func TestSubscribe_ResumesAfterDrain(t *testing.T) {
@@ -462,7 +441,7 @@ func TestSubscribe_ResumesAfterDrain(t *testing.T) {
 	t.Cleanup(replacementHandler.Close)
 	f.publish("before drain")
 	page := openPage(t, f.url)
-	page.Run("subscribeWithClient(" + lobbyJS + `, {transport: "fetch"})`)
+	page.Run("subscribeWithClient(" + lobbyJS + ")")
 	awaitPayloadsThrough(page, "before drain")
 	f.activeHandler.Store(replacementHandler)
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
@@ -478,10 +457,10 @@ func TestPublish_CrossOrigin(t *testing.T) {
 	f := newFixture(t, nil) // serves only the page
 	replica := startReplica(t, "sqlite::memory:", f.url)
 	page := openPage(t, f.url)
-	page.Run(fmt.Sprintf("server = 'http://%s'; subscribeWithClient(%s, {server})", replica.httpAddr, lobbyJS))
+	page.Run(fmt.Sprintf("subscribeWithClient(%s, {}, {server: 'http://%s', token: () => 'any'})", lobbyJS, replica.httpAddr))
 	page.Wait("catch-up", `events.at(-1)?.startsWith("caughtup")`, "events")
 	page.Run(`published = []; (async () => {
-		const publish = (fields) => fanfare.publish({...` + lobbyJS + `, ...fields}, {server, token: () => 'any'});
+		const publish = (fields) => client.publish({...` + lobbyJS + `, ...fields});
 		published.push(await publish({payload: 'text', eventType: 'said', headers: {by: 'ann'}, idempotencyKey: 'k'}));
 		published.push(await publish({payload: 'text', eventType: 'said', headers: {by: 'ann'}, idempotencyKey: 'k'}));
 		published.push(await publish({payload: Uint8Array.of(0xff, 0), ephemeral: true}));
@@ -523,61 +502,62 @@ func TestModule_DerivesServerURLFromImportURL(t *testing.T) {
 	page := openPage(t, f.url)
 	page.Run(fmt.Sprintf(`import("%s/live/fanfare.js").then((module) => {
 		window.remote = module;
-		return remote.publish({...%s, payload: "last", seal: true});
+		return new remote.Client().publish({...%s, payload: "last", seal: true});
 	})`, proxy.URL, lobbyJS))
-	for _, source := range []string{lobbyJS, `{url: () => "` + lobbyURL + `"}`, `{url: () => "/live` + lobbyURL + `"}`} {
-		page.Run(`frameTexts = []; subscription = remote.subscribe(` + source + `, {onframe: ({text}) => frameTexts.push(text), onclosed: ({sealed}) => frameTexts.push(sealed)})`)
+	for _, options := range []string{"{}", `{signUrl: () => "` + lobbyURL + `"}`, `{signUrl: () => "/live` + lobbyURL + `"}`} {
+		page.Run(`frameTexts = []; subscription = new remote.Client(` + options + `).subscribe(` + lobbyJS + `, {onframe: ({text}) => frameTexts.push(text), onclosed: ({sealed}) => frameTexts.push(sealed)})`)
 		page.Wait("the subscription to end", `subscription.status.state === "ended"`, "frameTexts")
-		require.Equal(t, []any{"last", true}, browsertest.Eval[[]any](page, "frameTexts"), source)
+		require.Equal(t, []any{"last", true}, browsertest.Eval[[]any](page, "frameTexts"), options)
 	}
 }
 
-func TestSubscribe_RefreshesExpiredToken(t *testing.T) {
+func TestSubscribe_RefreshesRejectedToken(t *testing.T) {
 	t.Parallel()
 	var validToken atomic.Value
 	validToken.Store("first")
 	f := newFixture(t, func(o *options) {
 		o.sseConfig.Authorize = func(r *http.Request, _ []clientlib.Stream) (sse.Grant, error) {
-			switch token := strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer "); {
-			case token != validToken.Load():
+			if token := strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer "); token != validToken.Load() {
 				return sse.Grant{}, &sse.Rejection{Status: http.StatusUnauthorized, Message: "rejected " + token}
-			case token == "first":
-				validToken.Store("second")
-				return sse.Grant{Expires: time.Now().Add(5 * time.Second)}, nil
-			default:
-				return sse.Grant{}, nil
 			}
+			return sse.Grant{}, nil
 		}
 	})
 	f.publish("one")
 	page := openPage(t, f.url)
-	page.Allow("the server responded with a status of 401")
+	page.Allow("the server responded with a status of 401|" + disconnectErrors)
 	page.Run(`tokens = ["first", "second", "third"]; refreshes = [];
-		subscribeWithClient(` + lobbyJS + `, {token: async ({refresh}) => { refreshes.push(refresh); if (refresh) tokens.shift(); return tokens[0] }})`)
+		subscribeWithClient(` + lobbyJS + `, {}, {token: async ({refresh}) => { refreshes.push(refresh); return tokens.shift() }})`)
 	awaitPayloadsThrough(page, "one")
-	page.Wait("token expiry", `reasons.length > 0`, "events")
+	validToken.Store("second")
+	f.server.CloseClientConnections()
+	page.Wait("the disconnect", `events.includes("waiting")`, "events")
 	f.publish("two")
 	require.Equal(t, []string{"one", "two"}, awaitPayloadsThrough(page, "two"))
-	require.Equal(t, []string{"TOKEN_EXPIRED"}, browsertest.Eval[[]string](page, "reasons"))
 
 	validToken.Store("revoked")
 	f.server.CloseClientConnections()
-	page.Allow(disconnectErrors)
 	page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
 	require.Equal(t, []string{"ended", "error 401 rejected third"}, browsertest.Eval[[]string](page, "events.slice(-2)"))
-	require.Equal(t, []bool{false, false, true, false, true}, browsertest.Eval[[]bool](page, "refreshes"))
+	require.Equal(t, []bool{false, true, true}, browsertest.Eval[[]bool](page, "refreshes"))
 }
 
 func TestSubscribe_RenewsSignedURLBeforeExpiry(t *testing.T) {
 	t.Parallel()
 	signer, err := sse.NewSigner(bytes.Repeat([]byte("k"), sse.MinKeyBytes))
 	require.NoError(t, err)
-	f := newFixture(t, func(o *options) { o.sseConfig.Authorize = signer.Verify })
+	var requests atomic.Int32
+	f := newFixture(t, func(o *options) {
+		o.sseConfig.Authorize = func(r *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
+			requests.Add(1)
+			return signer.Verify(r, streams)
+		}
+	})
 	f.mux.HandleFunc("/sign", func(w http.ResponseWriter, r *http.Request) {
 		u, err := url.Parse(lobbyURL)
 		if err == nil {
 			// The client may have as little as 30% of this lifetime to complete the renewal.
-			u, err = signer.Sign(u, time.Now().Add(18*time.Second))
+			u, err = signer.Sign(u, time.Now().Add(12*time.Second))
 		}
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusInternalServerError)
@@ -587,20 +567,14 @@ func TestSubscribe_RenewsSignedURLBeforeExpiry(t *testing.T) {
 	})
 	f.publish("one")
 	page := openPage(t, f.url)
-	page.Run("subscribeWithClient({url: async () => (await fetch('/sign')).text()})")
+	page.Run("subscribeWithClient(" + lobbyJS + ", {}, {signUrl: async () => (await fetch('/sign')).text()})")
 	awaitPayloadsThrough(page, "one")
-	want := []string{"one"}
-	testenv.Eventually(t, "the renewed connection", func() bool {
-		time.Sleep(100 * time.Millisecond) // pace the traffic
-		renewed := browsertest.Eval[bool](page, `events.filter((line) => line === "open").length > 1`)
-		payload := fmt.Sprint(len(want))
-		want = append(want, payload)
-		f.publish(payload)
-		require.Equal(t, want, awaitPayloadsThrough(page, payload))
-		return renewed
-	})
-	require.Empty(t, browsertest.Eval[[]string](page, "reasons"))
-	page.Run("subscription.close()")
+	testenv.Eventually(t, "the renewal", func() bool { return requests.Load() > 1 })
+	f.publish("two")
+	f.awaitConnections(1)
+	f.publish("three")
+	require.Equal(t, []string{"one", "two", "three"}, awaitPayloadsThrough(page, "three"))
+	require.Equal(t, []string{"connecting", "open"}, subscriptionStates(page))
 
 	page.Allow("the server responded with a status of 401")
 	page.Run("subscribeWithClient(" + lobbyJS + ")")
@@ -639,13 +613,12 @@ func TestSubscribe_CrossOrigin(t *testing.T) {
 	page := openPage(t, f.url+"/login")
 	page.Allow(disconnectErrors)
 	for name, options := range map[string]string{
-		"with a token over fetch":        `token: () => "secret"`,
-		"with a cookie over EventSource": `credentials: "include"`,
-		"with a cookie over fetch":       `credentials: "include", transport: "fetch"`,
+		"with a token":  `token: () => "secret"`,
+		"with a cookie": `credentials: "include"`,
 	} {
 		page.Navigate(allowedOrigin + "/?server=" + url.QueryEscape(f.url))
 		page.Wait("fanfare.js to load", "window.ready")
-		page.Run(fmt.Sprintf("subscribeWithClient(%s, {last: 1, server: %q, %s})", lobbyJS, f.url, options))
+		page.Run(fmt.Sprintf("subscribeWithClient(%s, {last: 1}, {server: %q, %s})", lobbyJS, f.url, options))
 		first := awaitPayloadsThrough(page, browsertest.Eval[string](page, "new Promise((f) => setInterval(() => frameTexts.length && f(frameTexts[0]), 10))"))
 		f.server.CloseClientConnections()
 		page.Wait("the disconnect", `events.includes("waiting")`, "events")
@@ -653,7 +626,7 @@ func TestSubscribe_CrossOrigin(t *testing.T) {
 		require.Equal(t, append(first, name), awaitPayloadsThrough(page, name), name)
 		page.Run("subscription.close()")
 	}
-	page.Run(fmt.Sprintf("subscribeWithClient(%s, {server: %q, token: () => 'wrong'})", lobbyJS, f.url))
+	page.Run(fmt.Sprintf("subscribeWithClient(%s, {}, {server: %q, token: () => 'wrong'})", lobbyJS, f.url))
 	page.Allow("the server responded with a status of 401")
 	page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
 	require.Equal(t, "error 401 login required", browsertest.Eval[string](page, "events.at(-1)"))
@@ -661,7 +634,7 @@ func TestSubscribe_CrossOrigin(t *testing.T) {
 	page.Navigate(foreignOrigin + "/?server=" + url.QueryEscape(f.url))
 	page.Allow("has been blocked by CORS policy|net::ERR_FAILED")
 	page.Wait("fanfare.js to load", "window.ready")
-	page.Run(fmt.Sprintf("subscribeWithClient(%s, {server: %q, credentials: 'include'})", lobbyJS, f.url))
+	page.Run(fmt.Sprintf("subscribeWithClient(%s, {}, {server: %q, credentials: 'include'})", lobbyJS, f.url))
 	page.Wait("repeated CORS failures", `events.filter((line) => line === "waiting").length > 2`, "events")
 	require.Empty(t, browsertest.Eval[[]string](page, "frameTexts"))
 }
@@ -679,7 +652,7 @@ func TestEventSource_ThirtyStreamsOverHTTP2(t *testing.T) {
 	page.Wait("one frame per stream", `received.filter(Boolean).length === 30 && received.every((n, i) => n === String(i))`, "received")
 }
 
-// Browsers allow six HTTP/1.1 connections per server. The workaround is one subscription to
+// Browsers allow six HTTP/1.1 connections per server. The workaround is one connection for
 // many streams.
 func TestEventSource_SixConnectionLimitOverHTTP1(t *testing.T) {
 	t.Parallel()
@@ -700,18 +673,16 @@ func TestEventSource_SixConnectionLimitOverHTTP1(t *testing.T) {
 	page.Wait("the queued requests", `fetched && sources[6].readyState === EventSource.OPEN`, "fetched")
 	page.Run(`sources.forEach((source) => source.close())`)
 
-	var streams []string
-	for n := range 30 {
-		streams = append(streams, fmt.Sprintf("{channel: 'tabs', scope: '%d'}", n))
-	}
-	page.Run("subscribeWithClient({streams: [" + strings.Join(streams, ",") + "]}, {from: 'live'})")
-	page.Wait("all streams", `events.filter((line) => line.startsWith("caughtup")).length === 30`, "events")
+	page.Run(`client = new fanfare.Client(); caughtUp = new Set(); frameTexts = [];
+		for (let n = 0; n < 30; n++) {
+			client.subscribe({channel: "tabs", scope: String(n)}, {from: "live", oncaughtup: () => caughtUp.add(n), onframe: ({text}) => frameTexts.push(text)});
+		}`)
+	page.Wait("all streams", "caughtUp.size === 30", "caughtUp.size")
 	for n := range 30 {
 		publishFrame(t, f.client, clientlib.FrameInput{Stream: numberedStream(n), Payload: fmt.Append(nil, n)})
 	}
 	page.Wait("one frame per stream", `new Set(frameTexts).size === 30`, "frameTexts")
 	f.awaitConnections(1)
-	require.Len(t, strings.Split(browsertest.Eval[string](page, "subscription.position"), ","), 30)
 }
 
 func numberedStream(n int) clientlib.Stream {
@@ -727,78 +698,81 @@ func eventSourcesScript(n int) string {
 	})`, n)
 }
 
-var codeBlocks = regexp.MustCompile("(?s)```(html|js)\n(.*?)```")
+var codeBlocks = regexp.MustCompile("(?s)```js\n(.*?)```")
 
 func TestREADME_ExamplesRun(t *testing.T) {
 	t.Parallel()
 	readme, err := os.ReadFile("README.md")
 	require.NoError(t, err)
-	f := newFixture(t, nil)
-	position := f.publish(`{"text": "one"}`, `{"text": "two"}`)
-	f.mux.HandleFunc("POST /v1/signed-url", func(w http.ResponseWriter, r *http.Request) {
-		var request struct{ Streams []clientlib.Stream }
-		if err := json.NewDecoder(r.Body).Decode(&request); err != nil || len(request.Streams) != 1 || request.Streams[0] != lobby {
-			http.Error(w, "unexpected stream", http.StatusBadRequest)
-			return
-		}
-		_ = json.NewEncoder(w).Encode(map[string]string{"url": lobbyURL})
-	})
-	f.mux.HandleFunc("POST /v1/publish", func(w http.ResponseWriter, r *http.Request) {
-		var request struct {
-			Frame struct {
-				Channel, Scope string
-				Payload        []byte `json:"payload_base64"`
-			}
-		}
-		if err := json.NewDecoder(r.Body).Decode(&request); err != nil {
-			http.Error(w, err.Error(), http.StatusBadRequest)
-			return
-		}
-		frame := request.Frame
-		p := publishFrame(t, f.client, clientlib.FrameInput{Stream: clientlib.Stream{Channel: frame.Channel, Scope: frame.Scope}, Payload: frame.Payload})
-		fmt.Fprintf(w, `{"position": "%s"}`, p)
-	})
-	examples := codeBlocks.FindAllStringSubmatch(string(readme), -1)
-	require.GreaterOrEqual(t, len(examples), 6)
-	for i, block := range examples {
-		kind, code := block[1], block[2]
-		if kind == "js" {
-			code = fmt.Sprintf(prelude, position, strings.Replace(code, "const { position }", "window.published", 1))
-		}
-		f.mux.HandleFunc(fmt.Sprintf("/example/%d", i), func(w http.ResponseWriter, _ *http.Request) {
-			w.Header().Set("Content-Type", "text/html; charset=utf-8")
-			fmt.Fprint(w, `<!doctype html><link rel="icon" href="data:,"><script>shown = []; show = ({text}) => shown.push(text)</script><body>`, code)
+	secret, secretFile := bytes.Repeat([]byte("k"), 32), filepath.Join(t.TempDir(), "secret")
+	require.NoError(t, os.WriteFile(secretFile, secret, 0o600))
+	key, err := auth.ParseSecret("", secret)
+	require.NoError(t, err)
+	all := []auth.Permission{{Channel: "*", Scope: "*"}}
+	token, err := auth.Sign(key, auth.Grant{Subject: "ann", Lifetime: time.Hour, Permissions: auth.Permissions{Subscribe: all, Publish: all, Presence: all}})
+	require.NoError(t, err)
+
+	// The site stands in for an application whose user is logged in.
+	mux := http.NewServeMux()
+	site := httptest.NewServer(mux)
+	t.Cleanup(site.Close)
+	replica := startReplica(t, "sqlite::memory:", site.URL, "--jwt-secret-file", secretFile, "--signed-url-key-file", secretFile)
+	mux.Handle("/", &httputil.ReverseProxy{Rewrite: func(r *httputil.ProxyRequest) {
+		r.SetURL(&url.URL{Scheme: "http", Host: replica.httpAddr})
+		r.Out.Header.Set("Authorization", "Bearer "+token)
+	}})
+	serve := func(path, contentType, body string) {
+		mux.HandleFunc(path, func(w http.ResponseWriter, _ *http.Request) {
+			w.Header().Set("Content-Type", contentType)
+			fmt.Fprint(w, body)
 		})
 	}
+	serve("/api/fanfare-token", "text/plain", token)
+	serve("/api/orders", "application/json", `{"rows": [{"id": 1}], "position": "0-0"}`)
+
+	examples := codeBlocks.FindAllStringSubmatch(string(readme), -1)
+	require.GreaterOrEqual(t, len(examples), 6)
 	page := browsertest.Start(t).OpenBlank()
 	for i, block := range examples {
-		page.Navigate(fmt.Sprintf("%s/example/%d", f.url, i))
-		if strings.Contains(block[2], "publish(") {
-			page.Wait(fmt.Sprintf("example %d to publish", i), "window.published")
-			got, next := browsertest.Eval[string](page, "published.position"), f.publish("{}")
-			next.Sequence--
-			require.Equal(t, next.String(), got)
-		} else {
-			f.publish(`{"text": "three"}`)
-			page.Wait(fmt.Sprintf("example %d to show the last frame", i), `shown.at(-1) === "three"`, "shown")
+		code := strings.NewReplacer("import { Client } from '@fanfare/browser';", "", "https://events.example.com", site.URL).Replace(block[1])
+		if !strings.Contains(code, "client.") {
+			code += "client.subscribe(" + lobbyJS + ", {onframe});"
 		}
+		path := fmt.Sprint("/example/", i)
+		serve(path, "text/html; charset=utf-8", fmt.Sprintf(examplePage, code))
+		page.Navigate(site.URL + path)
+		want := "shown"
+		switch {
+		case strings.Contains(code, "client.liveRows("):
+			want = "rows?.[0]?.id === 1"
+		case strings.Contains(code, "client.presence("):
+			want = `names?.includes("ann")`
+		case strings.Contains(code, "client.publish("):
+			want = "window.finished"
+		}
+		page.Wait(code, want)
 	}
 }
 
-// prelude defines the variables that the README examples assume.
-const prelude = `<script type="module">
-	import { subscribe } from '/fanfare.js';
-	window.prelude = {
-		subscribe,
-		stream: { channel: 'chat/messages', scope: 'lobby' },
-		onframe: (frame) => show(frame.json()),
-		session: { token: async ({ force }) => 'token ' + force },
-		token: () => 'token',
-		page: { dataset: { position: %q } },
-	};
-</script><script type="module">
-	const { subscribe, stream, onframe, session, token, page } = prelude;
-	%s
+// examplePage defines the names that the README examples assume, and publishes a frame for
+// them to show. An example runs in a block, so that it can declare its own client.
+const examplePage = `<!doctype html><link rel="icon" href="data:,"><body>
+<script>var shown, rows, names</script>
+<script type="module">
+	import { Client } from '/fanfare.js';
+	const client = new Client();
+	const { position } = await client.publish({ ...` + lobbyJS + `, json: {} });
+	const marker = crypto.randomUUID();
+	await client.publish({ ...` + lobbyJS + `, json: { marker } });
+	const page = { dataset: { position } };
+	const show = (message) => (shown ||= message.marker === marker);
+	const onframe = (frame) => show(frame.json());
+	const render = (value) => (rows = value);
+	const showNames = (value) => (names = value);
+	{
+		%s
+	}
+	window.finished = true;
 </script>`
 
 func TestSubscribe_InSharedWorker(t *testing.T) {
@@ -806,13 +780,13 @@ func TestSubscribe_InSharedWorker(t *testing.T) {
 	f := newFixture(t, nil)
 	f.mux.HandleFunc("/worker.js", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "text/javascript")
-		fmt.Fprintf(w, `import { subscribe } from '/fanfare.js';
+		fmt.Fprintf(w, `import { Client } from '/fanfare.js';
 			const all = [], ports = [];
 			onconnect = ({ ports: [port] }) => {
 				ports.push(port);
 				all.forEach((text) => port.postMessage(text));
 			};
-			subscribe(%s, { onframe: ({ text }) => {
+			new Client().subscribe(%s, { onframe: ({ text }) => {
 				all.push(text);
 				ports.forEach((port) => port.postMessage(text));
 			} });`, lobbyJS)

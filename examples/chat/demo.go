@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	_ "embed"
 	"errors"
 	"fmt"
@@ -103,13 +104,18 @@ func (d *demo) configure(dir string, log io.Writer) error {
 		return fmt.Errorf("--site: %w", err)
 	}
 	config := proxyConfig{Dir: dir, SiteAddr: d.siteAddr, Host: host, EventsConfPath: eventsConfPath, ControlAddr: nextAddress()}
+	secretFile := filepath.Join(dir, "secret")
+	if err := os.WriteFile(secretFile, []byte(rand.Text()+rand.Text()), 0o600); err != nil {
+		return err
+	}
 	env := launch.Environment(d.database)
 	for _, name := range []string{"A", "B", "C"} {
 		replica := proxyReplica{Name: name, HTTPAddr: nextAddress()}
 		config.Replicas = append(config.Replicas, replica)
 		d.replicas = append(d.replicas, &launch.Process{
 			Name: name, Binary: d.fanfareBinary, Env: env, Log: log, ReadyURL: "http://" + replica.HTTPAddr + "/healthz",
-			Args: launch.ReplicaArgs(name, replica.HTTPAddr, nextAddress()),
+			// The cookie is for trying a plain EventSource, which cannot send a header.
+			Args: append(launch.ReplicaArgs(name, replica.HTTPAddr, nextAddress()), "--jwt-secret-file", secretFile, "--http-cookie", "chat_token"),
 		})
 	}
 	for _, name := range []string{"chat-1", "chat-2"} {
@@ -117,7 +123,7 @@ func (d *demo) configure(dir string, log io.Writer) error {
 		config.Servers = append(config.Servers, address)
 		d.appServers = append(d.appServers, &launch.Process{
 			Name: name, Binary: chatBinary, Env: env, Log: log, ReadyURL: "http://" + address + "/rooms/lobby",
-			Args: []string{"serve", "--listen", address, "--name", name, "--demo"},
+			Args: []string{"serve", "--listen", address, "--name", name, "--jwt-secret-file", secretFile, "--demo"},
 		})
 	}
 	path, err := config.write()

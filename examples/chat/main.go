@@ -8,6 +8,7 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -39,18 +40,24 @@ func newCommand() *cobra.Command {
 }
 
 func serveCommand() *cobra.Command {
-	var databaseURL, listenAddr, name string
+	var databaseURL, listenAddr, name, secretFile string
 	var demo bool
 	command := &cobra.Command{
 		Use: "serve", Short: "Run one application server", Args: cobra.NoArgs,
 		RunE: func(command *cobra.Command, _ []string) error {
-			return serve(command, databaseURL, listenAddr, &appServer{name: name, demo: demo})
+			secret, err := os.ReadFile(secretFile)
+			if err != nil {
+				return fmt.Errorf("--jwt-secret-file: %w", err)
+			}
+			// Fanfare also ignores the file's trailing newline.
+			return serve(command, databaseURL, listenAddr, &appServer{name: name, demo: demo, jwtSecret: bytes.TrimSuffix(secret, []byte("\n"))})
 		},
 	}
 	addDatabaseFlag(command, &databaseURL)
 	flags := command.Flags()
 	flags.StringVar(&listenAddr, "listen", "127.0.0.1:8081", "address to listen on")
 	flags.StringVar(&name, "name", "chat", "name of this server, shown beside each message posted through it")
+	flags.StringVar(&secretFile, "jwt-secret-file", "secret", "file with the secret that signs tokens, as for \"fanfare serve\"")
 	flags.BoolVar(&demo, "demo", false, "show the replica controls (set by \"chat demo\")")
 	return command
 }

@@ -50,4 +50,4 @@ grant select, insert on chat.messages to chat_app;
 
 -- Publishing needs only these two grants, and no access to Fanfare's tables.
 grant usage on schema fanfare to chat_app;
-grant execute on function fanfare.publish, fanfare.publish_ephemeral to chat_app;
+grant execute on function fanfare.publish to chat_app;

@@ -16,6 +16,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
+	"github.com/golang-jwt/jwt/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 )
 
@@ -49,7 +50,8 @@ var (
 // appServer serves the chat's pages and JSON API. All state is in the database, so any
 // number of servers can run at once.
 type appServer struct {
-	pool *pgxpool.Pool
+	pool      *pgxpool.Pool
+	jwtSecret []byte
 	// name is recorded with each message that this server stores.
 	name string
 	// demo makes the page show buttons for killing Fanfare replicas, to demonstrate failover.
@@ -66,7 +68,6 @@ func (s *appServer) handler() http.Handler {
 		"GET /rooms/{room}":           s.handleRoom,
 		"GET /rooms/{room}/history":   s.handleHistory,
 		"POST /rooms/{room}/messages": s.handleMessage,
-		"POST /rooms/{room}/typing":   s.handleTyping,
 	} {
 		mux.HandleFunc(pattern, func(w http.ResponseWriter, r *http.Request) {
 			if !roomPattern.MatchString(r.PathValue("room")) {
@@ -76,6 +77,7 @@ func (s *appServer) handler() http.Handler {
 			serve(w, r)
 		})
 	}
+	mux.HandleFunc("POST /token", s.handleToken)
 	mux.Handle("GET /static/", http.FileServerFS(staticFiles))
 	return http.NewCrossOriginProtection().Handler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		header := w.Header()
@@ -91,12 +93,9 @@ func (s *appServer) handler() http.Handler {
 
 // pageData is the input to the page.html template.
 type pageData struct {
-	Room     room
-	Rooms    []room
-	Messages []storedMessage
-	// Position is the last message's position in the room's Fanfare stream, or "" in an empty
-	// room. The browser subscribes from there.
-	Position         string
+	Room             room
+	Rooms            []room
+	Messages         []storedMessage
 	Demo             bool
 	MaxName, MaxBody int
 }
@@ -120,7 +119,7 @@ func (s *appServer) handleRoom(w http.ResponseWriter, r *http.Request) {
 	}
 	var text strings.Builder
 	err = pageTemplate.Execute(&text, pageData{
-		Room: rooms[i], Rooms: rooms, Messages: messages, Position: lastPosition(messages),
+		Room: rooms[i], Rooms: rooms, Messages: messages,
 		Demo: s.demo, MaxName: maxNameCharacters, MaxBody: maxBodyCharacters,
 	})
 	if err != nil {
@@ -131,25 +130,13 @@ func (s *appServer) handleRoom(w http.ResponseWriter, r *http.Request) {
 	fmt.Fprint(w, text.String())
 }
 
-// lastPosition returns the position of the last message. If there are no messages it
-// returns "", and the browser subscribes from the start of the stream.
-func lastPosition(messages []storedMessage) string {
-	if len(messages) == 0 {
-		return ""
-	}
-	return messages[len(messages)-1].position()
-}
-
 func (s *appServer) handleHistory(w http.ResponseWriter, r *http.Request) {
 	messages, err := loadHistory(r.Context(), s.pool, r.PathValue("room"))
 	if err != nil {
 		s.handleError(w, r, err)
 		return
 	}
-	writeJSON(w, http.StatusOK, struct {
-		Messages []storedMessage `json:"messages"`
-		Position string          `json:"position"`
-	}{append([]storedMessage{}, messages...), lastPosition(messages)})
+	writeJSON(w, http.StatusOK, map[string]any{"messages": append([]storedMessage{}, messages...)})
 }
 
 func (s *appServer) handleMessage(w http.ResponseWriter, r *http.Request) {
@@ -167,24 +154,41 @@ func (s *appServer) handleMessage(w http.ResponseWriter, r *http.Request) {
 		s.handleError(w, r, err)
 		return
 	}
-	writeJSON(w, http.StatusCreated, map[string]string{"position": stored.position()})
+	writeJSON(w, http.StatusCreated, map[string]string{"position": stored.Position()})
 }
 
-func (s *appServer) handleTyping(w http.ResponseWriter, r *http.Request) {
-	var t typing
-	if !decodeJSON(w, r, &t) {
+// handleToken issues a Fanfare token. The chat has no accounts, so the caller chooses the
+// subject. A real application takes the subject from the user's session.
+func (s *appServer) handleToken(w http.ResponseWriter, r *http.Request) {
+	var user struct{ Name string }
+	if !decodeJSON(w, r, &user) {
 		return
 	}
-	name, err := validateText("name", t.Name, maxNameCharacters, "")
+	name, err := validateText("name", user.Name, maxNameCharacters, "")
 	if err != nil {
 		writeError(w, http.StatusBadRequest, err)
 		return
 	}
-	if err := publishTyping(r.Context(), s.pool, r.PathValue("room"), typing{Name: name}); err != nil {
+	rooms, err := listRooms(r.Context(), s.pool)
+	if err != nil {
 		s.handleError(w, r, err)
 		return
 	}
-	w.WriteHeader(http.StatusNoContent)
+	// Grant exact scopes. With a wildcard, a user could create any number of streams.
+	var messages, typing []map[string]string
+	for _, room := range rooms {
+		messages = append(messages, map[string]string{"channel": channel, "scope": room.Name})
+		typing = append(typing, map[string]string{"channel": "chat/typing", "scope": room.Name})
+	}
+	token, err := jwt.NewWithClaims(jwt.SigningMethodHS256, jwt.MapClaims{
+		"sub": name, "iat": time.Now().Unix(), "exp": time.Now().Add(15 * time.Minute).Unix(),
+		"fanfare": map[string]any{"subscribe": slices.Concat(messages, typing), "presence": messages, "ephemeral": typing},
+	}).SignedString(s.jwtSecret)
+	if err != nil {
+		s.handleError(w, r, err)
+		return
+	}
+	writeJSON(w, http.StatusOK, map[string]string{"token": token})
 }
 
 // decodeJSON decodes the request body into dst. On failure it writes an error response

@@ -65,8 +65,7 @@ func TestAppServer_RejectsInvalidRequests(t *testing.T) {
 		{"/rooms/lobby/messages", messageJSON(key, "Ann", strings.Repeat("x", 100_000)), 413, "65536 bytes"},
 		{"/rooms/missing/messages", messageJSON(key, "Ann", "hello"), 404, "room not found"},
 		{"/rooms/a%00b/messages", messageJSON(key, "Ann", "hello"), 404, "room not found"},
-		{"/rooms/lobby/typing", `{"name":" "}`, 400, "invalid name: 0 characters"},
-		{"/rooms/missing/typing", `{"name":"Ann"}`, 404, "room not found"},
+		{"/token", `{"name":" "}`, 400, "invalid name: 0 characters"},
 	} {
 		status, response := request(t, http.MethodPost, server.URL+test.path, test.body)
 		require.Equal(t, test.status, status, "%s %.60s", test.path, test.body)
@@ -103,6 +102,7 @@ func TestCommand_InvalidArguments(t *testing.T) {
 		want string
 	}{
 		{[]string{"serve"}, "--database"},
+		{[]string{"serve", "--database", "postgres://x", "--jwt-secret-file", "/missing"}, "--jwt-secret-file"},
 		{[]string{"demo"}, "--database"},
 		{[]string{"demo", "extra"}, "extra"},
 		{[]string{"demo", "--database", "postgres://x", "--fanfare", "/missing/fanfare"}, "/missing/fanfare"},

@@ -39,8 +39,8 @@ type storedMessage struct {
 	Sequence uint64 `json:"sequence"`
 }
 
-// position returns EPOCH-SEQUENCE, the format that fanfare.js accepts.
-func (m storedMessage) position() string {
+// Position returns EPOCH-SEQUENCE, the format that fanfare.js accepts.
+func (m storedMessage) Position() string {
 	return strconv.FormatInt(m.Epoch, 10) + "-" + strconv.FormatUint(m.Sequence, 10)
 }
 
@@ -50,11 +50,6 @@ type room struct {
 	// empty room.
 	Position     string
 	LastSequence uint64
-}
-
-// typing reports that a user is typing.
-type typing struct {
-	Name string `json:"name"`
 }
 
 var (
@@ -173,20 +168,4 @@ func listRooms(ctx context.Context, pool *pgxpool.Pool) ([]room, error) {
 		return nil, err
 	}
 	return pgx.CollectRows(rows, pgx.RowToStructByPos[room])
-}
-
-// publishTyping sends an ephemeral frame to the room's current subscribers.
-func publishTyping(ctx context.Context, pool *pgxpool.Pool, room string, t typing) error {
-	payload, err := json.Marshal(t)
-	if err != nil {
-		return err
-	}
-	// Select from chat.rooms so that an unknown room name cannot create a stream, which
-	// would be retained for days.
-	tag, err := pool.Exec(ctx, `select fanfare.publish_ephemeral($1, name, $3, content_type => 'application/json', event_type => 'typing')
-		from chat.rooms where name = $2`, channel, room, string(payload))
-	if err == nil && tag.RowsAffected() == 0 {
-		err = errRoomNotFound
-	}
-	return err
 }

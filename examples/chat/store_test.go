@@ -121,8 +121,8 @@ func checkContiguous(ctx context.Context, client *clientlib.Client, history []st
 		seen = append(seen, m.Sequence)
 	}
 	start := clientlib.Oldest()
-	if position := lastPosition(history); position != "" {
-		p, err := clientlib.ParsePosition(position)
+	if len(history) > 0 {
+		p, err := clientlib.ParsePosition(history[len(history)-1].Position())
 		if err != nil {
 			return err
 		}
@@ -167,7 +167,7 @@ func TestPostMessage_IsIdempotent(t *testing.T) {
 			stored, err := postMessage(ctx, pool, "lobby", retry)
 			mu.Lock()
 			defer mu.Unlock()
-			positions = append(positions, stored.position())
+			positions = append(positions, stored.Position())
 			return err
 		})
 	}
@@ -190,8 +190,6 @@ func TestStore_UnknownRoomCreatesNoStream(t *testing.T) {
 	pool, replica := newChat(t)
 	ctx := testContext(t)
 	_, err := postMessage(ctx, pool, "missing", newMessage("Ann", "hello"))
-	require.ErrorIs(t, err, errRoomNotFound)
-	err = publishTyping(ctx, pool, "missing", typing{Name: "Ann"})
 	require.ErrorIs(t, err, errRoomNotFound)
 	_, err = replica.Client.GetStream(ctx, &fanfarev1.GetStreamRequest{Channel: channel, Scope: "missing"})
 	require.Equal(t, codes.NotFound, status.Code(err))
@@ -219,7 +217,7 @@ func TestListRooms_ReturnsLatestPositions(t *testing.T) {
 	}
 	rooms, err := listRooms(ctx, pool)
 	require.NoError(t, err)
-	want := []room{{"engine-room", "Engine room", "", 0}, {"garden", "Garden", last.position(), 3}, {"kitchen", "Kitchen", "", 0}, {"lobby", "Lobby", "", 0}}
+	want := []room{{"engine-room", "Engine room", "", 0}, {"garden", "Garden", last.Position(), 3}, {"kitchen", "Kitchen", "", 0}, {"lobby", "Lobby", "", 0}}
 	require.Equal(t, want, rooms)
 }
 

@@ -5,6 +5,7 @@ package main
 import (
 	"fmt"
 	"os"
+	"path/filepath"
 	"regexp"
 	"sync"
 	"testing"
@@ -36,16 +37,31 @@ func TestDashboard_MatchesTable(t *testing.T) {
 	defer page.Close()
 	page.Wait("the simulated orders", `document.querySelector('.live') && document.querySelectorAll('#shipped li').length === 5`)
 
+	// Set FANFARE_SCREENSHOTS to the path of docs/images to update the README's screenshot.
+	if dir := os.Getenv("FANFARE_SCREENSHOTS"); dir != "" {
+		page.SetViewport(1100, 790, false)
+		page.EmulateMedia("prefers-color-scheme", "light")
+		page.Run(`document.getAnimations().forEach((animation) => animation.finish())`)
+		page.Screenshot(filepath.Join(dir, "orders.png"))
+	}
+
 	conn := pgtest.Dial(t, cfg.database)
 	const (
-		storedOrdersSQL = `select string_agg(status || ' ' || left(item, 20), ',' order by status <> 'placed', status, id desc) from shop.orders`
-		shownOrdersJS   = `[...document.querySelectorAll('li b')].map((b) => b.closest('section').id + ' ' + b.textContent.slice(0, 20)).join()`
+		// Both list the orders, followed by the total price of each status.
+		storedOrdersSQL = `select concat_ws(',',
+			(select string_agg(format('%s #%s %s $%s', status, id, left(item, 20), price), ',' order by status <> 'placed', status, id desc) from shop.orders),
+			(select string_agg('$' || (select coalesce(sum(price), 0.00) from shop.orders where status = s), ',') from unnest('{placed,paid,shipped}'::text[]) s))`
+		shownOrdersJS = `[...[...document.querySelectorAll('li')].map(({children: [item, price, details]}) =>
+				[item.closest('section').id, details.textContent.split(' ')[0], item.textContent.slice(0, 20), price.textContent].join(' ')),
+			...[...document.querySelectorAll('.total')].map((total) => total.textContent)].map((text) => text.replaceAll(',', '')).join()`
 	)
 	for _, step := range []struct {
 		sql           string
 		wantSnapshots int // total number of times that the page has fetched /snapshot
 	}{
-		{`insert into shop.orders (customer, item, cents) values ('Ann', '<i>Tuba</i>', 100)`, 1},
+		{`insert into shop.orders (customer, item, price) values ('Ann', '<i>Tuba</i>', 100)`, 1},
+		// JavaScript numbers would merge these IDs and round the first price.
+		{`insert into shop.orders values (1234567890123456789, 'Ben', 'Organ', 12345678901234567.89), (1234567890123456790, 'Ben', 'Reed', 0.10)`, 1},
 		{`begin; delete from shop.orders; rollback; update shop.orders set status = 'paid' where status = 'placed'`, 1},
 		{`delete from shop.orders where status = 'shipped'`, 1},
 		// This row is too large for a frame, so the page must load a new snapshot.

@@ -11,9 +11,9 @@ import (
 // shopSteps are the statements that the simulated shop repeats. They are ordinary SQL and
 // do not refer to Fanfare. The OFFSET clauses leave a few orders in each status.
 var shopSteps = []string{
-	`insert into shop.orders (customer, item, cents)
+	`insert into shop.orders (customer, item, price)
 	 select * from unnest('{Amara,Ben,Chen,Dalia,Emil,Farah,Goran,Hana}'::text[]),
-	   (values ('Trumpet', 48900), ('Bugle', 12900), ('Valve oil', 790), ('Music stand', 3450), ('Mouthpiece', 5900), ('Snare drum', 21500)) items
+	   (values ('Trumpet', 489.00), ('Bugle', 129.00), ('Valve oil', 7.90), ('Music stand', 34.50), ('Mouthpiece', 59.00), ('Snare drum', 215.00)) items
 	 order by random() limit 1`,
 	`update shop.orders set status = 'paid' where id = (select id from shop.orders where status = 'placed' order by random() offset 4 limit 1)`,
 	`update shop.orders set status = 'shipped' where id = (select id from shop.orders where status = 'paid' order by random() offset 3 limit 1)`,

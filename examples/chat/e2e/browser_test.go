@@ -84,7 +84,10 @@ func (d *demo) testConversation(t *testing.T) {
 	ben := d.open(t, "lobby", "Ben")
 	require.NotEmpty(t, connectedReplica(ann))
 	require.NotEmpty(t, connectedReplica(ben))
-	require.NotEqual(t, connectedReplica(ann), connectedReplica(ben))
+	for connectedReplica(ben) == connectedReplica(ann) {
+		ben.Reload() // each page load picks a random replica
+		ben.Wait("Ben's page is connected", isLiveJS)
+	}
 	ann.Wait("Ann sees Ben", `document.querySelector("#people").textContent.includes("Ben")`)
 	ben.Wait("Ben sees Ann", `document.querySelector("#people").textContent.includes("Ann")`)
 	// The typing indicator expires, so polling could miss it. Record every change instead.
@@ -100,6 +103,8 @@ func (d *demo) testConversation(t *testing.T) {
 		page.Wait("the message", showsMessageJS("Hello, Ben"))
 		page.Wait("the typing indicator clears", `document.querySelector("#typing").textContent === ""`)
 	}
+	d.postTyping(t, "lobby", "Mallory")
+	ben.Wait("the sender, not the name in the payload", `indicators.includes("Mallory is typing…")`, "indicators")
 	// Markup in messages and names must be displayed as text.
 	markup := `<img src=x onerror="document.title='owned'"><b>bold</b>`
 	ben.Run(`const name = document.querySelector("#name"); name.value = "<i>Ben</i>"; name.dispatchEvent(new Event("change"))`)
@@ -193,34 +198,34 @@ func (d *demo) testUnreadCounts(t *testing.T) {
 	page.Wait("one unread message", showsUnreadCountJS("lobby", "1")+" && "+showsUnreadCountJS("kitchen", "0"))
 }
 
+// setTokenCookie authorizes the page's plain EventSources, which cannot send a header.
+func (d *demo) setTokenCookie(t *testing.T, page *browsertest.Page) {
+	t.Helper()
+	page.Run(fmt.Sprintf(`document.cookie = "chat_token=%s; Path=/"`, d.token(t, "Ann")))
+}
+
 // A plain EventSource must resume on another replica without help from fanfare.js.
 func TestChat_NativeEventSourceFailsOver(t *testing.T) {
 	d := startDemo(t)
 	t.Parallel()
 	page := d.open(t, "kitchen", "Ann")
+	d.setTokenCookie(t, page)
 	page.Run(`
 		window.seen = [];
 		window.source = new EventSource("/window/native/v1/events?channel=chat%2Fmessages&scope=kitchen&from=live");
-		const record = ({ type, data, lastEventId }) => seen.push({ type, id: lastEventId, body: JSON.parse(data).body });
-		source.addEventListener("message", record);
-		source.addEventListener("typing", record);
+		source.addEventListener("message", ({ data }) => seen.push(JSON.parse(data).body));
 		window.replicas = [];
 		source.addEventListener("open", () => replicas.push(/chat_replica_native=(\w+)/.exec(document.cookie)[1]));
 		new Promise((resolve) => source.addEventListener("fanfare.caught_up", resolve, { once: true }))`)
 	d.post(t, "kitchen", "first")
-	page.Wait("the first message", `seen.some(({ body }) => body === "first")`)
-	page.Run(`window.countBeforeTyping = seen.length`)
-	d.postTyping(t, "kitchen", "Ben")
-	page.Wait("the typing event", `seen.slice(countBeforeTyping).some(({ type }) => type === "typing")`)
-	page.Wait("the typing event leaves the last event ID unchanged", `seen.at(-1).id === seen.findLast(({ body }) => body === "first").id`, "seen")
+	page.Wait("the first message", `seen.includes("first")`)
 
 	killedReplica := browsertest.Eval[string](page, "replicas[0]")
 	d.kill(t, killedReplica)
 	want := []string{"first", "after kill 0", "after kill 1", "after kill 2"}
 	d.post(t, "kitchen", want[1:]...)
-	page.Wait("the messages after the kill", `seen.some(({ body }) => body === "after kill 2")`, "seen", "replicas")
-	got := browsertest.Eval[[]string](page, `seen.filter(({ type }) => type === "message").map(({ body }) => body)`)
-	require.Equal(t, want, got)
+	page.Wait("the messages after the kill", `seen.includes("after kill 2")`, "seen", "replicas")
+	require.Equal(t, want, browsertest.Eval[[]string](page, "seen"))
 	replicas := browsertest.Eval[[]string](page, "replicas")
 	require.Len(t, replicas, 2)
 	require.NotEqual(t, killedReplica, replicas[1])
@@ -249,6 +254,7 @@ func TestChat_NotLiveWhileAllReplicasAreDown(t *testing.T) {
 	d := startDemo(t)
 	t.Parallel()
 	page := d.open(t, "lobby", "Ann")
+	d.setTokenCookie(t, page)
 	// Count the reconnects of a second EventSource. Once it has reconnected three times, the
 	// page's own subscription has also had time to retry.
 	page.Run(`

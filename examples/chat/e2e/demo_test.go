@@ -125,17 +125,37 @@ func (d *demo) post(t *testing.T, room string, bodies ...string) {
 	}
 }
 
+func (d *demo) token(t *testing.T, name string) string {
+	t.Helper()
+	status, body := d.request(t, http.MethodPost, "/token", fmt.Sprintf(`{"name":%q}`, name))
+	require.Equal(t, http.StatusOK, status, body)
+	var response struct{ Token string }
+	require.NoError(t, json.Unmarshal([]byte(body), &response))
+	return response.Token
+}
+
+// publishAs publishes a frame with the given JSON fields and the named user's token. It returns
+// the HTTP status.
+func (d *demo) publishAs(t *testing.T, name, fields string) int {
+	t.Helper()
+	status, _ := d.request(t, http.MethodPost, "/v1/publish", `{"frame": {`+fields+`}}`,
+		"Content-Type", "application/json", "Authorization", "Bearer "+d.token(t, name))
+	return status
+}
+
+// postTyping sends a typing notice whose payload falsely claims to be from Ann.
 func (d *demo) postTyping(t *testing.T, room, name string) {
 	t.Helper()
-	status, body := d.request(t, http.MethodPost, "/rooms/"+room+"/typing", fmt.Sprintf(`{"name":%q}`, name))
-	require.Equal(t, http.StatusNoContent, status, body)
+	fields := fmt.Sprintf(`"channel": "chat/typing", "scope": %q, "ephemeral": true, "payload": "{\"name\": \"Ann\"}"`, room)
+	require.Equal(t, http.StatusOK, d.publishAs(t, name, fields))
 }
 
 // join keeps a user in a room until the test ends.
 func (d *demo) join(t *testing.T, room, name string) {
 	t.Helper()
-	request, err := http.NewRequestWithContext(t.Context(), http.MethodGet, d.url+"/v1/events?channel=chat/messages&from=live&join=&scope="+room+"&member="+name, http.NoBody)
+	request, err := http.NewRequestWithContext(t.Context(), http.MethodGet, d.url+"/v1/events?channel=chat/messages&from=live&join=&scope="+room, http.NoBody)
 	require.NoError(t, err)
+	request.Header.Set("Authorization", "Bearer "+d.token(t, name))
 	response, err := httpClient.Do(request)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = response.Body.Close() })
@@ -201,10 +221,20 @@ func TestDemo_RestrictsAccess(t *testing.T) {
 	status, _ = d.request(t, http.MethodGet, "/rooms/lobby", "", "Host", "evil.example")
 	require.Equal(t, http.StatusForbidden, status)
 
-	// The replicas run without authentication, so nginx must not expose publishing.
+	for fields, want := range map[string]int{
+		`"channel": "chat/messages", "scope": "lobby"`:                                                        http.StatusForbidden,
+		`"channel": "chat/messages", "scope": "lobby", "ephemeral": true`:                                     http.StatusForbidden,
+		`"channel": "chat/typing", "scope": "lobby"`:                                                          http.StatusForbidden,
+		`"channel": "chat/typing", "scope": "missing", "ephemeral": true`:                                     http.StatusForbidden,
+		`"channel": "chat/typing", "scope": "lobby", "ephemeral": true, "headers": {"fanfare.sender": "Ann"}`: http.StatusBadRequest,
+	} {
+		require.Equal(t, want, d.publishAs(t, "Mallory", fields), fields)
+	}
+
+	// nginx must not expose the rest of the API.
 	publishBody := `{"frame": {"channel": "chat/messages", "scope": "lobby", "payload": "{}"}}`
 	for _, path := range []string{
-		"/v1/publish", "/v1/events/../publish", "/v1/events%2f..%2fpublish", "/v1/streams", "/v1/streams/close", "/v1/presence/report",
+		"/v1/events/../streams", "/v1/events%2f..%2fstreams", "/window/a/v1/streams", "/v1/streams", "/v1/streams/close", "/v1/presence/report",
 		"/fanfare.v1.FanfareService/Publish", "/grpc.health.v1.Health/Check",
 	} {
 		for _, method := range []string{http.MethodPost, http.MethodGet} {
@@ -213,7 +243,7 @@ func TestDemo_RestrictsAccess(t *testing.T) {
 			require.NotContains(t, body, `"code"`, "%s %s reached a replica", method, path)
 		}
 	}
-	for path, want := range map[string]string{"/fanfare.js": "EventSource", "/v1/events?channel=": "INVALID_FIELD"} {
+	for path, want := range map[string]string{"/fanfare.js": "class Client", "/v1/events?channel=chat/messages&scope=lobby": "UNAUTHENTICATED"} {
 		_, body := d.request(t, http.MethodGet, path, "")
 		require.Contains(t, body, want, path)
 	}

@@ -6,8 +6,9 @@ import { markConnected } from './replicas.js';
 // In the demo, nginx reports the chosen replica in a cookie. Each window subscribes
 // under its own path so that it gets its own cookie.
 const windowId = crypto.randomUUID().slice(0, 8);
+const cookie = `chat_replica_${windowId}`;
 
-/** The base URL for subscriptions. Undefined means the page's origin. */
+/** Fanfare's base URL. Undefined means the page's origin. */
 export const serverURL = isDemo ? `/window/${windowId}` : undefined;
 
 let replica;
@@ -16,7 +17,6 @@ let replica;
 let outage;
 
 function consumeReplicaCookie() {
-  const cookie = `chat_replica_${windowId}`;
   const value = document.cookie.split('; ').find((pair) => pair.startsWith(`${cookie}=`))?.slice(cookie.length + 1);
   if (value) {
     document.cookie = `${cookie}=; Path=/; Max-Age=0; SameSite=Strict`;
@@ -44,6 +44,10 @@ export function showCaughtUp() {
   }
   markConnected(replica);
 }
+
+// The client also replaces its connection without an interruption, for example to renew its
+// token. The new connection may reach another replica.
+setInterval(() => byId('status').dataset.state === 'live' && document.cookie.includes(cookie) && showCaughtUp(), 2_000);
 
 /** Call this when messages were missed, so that showCaughtUp does not report "No messages were lost". */
 export function clearOutage() {

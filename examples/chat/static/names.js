@@ -1,4 +1,4 @@
-// Manages the user's display name and renders avatars.
+// Manages the user's display name, and renders avatars and the list of people.
 import { byId, createElement } from './page.js';
 
 const adjectives = ['Quick', 'Calm', 'Bright', 'Brave', 'Merry', 'Quiet', 'Clever', 'Gentle'];
@@ -38,3 +38,11 @@ export function createAvatar(name) {
   avatar.setAttribute('aria-hidden', 'true');
   return fillAvatar(avatar, name);
 }
+
+/** Lists the room's members, with this user first. */
+export function showPeople(members) {
+  const others = members.map(({ name }) => name).filter((name) => name !== myName()).sort((a, b) => a.localeCompare(b));
+  byId('people').replaceChildren(...[myName(), ...others].map((name, i) =>
+    createElement('li', {}, createAvatar(name), createElement('bdi', { textContent: name }), i === 0 ? '(you)' : '')));
+}
+showPeople([]);

@@ -1,13 +1,13 @@
 // Typing indicators, built on ephemeral frames (messages that are not stored).
 import { myName } from './names.js';
-import { byId, createElement, postOptions, room } from './page.js';
+import { byId, createElement } from './page.js';
 
 const typingTimeout = 4_000;
 
 // The users who are typing, keyed by name.
 const lastTypedAt = new Map();
 
-export function handleTyping({ name }) {
+export function handleTyping(name) {
   if (name !== myName()) {
     lastTypedAt.set(name, Date.now());
     showTyping();
@@ -38,12 +38,14 @@ setInterval(() => {
   }
 }, 1_000);
 
-let typingSentAt = 0;
-byId('text').addEventListener('input', ({ target }) => {
-  if (target.value.trim() && Date.now() - typingSentAt > typingTimeout / 2) {
-    typingSentAt = Date.now();
-    // The indicator is best effort, so errors are ignored.
-    fetch(`/rooms/${room}/typing`, postOptions({ name: myName() })).catch(() => {});
-  }
-});
-byId('composer').addEventListener('sent', () => (typingSentAt = 0));
+/** Calls send periodically while the user is typing. */
+export function onTyping(send) {
+  let sentAt = 0;
+  byId('text').addEventListener('input', ({ target }) => {
+    if (target.value.trim() && Date.now() - sentAt > typingTimeout / 2) {
+      sentAt = Date.now();
+      send();
+    }
+  });
+  byId('composer').addEventListener('sent', () => (sentAt = 0));
+}

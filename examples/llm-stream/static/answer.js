@@ -1,5 +1,6 @@
-import { subscribe } from '/fanfare.js';
+import { Client } from '/fanfare.js';
 
+const client = new Client();
 const element = (id) => document.getElementById(id);
 
 function showStatus(text, className = '') {
@@ -9,7 +10,7 @@ function showStatus(text, className = '') {
 // A subscription starts at the oldest frame, so the same code shows live and finished answers.
 function showAnswer(id) {
   let tokenCount = 0;
-  const subscription = subscribe({ channel: 'answers', scope: id }, {
+  const subscription = client.subscribe({ channel: 'answers', scope: id }, {
     onframe({ eventType, text }) {
       if (eventType === 'prompt') element('prompt').textContent = text;
       if (eventType === 'failed') fail(text);

@@ -4,6 +4,7 @@ import type * as fanfare from '../../../../../../clientlib/browser/fanfare.js';
 import { apiRoot } from './api';
 
 export type {
+  Client,
   Frame,
   Subscription,
   SubscribeOptions,

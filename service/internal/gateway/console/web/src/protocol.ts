@@ -1,6 +1,6 @@
 // The parts of the JSON API that the console uses. 64-bit integers are strings, and
 // zero-valued fields may be absent.
-import { apiUrl, get, post } from './api';
+import { get, post } from './api';
 
 /** A position in the form EPOCH-SEQUENCE. */
 export type Position = string;
@@ -124,11 +124,6 @@ export function closeStream(name: StreamName, epoch: string): Promise<{ last?: P
 
 export function sealStream(name: StreamName): Promise<{ last?: Position; already_sealed?: boolean }> {
   return post('v1/streams/seal', { ...name });
-}
-
-export function eventsUrl(name: StreamName): string {
-  // apiUrl omits empty parameters, so an empty scope is appended here.
-  return apiUrl('v1/events', { channel: name.channel, scope: name.scope }) + (name.scope === '' ? '&scope=' : '');
 }
 
 export function epochOf(p: Position): string {

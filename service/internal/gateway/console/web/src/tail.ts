@@ -4,12 +4,13 @@ import { batch, effect, signal, untracked } from '@preact/signals';
 import { token, promptForToken } from './api';
 import {
   loadFanfare,
+  type Client,
   type Frame,
   type SubscribeOptions,
   type Subscription,
   type SubscriptionStatus,
 } from './fanfare-module';
-import { eventsUrl, type StreamName } from './protocol';
+import type { StreamName } from './protocol';
 
 /** Buffer limits. The oldest items are dropped first. */
 const maxItems = 300;
@@ -20,8 +21,6 @@ const itemOverheadBytes = 1000;
 const renderInterval = 200;
 /** The number of recent frames to load initially. */
 const initialFrames = 50;
-/** Disconnect after the page has been hidden for this many milliseconds. */
-const pauseWhenHidden = 60_000;
 
 interface ItemBase {
   key: number;
@@ -59,6 +58,7 @@ export class Tail {
   private nextKey = 0;
   private receivedCount = 0;
   private renderTimer = 0;
+  private client: Client | undefined;
   private subscription: Subscription | undefined;
   /** Incremented by open() and unsubscribe(), so that an unfinished open() can tell that it is obsolete. */
   private generation = 0;
@@ -115,7 +115,7 @@ export class Tail {
 
   private unsubscribe() {
     this.generation++;
-    this.subscription?.close();
+    this.client?.close();
     this.subscription = undefined;
   }
 
@@ -126,7 +126,8 @@ export class Tail {
     try {
       const fanfare = await loadFanfare();
       if (generation === this.generation) {
-        this.subscription = fanfare.subscribe(eventsUrl(this.name), { ...start, ...this.options() });
+        this.client = new fanfare.Client(token.value === '' ? {} : { token: () => token.value });
+        this.subscription = this.client.subscribe(this.name, { ...start, ...this.options() });
       }
     } catch {
       this.addNote('error', 'Could not load fanfare.js. Reload the page.');
@@ -135,9 +136,6 @@ export class Tail {
 
   private options(): SubscribeOptions {
     return {
-      transport: 'fetch',
-      pauseWhenHidden,
-      ...(token.value !== '' && { token: async () => token.value }),
       onsubscribed: ({ trimmed, resumed }) => {
         if (trimmed && !resumed) {
           this.addNote('note', 'The first frames of this stream were trimmed and can no longer be replayed.');
