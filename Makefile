@@ -80,6 +80,10 @@ test-metrics: $(WITH_PROMETHEUS) # Test the metrics, alert rules and dashboard w
 test-sse-clients: $(FANFARE_TEST_SSE_CLIENTS)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Test third-party SSE clients over interrupted connections
 	$(GO_TEST) -tags e2e,compat -count 1 -run '^TestThirdPartyClients$$' ./clientlib/browser
 
+.PHONY: test-react
+test-react: $(FANFARE_TEST_REACT)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Run the page of the React guide; set REACT_VERSION to 18 or 19
+	$(WITH_POSTGRES) $(GO_TEST) -tags e2e -count 1 ./clientlib/browser/e2e
+
 .PHONY: test-python-versions
 test-python-versions: $(GRPCIO_TOOLS)/installed # Test the Python client with the oldest supported and newest grpcio and protobuf
 	FANFARE_TEST_PYTHON='$(GRPCIO_TOOLS)/bin/python' clientlib/python/test.sh
@@ -91,7 +95,8 @@ test-python-versions: $(GRPCIO_TOOLS)/installed # Test the Python client with th
 test-upgrade: # Test a rolling upgrade to a build with one more migration
 	$(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -v -run '^TestRollingUpgrade$$' ./service/compat
 
-test-compat: $(COMPAT_TOOLS) test-upgrade test-metrics test-sse-clients test-java test-python-versions # Test upgrades, Prometheus, SSE clients, Java, Python, SQL drivers, migration tools, PgBouncer, failover, and PostgreSQL 15 and 18
+test-compat: $(COMPAT_TOOLS) test-upgrade test-metrics test-sse-clients test-java test-python-versions # Test upgrades, Prometheus, SSE clients, React 18, Java, Python, SQL drivers, migration tools, PgBouncer, failover, and PostgreSQL 15 and 18
+	$(MAKE) test-react REACT_VERSION=18
 	clientlib/typescript/setup.sh
 	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -skip '^TestRollingUpgrade$$' ./service/compat
 	unset FANFARE_TEST_DATABASE_URL; for version in 15 18; do \

@@ -75,6 +75,19 @@ $(TOOLS)/nginx/nginx:
 	printf '#!/bin/sh\nexec "$(@D)/run" "$(@D)/usr/sbin/nginx" "$$@"\n' >'$@'
 	chmod +x '$@'
 
+# The project in which clientlib/browser/e2e builds the page of docs/guides/react.md.
+# The directory name is a checksum of the versions.
+REACT_VERSION := 19
+REACT_18 := react@18.3.1 react-dom@18.3.1 @types/react@18.3.33 @types/react-dom@18.3.7
+REACT_19 := react@19.3.1 react-dom@19.3.1 @types/react@19.3.4 @types/react-dom@19.3.0
+REACT_NPM := $(REACT_$(REACT_VERSION)) typescript@7.1.2 vite@8.4.6
+export FANFARE_TEST_REACT := $(TOOLS)/react-$(firstword $(shell echo $(REACT_NPM) | cksum))
+E2E_TOOLS += $(FANFARE_TEST_REACT)/installed
+
+$(FANFARE_TEST_REACT)/installed:
+	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(REACT_NPM)
+	touch '$@'
+
 # Prometheus comes from Debian, because conda-forge's package lacks promtool. Each WITH_*
 # variable is a command prefix that runs a command with access to the named tools.
 WITH_PROMETHEUS := $(TOOLS)/prometheus/run

@@ -10,11 +10,12 @@ test('fanfare.d.ts declares exactly the exports of fanfare.js', async () => {
   assert.deepEqual(declaredNames.sort(), Object.keys(fanfare).sort());
 });
 
-test('package.json lists the module and its type declarations in "exports" and "files"', async () => {
+test('package.json lists the modules and their type declarations in "exports" and "files"', async () => {
   const { name, main, types, exports, files } = JSON.parse(await readFile(new URL('../package.json', import.meta.url), 'utf8'));
   assert.deepEqual(Object.keys(await import(name)), Object.keys(fanfare));
   assert.deepEqual(exports['.'], { types, default: main });
-  assert.deepEqual([main, types], files.map((file) => `./${file}`));
+  const { default: hooks, types: hookTypes } = exports['./react'];
+  assert.deepEqual([main, types, hooks, hookTypes], files.map((file) => `./${file}`));
 });
 
 test('fanfare.d.ts declares exactly the members of each class', async () => {

@@ -1,0 +1,85 @@
+// Type declarations for react.js, which supports React 18 and 19.
+//
+// These rules apply to useStream, useLiveRows and usePresence:
+//
+// - Streams and options are compared by value, and the latest callbacks are used. Objects
+//   and functions can therefore be written inline.
+// - When the stream changes, the same render returns the initial state of the new stream.
+// - If the stream is null or undefined, the result is empty and `loading` is false.
+// - On a server, a hook returns its initial state and makes no request.
+
+import type { ReactElement, ReactNode } from 'react';
+
+import type { Client, FanfareError, Frame, Gap, LiveRowsOptions, PresenceOptions, PresenceState, RowsState, StreamName } from './fanfare.js';
+
+/** Makes a client available to the hooks. Unmounting the provider does not close the client. */
+export function FanfareProvider(props: { client: Client; children?: ReactNode }): ReactElement;
+
+/**
+ * Returns the client of the nearest {@link FanfareProvider}, for example to publish.
+ *
+ * @throws Error if there is no provider.
+ */
+export function useClient(): Client;
+
+/**
+ * Options for {@link useStream}. Set at most one of `after`, `last` and `from`. Changing one
+ * of those three empties the list and subscribes again.
+ */
+export interface UseStreamOptions {
+  /** Starts after this position. `null` and `''` mean unset. */
+  after?: string | null;
+  /** Starts with the last N frames. */
+  last?: number;
+  /** Starts with the oldest retained frame (the default) or the next frame published. */
+  from?: 'oldest' | 'live';
+  /**
+   * The most frames to keep; older ones are dropped. With 0, frames cause no render.
+   * Default: 1,000, or `last` if that is larger.
+   */
+  limit?: number;
+  /** Drops each frame this many milliseconds after it arrived. Must be positive. Default: never. */
+  maxAge?: number;
+  /** Keeps only the newest frame for each value that this function returns, such as the sender. */
+  latestBy?: (frame: Frame) => string | number;
+  /** Receives every frame, whether or not the list keeps it. Durable frames arrive once, in order. */
+  onframe?: (frame: Frame) => void;
+}
+
+/** The result of {@link useStream}. */
+export interface StreamState {
+  /** Durable and ephemeral frames, oldest first. */
+  readonly frames: readonly Frame[];
+  /** True until the backlog has been replayed or the subscription has ended. */
+  readonly loading: boolean;
+  /** The subscription's state, or `idle` if there is no stream. */
+  readonly status: 'idle' | 'connecting' | 'open' | 'waiting' | 'paused' | 'ended';
+  /** The latest gap in the durable frames, if any. Delivery continues after a gap. */
+  readonly gap?: Gap;
+  /** Set once the stream has been closed or sealed. */
+  readonly closed?: { readonly last: string; readonly sealed: boolean };
+  /** Set if the subscription failed permanently, for example because the stream is forbidden. */
+  readonly error?: FanfareError;
+}
+
+/**
+ * Subscribes to a stream and returns its recent frames.
+ *
+ * @throws TypeError if `limit` or `maxAge` is out of range.
+ */
+export function useStream(stream: StreamName | null | undefined, options?: UseStreamOptions): StreamState;
+
+/**
+ * Returns the rows of a table and keeps them current. See {@link Client.liveRows}. Passing a
+ * different `snapshot` function does not cause a reload; the next reload uses it.
+ */
+export function useLiveRows<Row = Record<string, any>>(
+  stream: StreamName | null | undefined,
+  options: Pick<LiveRowsOptions<Row>, 'snapshot' | 'key'>,
+): RowsState<Row>;
+
+/**
+ * Returns the members of a stream, and joins it if `join` is set. See {@link Client.presence}.
+ * A new value of `join` updates the member's info without a leave.
+ */
+export function usePresence(stream: StreamName | null | undefined, options?: Pick<PresenceOptions, 'join' | 'member'>): PresenceState;
