@@ -139,6 +139,16 @@ MAVEN := $(call prebuilt,maven,mvn)
 export FANFARE_TEST_GRPCURL ?= $(call prebuilt,grpcurl,grpcurl)
 COMPAT_TOOLS += $(filter $(TOOLS)/%,$(FANFARE_TEST_GRPCURL) $(FANFARE_TEST_HEALTH_PROBE))
 
+# The packages with which clientlib/typescript/e2e runs docs/guides/ai-sdk.md. The directory name is
+# a checksum of the versions.
+AI_SDK_NPM := ai@7.1.5 zod@4.6.7 resumable-stream@2.2.13 vite@8.4.6
+export FANFARE_TEST_AI_SDK := $(TOOLS)/ai-sdk-$(firstword $(shell echo $(AI_SDK_NPM) | cksum))
+E2E_TOOLS += $(FANFARE_TEST_AI_SDK)/installed
+
+$(FANFARE_TEST_AI_SDK)/installed:
+	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(AI_SDK_NPM)
+	touch '$@'
+
 # The OpenTelemetry SDKs for the examples in docs/operations/tracing.md.
 export FANFARE_TEST_OTEL_PYTHON := $(TOOLS)/otel-python-0.67b1/packages
 export FANFARE_TEST_OTEL_NODE := $(TOOLS)/otel-node-2.12.2/node_modules

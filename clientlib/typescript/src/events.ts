@@ -3,6 +3,7 @@ import { timestampDate } from '@bufbuild/protobuf/wkt';
 import type { FanfareError } from './errors.js';
 import { GapReason as WireGapReason } from './gen/fanfare/v1/fanfare_pb.js';
 import type { Frame as WireFrame, Gap as WireGap, Position as WirePosition, Subscribed as WireSubscribed } from './gen/fanfare/v1/fanfare_pb.js';
+import { parseJSON } from './json.js';
 import { Position } from './position.js';
 
 /** The channel of the feeds. The scope is the name of the channel whose frames are copied. */
@@ -43,6 +44,19 @@ export interface FrameContent {
   readonly created: Date;
   /** Present only in the frames of a feed; see {@link FEED_CHANNEL}. */
   readonly source?: Source;
+  /**
+   * Parses the payload with {@link parseJSON}, which keeps large integers and exact decimals.
+   *
+   * @throws SyntaxError if the payload is not JSON.
+   */
+  json<T = unknown>(): T;
+}
+
+// structuredClone and postMessage reject an object that has a function as its own property.
+class ReceivedFrame {
+  json<T>(this: FrameContent): T {
+    return parseJSON<T>(this.payload);
+  }
 }
 
 /** A frame that is stored. */
@@ -169,8 +183,8 @@ export function frameFromProto(wire: WireFrame): Frame {
     ...(sourcePosition !== undefined && { source: { scope: wire.headers['fanfare.scope'] ?? '', position: Position.parse(sourcePosition) } }),
   } as const;
   return wire.ephemeral
-    ? { ...content, ephemeral: true, position: undefined }
-    : { ...content, ephemeral: false, position: positionFromProto(wire.position) };
+    ? Object.assign(new ReceivedFrame(), content, { ephemeral: true, position: undefined } as const)
+    : Object.assign(new ReceivedFrame(), content, { ephemeral: false, position: positionFromProto(wire.position) } as const);
 }
 
 export function subscribedFromProto(wire: WireSubscribed): Subscribed {

@@ -8,6 +8,7 @@ export { Client, type ClientOptions } from './client.js';
 export { FanfareError, GapError, type Code, type ErrorDetails, type Reason } from './errors.js';
 export type { CaughtUp, Closed, DurableFrame, EphemeralFrame, Event, Frame, FrameContent, Gap, GapReason, Interrupted, Source, Status, Subscribed } from './events.js';
 export { FEED_CHANNEL } from './events.js';
+export { parseJSON, type RowChange } from './json.js';
 export { Position } from './position.js';
 export type { Member, PresenceUpdate, WatchPresenceOptions } from './presence.js';
 export type { FrameInput, Published, PublishOptions } from './publish.js';

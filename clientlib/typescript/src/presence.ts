@@ -95,7 +95,7 @@ async function* applyChanges(members: MemberMap, changes: Subscription, backoff:
     switch (event?.type) {
       case 'frame':
         backoff.reset();
-        members = applyChange(members, event.payload);
+        members = applyChange(members, event.json());
         yield members;
         break;
       case 'gap':
@@ -106,8 +106,7 @@ async function* applyChanges(members: MemberMap, changes: Subscription, backoff:
   }
 }
 
-function applyChange(members: MemberMap, payload: Uint8Array): MemberMap {
-  const { joined, updated, left } = JSON.parse(Buffer.from(payload).toString()) as Omit<PresenceUpdate, 'members'>;
+function applyChange(members: MemberMap, { joined, updated, left }: Omit<PresenceUpdate, 'members'>): MemberMap {
   const result = new Map(members);
   [...joined, ...updated].forEach(({ name, info }) => result.set(name, info));
   left.forEach((name) => result.delete(name));
