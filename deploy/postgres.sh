@@ -7,6 +7,7 @@
 #                                    temporary server on POSTGRES_PORT (default 7432)
 #
 # POSTGRES_VERSION selects a major version. It is installed from conda-forge if necessary.
+# "run" starts COMMAND in the root of the repository.
 # The temporary server trusts all local connections and is deleted when COMMAND exits.
 set -euo pipefail
 

@@ -29,8 +29,9 @@ export interface ClientOptions {
   server?: string;
   /**
    * Returns a bearer token, or `null` to stop the client for good. The client caches the
-   * token. It calls again, with `refresh: true`, only before the token expires or after the
-   * server has rejected it. A call that throws or takes over 45 seconds is retried with backoff.
+   * token. It calls again, with `refresh: true`, before the token expires, after the server has
+   * rejected it, and when an operation is denied with a token that is older than the operation.
+   * A call that throws or takes over 45 seconds is retried with backoff.
    */
   token?: (request: { refresh: boolean }) => string | null | Promise<string | null>;
   /**
@@ -75,7 +76,8 @@ export class Client {
   readonly status: ClientStatus;
   /**
    * Subscribes to a stream. A client can follow 50 streams; subscriptions with the same
-   * stream, position and join count once. A subscription over that limit ends with
+   * stream, position and join count once. Their names and joins must fit in a URL of 7,500
+   * bytes. A subscription over either limit ends with
    * `LIMIT_REACHED`, and one with an invalid name with `INVALID_FIELD`.
    *
    * @throws TypeError if an argument has the wrong type or the start is invalid.

@@ -72,6 +72,10 @@ const maxProtocolErrors = 5;
 // The server's limits.
 const [maxStreams, maxNameBytes, maxInfoBytes] = [50, 255, 1024];
 
+// The URL space for streams and joins, and the part that each stream reserves for its start.
+// nginx and other proxies limit a request line to 8 KiB.
+const [maxQueryBytes, startBytes] = [7_500, 50];
+
 const presencePrefix = 'fanfare.presence.';
 
 // Browsers silently queue requests beyond their concurrency limit. A page cannot detect
@@ -140,6 +144,7 @@ export class Client {
 
   subscribe(stream, options = {}) {
     const subscriber = new Subscriber(this.#env, stream, options, () => this.#queueReconcile());
+    subscriber.priorCredentials = this.#credentials.requests;
     this.#subscribers.add(subscriber);
     this.#queueReconcile();
     return subscriber.handle;
@@ -294,8 +299,13 @@ export class Client {
     if (type === 'fanfare.gap' && !ephemeral) {
       this.#dropNext(); // it would resume from before the gap
     }
+    const denied = type === 'fanfare.error' && body.reason === 'PERMISSION_DENIED';
     for (const subscriber of entry.subscribers) {
-      subscriber.receive(entry, type, body, Boolean(this.#next ?? this.#draining));
+      if (denied && !subscriber.ended && this.#credentials.discardIfOlder(connection.credential, subscriber.priorCredentials)) {
+        subscriber.detach();
+      } else {
+        subscriber.receive(entry, type, body, Boolean(this.#next ?? this.#draining));
+      }
     }
     if (type !== 'message') {
       this.#queueReconcile();
@@ -409,21 +419,29 @@ export class Client {
 function planEntries(subscribers) {
   const entries = new Map();
   let member;
+  let queryBytes = 0;
   for (const subscriber of [...subscribers].filter(({ ended, invalid }) => !ended && !invalid)) {
     const { stream, start, join, position } = subscriber;
     const key = JSON.stringify([stream, start, join]);
-    if (!entries.has(key) && entries.size === maxStreams) {
-      const message = `too many subscriptions: a client can follow at most ${maxStreams} streams`;
+    const bytes = entries.has(key) ? 0 : entryQuery(subscriber, entries.size).length + startBytes;
+    if ((!entries.has(key) && entries.size === maxStreams) || queryBytes + bytes > maxQueryBytes) {
+      const message = `too many subscriptions: a client can follow at most ${maxStreams} streams, whose names and joins must fit in a URL of ${maxQueryBytes} bytes`;
       subscriber.end(new FanfareError(message, { status: 429, code: 'RESOURCE_EXHAUSTED', reason: 'LIMIT_REACHED' }));
     } else if (member && subscriber.member && subscriber.member !== member) {
       subscriber.end(invalidField('member', `must be the same in all of a client's subscriptions: ${JSON.stringify(member)}`));
     } else {
       member ||= subscriber.member;
+      queryBytes += bytes;
       entries.set(key, entries.get(key) ?? { stream, start, join, position, subscribers: [], answered: false, caughtUp: false, ended: false });
       entries.get(key).subscribers.push(subscriber);
     }
   }
   return { entries: [...entries.values()], member };
+}
+
+function entryQuery({ stream, join }, index) {
+  const name = `${encodeURIComponent(stream.channel)}/${encodeURIComponent(stream.scope)}`;
+  return String(new URLSearchParams({ stream: name, ...(join !== undefined && { [`join.${index}`]: join }) }));
 }
 
 // Appends to the URL without re-encoding it, because it may be signed.
@@ -595,6 +613,8 @@ class Subscriber {
   entry;
   /** True if ephemeral frames may have been missed and that has not been reported. */
   ephemeralGapDue = false;
+  /** The number of credentials that were requested before this subscription. */
+  priorCredentials = 0;
   ended = false;
   handle;
   #env;
@@ -860,6 +880,8 @@ class Subscriber {
  * signed URLs, a credential has no token and serves only to time renewals.
  */
 class Credentials {
+  /** The number of credentials requested so far. */
+  requests = 0;
   #env;
   #options;
   #signal;
@@ -900,6 +922,19 @@ class Credentials {
     }
   }
 
+  /**
+   * Handles a denied permission, and reports whether to try again. `requests` is the value of
+   * that field when the operation began. An older token may lack a permission that the
+   * application has granted since, so it is discarded.
+   */
+  discardIfOlder(credential, requests) {
+    const older = this.hasToken && credential.number <= requests;
+    if (older) {
+      this.reject(credential);
+    }
+    return older;
+  }
+
   requestInit({ token }, headers = {}) {
     return { credentials: this.#options.credentials ?? 'same-origin', headers: token ? { ...headers, Authorization: `Bearer ${token}` } : headers };
   }
@@ -927,14 +962,8 @@ class Credentials {
     if (this.#options.signUrl) {
       return this.#sign(credential, entries.map(({ stream, join }) => (join === undefined ? { ...stream } : { ...stream, join })));
     }
-    const query = new URLSearchParams(member ? { member } : {});
-    entries.forEach(({ stream, join }, i) => {
-      query.append('stream', `${encodeURIComponent(stream.channel)}/${encodeURIComponent(stream.scope)}`);
-      if (join !== undefined) {
-        query.append(`join.${i}`, join);
-      }
-    });
-    return this.url(`/v1/events?${query}`);
+    const query = [...(member ? [new URLSearchParams({ member })] : []), ...entries.map(entryQuery)];
+    return this.url(`/v1/events?${query.join('&')}`);
   }
 
   /** Returns the URL of the members whose changes the stream carries. */
@@ -960,11 +989,16 @@ class Credentials {
     if (delay > 0) {
       await sleep(this.#env, delay, this.#signal);
     }
+    const number = ++this.requests;
     try {
       const token = this.#options.token && (await this.#call('token', { refresh }));
+      // fetch would refuse such a token without asking the server, so it would stay cached.
+      if (token && !/^[!-~]+\s*$/.test(token)) {
+        throw new FanfareError('invalid token: the token callback must return visible ASCII characters, or null');
+      }
       this.#backoff.reset();
       this.#refresh = true;
-      return (this.#cached = { token, refresh, renewAt: Infinity });
+      return (this.#cached = { token, refresh, number, renewAt: Infinity });
     } catch (error) {
       this.#notBefore = this.#env.now() + this.#backoff.next();
       throw error;
@@ -1256,6 +1290,9 @@ function rowSource({ snapshot, key = 'id' } = {}) {
       }
       const [oldKey, newKey] = [change.old, change.new].map((row) => row && keyOf(row));
       if (oldKey !== newKey) {
+        if (oldKey && rows.has(newKey)) {
+          return false; // a deferrable key can be in use twice until the end of the transaction
+        }
         rows.delete(oldKey);
       }
       if (newKey) {
@@ -1269,7 +1306,8 @@ function rowSource({ snapshot, key = 'id' } = {}) {
 // Returns the LiveView source for a stream of presence changes.
 function memberSource(credentials, stream) {
   const store = (members, list) => list.reduce((map, { name, info = '' }) => map.set(name, { name, info }), members);
-  return {
+  const priorCredentials = credentials.requests;
+  const source = {
     field: 'members',
     isPermanent: (error) => error.final && error.status !== 401,
     async load(signal) {
@@ -1279,8 +1317,15 @@ function memberSource(credentials, stream) {
       }
       const credential = await credentials.get();
       const url = await credentials.presenceURL(credential, stream);
-      const { members = [], position } = await credentials.fetchJSON(credential, url, { cache: 'no-store', signal });
-      return { items: store(new Map(), members), position };
+      try {
+        const { members = [], position } = await credentials.fetchJSON(credential, url, { cache: 'no-store', signal });
+        return { items: store(new Map(), members), position };
+      } catch (error) {
+        if (error.status === 403 && credentials.discardIfOlder(credential, priorCredentials)) {
+          return source.load(signal);
+        }
+        throw error;
+      }
     },
     apply(members, frame) {
       const { joined, updated, left } = frame.json();
@@ -1289,6 +1334,7 @@ function memberSource(credentials, stream) {
       return true;
     },
   };
+  return source;
 }
 
 // Publishes a frame, and returns when it is committed.
@@ -1305,13 +1351,15 @@ async function publish(env, credentials, frame, { signal, timeout = 30_000 }, cl
   let maybePublished = false;
   // True if the latest request got a 401 without a retry time. A second one is final.
   let rejected = false;
+  const priorCredentials = credentials.requests;
   try {
     for (;;) {
+      let credential;
       let failure;
       let sent = false;
       try {
         controller.signal.throwIfAborted();
-        const credential = await abortable(controller.signal, credentials.get());
+        credential = await abortable(controller.signal, credentials.get());
         keyExpiry?.check();
         controller.signal.throwIfAborted();
         sent = true;
@@ -1319,7 +1367,9 @@ async function publish(env, credentials, frame, { signal, timeout = 30_000 }, cl
       } catch (error) {
         failure = FanfareError.from(error);
       }
-      const canRefresh = failure.status === 401 && credentials.hasToken && (!rejected || failure.retryIn !== undefined);
+      const canRefresh =
+        (failure.status === 401 && credentials.hasToken && (!rejected || failure.retryIn !== undefined)) ||
+        (failure.status === 403 && credentials.discardIfOlder(credential, priorCredentials));
       if (sent) {
         rejected = failure.status === 401 && failure.retryIn === undefined;
       }

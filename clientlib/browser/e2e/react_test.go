@@ -334,5 +334,5 @@ func testForbiddenStream(t *testing.T, s *site) {
 	s.comment("2", "allowed")
 	page.Run(`visit('2')`)
 	awaitTexts(t, page, "[role=alert]")
-	require.Equal(t, 1, s.tokenRequests())
+	require.Equal(t, 2, s.tokenRequests(), "the forbidden stream is tried with one new token")
 }

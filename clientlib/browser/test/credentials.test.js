@@ -142,3 +142,36 @@ test('signs a URL for each connection, and renews it', async () => {
   await env.advance(7000);
   assert.deepEqual([errors.length, server.open.length], [1, 0]);
 });
+
+test('does not cache a token that cannot be sent', async () => {
+  const { env, open } = setupTokens((n) => (n === 1 ? '<html>\n</html>' : 't2'));
+  const a = await open('a');
+  assert.deepEqual([a.status.state, env.lastRequest(1).headers.Authorization], ['open', 'Bearer t2']);
+});
+
+test('retries a denied subscription once with a new token', async () => {
+  for (const [granted, state] of [[true, 'open'], [false, 'ended']]) {
+    const { env, server, calls, open } = setupTokens((n) => {
+      if (n === 2 && granted) {
+        server.refusals.clear();
+      }
+      return `t${n}`;
+    });
+    server.refusals.set('b', 'PERMISSION_DENIED');
+    const a = await open('a');
+    const b = await open('b');
+    await env.advance(60_000);
+    assert.deepEqual([b.status.state, calls, a.takeEvents()], [state, [false, true], []]);
+  }
+});
+
+test('retries a denied publish or member list once with a new token', async () => {
+  for (const start of [(client) => client.publish({ channel: 'b' }).catch(() => {}), (client) => client.presence({ channel: 'b' })]) {
+    const { env, client, open } = setupTokens();
+    await open('a');
+    env.onrequest = (request) => request.respond(403, JSON.stringify({ code: 'permission_denied', reason: 'PERMISSION_DENIED' }));
+    start(client);
+    await env.advance(60_000);
+    assert.deepEqual(env.requests.slice(1).map(({ headers }) => headers.Authorization), ['Bearer t1', 'Bearer t2']);
+  }
+});

@@ -44,6 +44,7 @@ test('reloads when the stream no longer suffices, and keeps the old rows until t
     [(server) => server.publish('t', { ...change(null, { id: 2 }), truncated: true }), 2],
     [(server) => server.publish('t', { op: 'truncate' }), 2],
     [(server) => server.publish('t', 'not JSON'), 2],
+    [(server) => server.publish('t', change({ id: 0 }, { id: 1 })), 2],
     [(server) => server.emit('t', 'fanfare.gap', { reason: 'AHEAD', oldest: '1', resume_after: '7-0' }), 2],
     [(server) => server.emit('t', 'fanfare.closed', { last: '7-0' }), 2],
     [(server) => server.emit('t', 'fanfare.gap', { reason: 'EPHEMERAL_MAYBE_MISSED', oldest: '1' }), 1],

@@ -279,3 +279,13 @@ test('a frame exposes its sender, and its payload as text, bytes and exact JSON'
   const binary = new Frame({ payload_base64: btoa('\xef\xbb\xbf\xff') });
   assert.deepEqual([binary.sender, binary.text, [...binary.payload]], ['', '\uFEFF\uFFFD', [0xef, 0xbb, 0xbf, 0xff]]);
 });
+
+test('ends only the subscriptions that would make the URL too long', async () => {
+  const { env, open } = setup();
+  const subscriptions = [];
+  for (const channel of ['a', 'b', 'c']) {
+    subscriptions.push(await open(channel, { join: '語'.repeat(340) }));
+  }
+  assert.deepEqual(subscriptions.map(({ status }) => status.error?.reason ?? status.state), ['open', 'open', 'LIMIT_REACHED']);
+  assert.ok(env.lastRequest().url.href.length < 8000);
+});
