@@ -108,7 +108,7 @@ func TestDoctor_WorkersWithoutHub(t *testing.T) {
 		}
 	}
 	for range 2 {
-		conn, err := failover.New(failover.Config{Mode: failover.LocalOnly, Database: url})
+		conn, err := failover.New(failover.Config{Hub: failover.NoHub, Database: url})
 		require.NoError(t, err)
 		t.Cleanup(func() { _ = conn.Close() })
 		clienttest.PublishFrame(t, clientlib.New(conn), clienttest.Frame("s", "x"))

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"os"
 	"path"
 	"strconv"
@@ -16,40 +17,23 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 )
 
-// Mode selects which servers a Conn may use. The hub is the Fanfare server that the
-// processes on a host share. The local server runs inside this process.
-type Mode int
+// HubEnv names the environment variable that provides the default for [Config.Hub].
+const HubEnv = "FANFARE_HUB"
 
-const (
-	// Automatic uses the hub and fails over to the local server.
-	Automatic Mode = iota
-	// HubOnly never fails over. It behaves like an ordinary gRPC connection to the hub.
-	HubOnly
-	// LocalOnly always uses the local server, which starts on the first call.
-	LocalOnly
-)
-
-// String returns the name of the mode, as in "hub only".
-func (m Mode) String() string {
-	switch m {
-	case Automatic:
-		return "automatic"
-	case HubOnly:
-		return "hub only"
-	case LocalOnly:
-		return "local only"
-	default:
-		return "mode " + strconv.Itoa(int(m))
-	}
-}
+// NoHub is the value of [Config.Hub] or [HubEnv] that disables the hub.
+const NoHub = "off"
 
 // Config configures a Conn.
 type Config struct {
-	// Hub is the hub's --grpc address: unix:///PATH, or a loopback host:port. It is
-	// required unless Mode is LocalOnly.
+	// Hub is the --grpc address of the hub, the Fanfare server that the processes on a host
+	// share: unix:///PATH, or a loopback host:port. The default is the value of FANFARE_HUB
+	// when New is called, or NoHub if that variable is unset or empty.
+	//
+	// With NoHub, the Conn always uses the local server, which runs inside this process and
+	// starts on the first call. That is not a failover.
 	Hub string
-	// Database is the PostgreSQL URL that the local server uses. It is required unless Mode
-	// is HubOnly. The URL must point to the same database that the hub uses, and the schema
+	// Database is the PostgreSQL URL that the local server uses. It is required unless
+	// HubOnly is set. The URL must point to the same database that the hub uses, and the schema
 	// must already be migrated. The database role needs the same privileges as the hub's
 	// role.
 	//
@@ -61,8 +45,9 @@ type Config struct {
 	ListenDatabase string
 	// Schema must match the hub's --schema. The default is "fanfare".
 	Schema string
-	// Mode defaults to Automatic.
-	Mode Mode
+	// HubOnly disables the local server, for workers without database access. The Conn then
+	// requires a hub, and behaves like an ordinary gRPC connection to it.
+	HubOnly bool
 
 	// ConnectTimeout limits the time to connect to the hub, including the HTTP/2 handshake.
 	// The default is 5 s.
@@ -95,6 +80,7 @@ type Config struct {
 }
 
 func (c Config) withDefaults() Config {
+	c.Hub = cmp.Or(c.Hub, os.Getenv(HubEnv), NoHub)
 	c.Schema = cmp.Or(c.Schema, pgbacklog.DefaultSchema)
 	c.ListenDatabase = cmp.Or(c.ListenDatabase, c.Database)
 	c.ConnectTimeout = cmp.Or(c.ConnectTimeout, 5*time.Second)
@@ -116,24 +102,23 @@ func defaultInstance() string {
 	return "local:" + host + "-" + strconv.Itoa(os.Getpid())
 }
 
-// validate must be called after withDefaults.
-func (c *Config) validate() error {
-	switch {
-	case c.Mode < Automatic || c.Mode > LocalOnly:
-		return fmt.Errorf("invalid %s: use Automatic, HubOnly or LocalOnly", c.Mode)
-	case c.ConnectTimeout < 0 || c.AckTimeout < 0 || c.MaxMessageBytes < 0:
-		return errors.New("ConnectTimeout, AckTimeout and MaxMessageBytes must not be negative")
-	}
-	if c.Mode != LocalOnly {
+// validate must be called after withDefaults. hubSource names the setting that c.Hub came
+// from.
+func (c *Config) validate(hubSource string) error {
+	if c.Hub != NoHub {
 		if _, _, err := parseAddress(c.Hub); err != nil {
-			return err
+			return fmt.Errorf("%s: %w", hubSource, err)
 		}
 	}
-	if c.Mode == HubOnly {
+	switch {
+	case c.ConnectTimeout < 0 || c.AckTimeout < 0 || c.MaxMessageBytes < 0:
+		return errors.New("ConnectTimeout, AckTimeout and MaxMessageBytes must not be negative")
+	case c.HubOnly && c.Hub == NoHub:
+		return fmt.Errorf("missing hub address: HubOnly requires one in %s", hubSource)
+	case c.HubOnly:
 		return nil
-	}
-	if c.Database == "" {
-		return fmt.Errorf("missing Database: required in %s mode", c.Mode)
+	case c.Database == "":
+		return errors.New("missing Database: required unless HubOnly is set")
 	}
 	return errors.Join(c.storeConfig(c.Database).Check(), c.storeConfig(c.ListenDatabase).Check())
 }
@@ -162,8 +147,10 @@ func parseAddress(address string) (network, name string, err error) {
 		}
 		return "unix", name, nil
 	}
-	if !strings.Contains(address, ":") {
-		return "", "", fmt.Errorf("invalid hub address %q: use unix:///PATH or host:port", address)
+	// An address that can never be dialed must be an error, because a failover would hide it.
+	_, port, splitErr := net.SplitHostPort(address)
+	if n, err := strconv.ParseUint(port, 10, 16); splitErr != nil || err != nil || n == 0 {
+		return "", "", fmt.Errorf("invalid hub address %q: use unix:///PATH, host:port or %q", address, NoHub)
 	}
 	return "tcp", address, nil
 }

@@ -31,7 +31,7 @@ type Conn struct {
 	returnToHubSem chan struct{}
 
 	mu sync.Mutex // guards the fields below; never held while blocking
-	// route is the server connection that receives new calls. In LocalOnly mode it is nil
+	// route is the server connection that receives new calls. Without a hub, it is nil
 	// until the first call.
 	route *route
 	// routes holds the current route and the retired (replaced) routes that still have
@@ -51,15 +51,19 @@ type Conn struct {
 
 var _ grpc.ClientConnInterface = (*Conn)(nil)
 
-// New returns a Conn that connects on first use. It fails only if cfg is invalid. The
-// caller must call Close.
+// New returns a Conn that connects on first use. It fails only if cfg, or the value of
+// FANFARE_HUB that it defaults to, is invalid. The caller must call Close.
 func New(cfg Config) (*Conn, error) {
+	hubSource := "Config.Hub"
+	if cfg.Hub == "" {
+		hubSource = HubEnv
+	}
 	cfg = cfg.withDefaults()
-	if err := cfg.validate(); err != nil {
+	if err := cfg.validate(hubSource); err != nil {
 		return nil, err
 	}
 	c := &Conn{cfg: cfg, returnToHubSem: make(chan struct{}, 1), routes: map[*route]struct{}{}, since: time.Now(), backoff: newStartBackoff()}
-	if cfg.Mode == LocalOnly {
+	if cfg.Hub == NoHub {
 		return c, nil
 	}
 	h, err := newHubConn(&c.cfg)
@@ -92,8 +96,8 @@ type State struct {
 	Hub bool
 	// Since is the time of the last switch, or of New if there was none.
 	Since time.Time
-	// Reason and Err explain the failover. They are zero if the hub is in use or the mode
-	// is LocalOnly.
+	// Reason and Err explain the failover. They are zero if the hub is in use or no hub
+	// is configured.
 	Reason Reason
 	Err    error
 }
@@ -108,7 +112,7 @@ func (c *Conn) State() State {
 // UsesHub reports whether calls go to the hub.
 func (c *Conn) UsesHub() bool { return c.State().Hub }
 
-func (c *Conn) usesHubLocked() bool { return c.cfg.Mode != LocalOnly && c.route.hub != nil }
+func (c *Conn) usesHubLocked() bool { return c.cfg.Hub != NoHub && c.route.hub != nil }
 
 // Close cancels all calls, including unary calls still running on a previously used
 // server. It then stops the local server and waits for it to exit, which takes at most
@@ -208,7 +212,7 @@ func (c *Conn) callOptions(r *route, opts []grpc.CallOption) []grpc.CallOption {
 }
 
 // canFailOver reports whether a failure of r triggers a failover.
-func (c *Conn) canFailOver(r *route) bool { return r.hub != nil && c.cfg.Mode == Automatic }
+func (c *Conn) canFailOver(r *route) bool { return r.hub != nil && !c.cfg.HubOnly }
 
 // startCall registers a call on the current route, waiting for a failover if necessary.
 func (c *Conn) startCall(ctx context.Context, cancel context.CancelCauseFunc, unary bool) (*call, error) {
@@ -325,11 +329,11 @@ func (c *Conn) inRestartWait() bool { return time.Now().Before(c.hubRestartDeadl
 // Streaming calls on the local server end with UNAVAILABLE so that their clients resume;
 // unary calls may finish.
 //
-// It does nothing if the hub is already in use. If the hub is unreachable or not ready,
-// it returns an error and the Conn stays on the local server.
+// It does nothing if the hub is already in use. If the hub is not configured, unreachable or
+// not ready, it returns an error and the Conn stays on the local server.
 func (c *Conn) ReturnToHub(ctx context.Context) error {
-	if c.cfg.Mode == LocalOnly {
-		return fmt.Errorf("cannot return to the hub in %s mode", LocalOnly)
+	if c.cfg.Hub == NoHub {
+		return errors.New("return to the hub: no hub is configured")
 	}
 	select {
 	case c.returnToHubSem <- struct{}{}:

@@ -61,7 +61,7 @@ func TestConn_HubAbsent(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			fx := newFixture(t)
 			setup(fx)
-			hubOnlyWorker := fx.newWorker(failover.Config{ConnectTimeout: 200 * time.Millisecond, Mode: failover.HubOnly})
+			hubOnlyWorker := fx.newWorker(failover.Config{ConnectTimeout: 200 * time.Millisecond, HubOnly: true})
 			requireCode(t, <-hubOnlyWorker.publishAsync("rejected"), codes.Unavailable)
 
 			w := fx.newWorker(failover.Config{ConnectTimeout: 200 * time.Millisecond})
@@ -77,7 +77,7 @@ func TestConn_HubAbsent(t *testing.T) {
 
 func TestConn_HubOnlyWaitsForHub(t *testing.T) {
 	fx := newFixture(t)
-	w := fx.newWorker(failover.Config{Mode: failover.HubOnly})
+	w := fx.newWorker(failover.Config{HubOnly: true})
 	require.ErrorContains(t, <-w.publishAsync("a"), fx.socket)
 	publishResult := w.publishAsync("a", grpc.WaitForReady(true))
 	fx.startHub()
@@ -85,9 +85,9 @@ func TestConn_HubOnlyWaitsForHub(t *testing.T) {
 	w.requireOnHub()
 }
 
-func TestConn_LocalOnly(t *testing.T) {
+func TestConn_NoHub(t *testing.T) {
 	fx := newFixture(t)
-	w := fx.newWorker(failover.Config{Mode: failover.LocalOnly})
+	w := fx.newWorker(failover.Config{Hub: failover.NoHub})
 	countConnections := func() int { return fx.countSessions("application_name like 'fanfare-%/local:%'") }
 	require.Zero(t, countConnections(), "the server starts on the first call")
 	sub := w.subscribe(nil)
@@ -139,8 +139,8 @@ func TestConn_HubAndDatabaseUnavailable(t *testing.T) {
 
 func TestConn_UnsentPublishHasKnownOutcome(t *testing.T) {
 	fx := newFixture(t)
-	for _, mode := range []failover.Mode{failover.HubOnly, failover.Automatic} {
-		w := fx.newWorker(failover.Config{Mode: mode, Database: "postgres://postgres@127.0.0.1:1/db"})
+	for _, hubOnly := range []bool{true, false} {
+		w := fx.newWorker(failover.Config{HubOnly: hubOnly, Database: "postgres://postgres@127.0.0.1:1/db"})
 		// Limit the client to one attempt by making the token source fail on its second call.
 		attempts, errStop := 0, errors.New("stop")
 		client := clienttest.FromConn(t, w, clientlib.WithTokenSource(func(context.Context, bool) (string, error) {
@@ -484,8 +484,8 @@ func TestConn_FailoverLeavesDatabaseConnectionsFree(t *testing.T) {
 func TestConn_CloseCancelsCalls(t *testing.T) {
 	fx := newFixture(t)
 	fx.startHub()
-	for _, mode := range []failover.Mode{failover.Automatic, failover.LocalOnly} {
-		w := fx.newWorker(failover.Config{Mode: mode})
+	for _, hub := range []string{"unix://" + fx.socket, failover.NoHub} {
+		w := fx.newWorker(failover.Config{Hub: hub})
 		sub := w.subscribe(nil)
 		require.NoError(t, w.Close())
 		requireCode(t, sub.readToEnd(), codes.Canceled)
@@ -535,8 +535,9 @@ func TestConn_CloseCancelsCallOnPreviousLocalServer(t *testing.T) {
 func TestConn_MaxMessageBytesDoesNotLimitSends(t *testing.T) {
 	fx := newFixture(t)
 	fx.startHub()
-	for _, mode := range []failover.Mode{failover.HubOnly, failover.LocalOnly} {
-		fx.newWorker(failover.Config{Mode: mode, MaxMessageBytes: 1 << 10}).publish(strings.Repeat("x", 100<<10))
+	for _, cfg := range []failover.Config{{HubOnly: true}, {Hub: failover.NoHub}} {
+		cfg.MaxMessageBytes = 1 << 10
+		fx.newWorker(cfg).publish(strings.Repeat("x", 100<<10))
 	}
 }
 

@@ -7,9 +7,16 @@
 //
 //	fanfare serve --store postgres://... --grpc unix:///run/fanfare/fanfare.sock
 //
+// Workers find the hub through [Config.Hub] or, by default, an environment variable:
+//
+//	FANFARE_HUB=unix:///run/fanfare/fanfare.sock
+//
+// If neither is set, a worker uses its local server from the start. The same program
+// therefore runs on hosts with and without a hub.
+//
 // # Failover
 //
-// A Conn starts on the hub and fails over when:
+// If a hub is configured, a Conn starts on the hub and fails over when:
 //
 //   - it cannot connect within [Config.ConnectTimeout] ([Absent]);
 //   - the connection breaks because the hub crashed, or because the hub or the worker

@@ -12,9 +12,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/failover"
 )
 
+// This worker uses the hub at FANFARE_HUB, or a local server if the variable is not set.
 func Example() {
 	conn, err := failover.New(failover.Config{
-		Hub:      "unix:///run/fanfare/fanfare.sock",
 		Database: "postgres://app@db.internal/app",
 		OnFailover: func(reason failover.Reason, err error) {
 			log.Printf("failed over to a local server (%s): %v", reason, err)
@@ -43,22 +43,22 @@ func Example() {
 }
 
 // The hub is a Fanfare server that the worker processes on a host share. Use HubOnly for
-// workers without database access, and LocalOnly on hosts without a hub.
-func ExampleMode() {
+// workers without database access, and NoHub to ignore FANFARE_HUB.
+func ExampleConfig() {
 	for _, cfg := range []failover.Config{
-		{Hub: "unix:///run/fanfare/fanfare.sock", Mode: failover.HubOnly},
-		{Database: "postgres://app@db.internal/app", Mode: failover.LocalOnly},
+		{Hub: "unix:///run/fanfare/fanfare.sock", HubOnly: true},
+		{Hub: failover.NoHub, Database: "postgres://app@db.internal/app"},
 	} {
 		conn, err := failover.New(cfg)
 		if err != nil {
 			log.Fatal(err)
 		}
-		fmt.Println(cfg.Mode, conn.UsesHub())
+		fmt.Println(conn.UsesHub())
 		conn.Close()
 	}
 	// Output:
-	// hub only true
-	// local only false
+	// true
+	// false
 }
 
 // State is useful for health endpoints.

@@ -45,7 +45,7 @@ type localServer struct {
 // pgbacklog.Admit therefore lets a server start only if PostgreSQL has connections to
 // spare.
 func startLocal(ctx context.Context, cfg *Config) (*localServer, error) {
-	if cfg.Mode == LocalOnly {
+	if cfg.Hub == NoHub {
 		return openLocal(ctx, cfg)
 	}
 	var local *localServer

@@ -12,7 +12,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
 	"net"
 	"os"
 	"os/exec"
@@ -26,7 +25,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
-	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/failover"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
@@ -37,7 +35,7 @@ type host struct {
 	t       testing.TB
 	db      servicetest.Database
 	conn    *pgx.Conn
-	socket  string
+	socket  string // empty if the host has no hub
 	workers []*worker
 }
 
@@ -48,8 +46,17 @@ func newHost(t testing.TB) *host {
 
 func (h *host) startHub() *servicetest.Process {
 	h.t.Helper()
-	hub, _ := servicetest.Serve(h.t, "--store", h.db.URL, "--grpc", "unix://"+h.socket, "--http", "off", "--backlog", "1000000000", "--instance", "hub")
+	hub, _ := servicetest.Serve(h.t, "--store", h.db.URL, "--grpc", "unix://"+h.socket, "--http", "off", "--backlog", "1000000000", "--instance", "hub", "--drain-delay", "0")
 	return hub
+}
+
+// newHostWithoutHub returns a host whose workers are not given a hub address.
+func newHostWithoutHub(t testing.TB) *host {
+	h := newHost(t)
+	h.startHub().Kill() // migrates the schema and saves the backlog
+	h.awaitListeners(0, 0)
+	h.socket = ""
+	return h
 }
 
 // countConnections counts the database sessions whose application_name has the given prefix.
@@ -79,10 +86,14 @@ type worker struct {
 func (h *host) launchWorker(cmd *exec.Cmd, cfg workerConfig) *worker {
 	h.t.Helper()
 	cfg.Name, cfg.HistoryFile = fmt.Sprint("worker ", len(h.workers)), filepath.Join(h.t.TempDir(), "run")
-	cfg.Hub, cfg.Database = "unix://"+h.socket, h.db.URL
+	cfg.Database = h.db.URL
 	config, err := json.Marshal(cfg)
 	require.NoError(h.t, err)
-	cmd.Env = append(os.Environ(), workerEnv+"="+string(config))
+	hub := ""
+	if h.socket != "" {
+		hub = "unix://" + h.socket
+	}
+	cmd.Env = append(os.Environ(), workerEnv+"="+string(config), failover.HubEnv+"="+hub)
 	stdin, err := cmd.StdinPipe()
 	require.NoError(h.t, err)
 	w := &worker{Process: servicetest.Launch(h.t, cmd), t: h.t, stdin: stdin, historyFile: cfg.HistoryFile}
@@ -127,8 +138,8 @@ func (h *host) broadcast(command string) {
 }
 
 // finish publishes a final frame to each stream, stops the workers, and checks all
-// guarantees against their combined history.
-func (h *host) finish() {
+// guarantees against their combined history, which it returns.
+func (h *host) finish() servicetest.Run {
 	h.t.Helper()
 	h.broadcast(commandQuiesce)
 	awaitEvent(eventQuiesced, h.workers...)
@@ -149,6 +160,19 @@ func (h *host) finish() {
 		run.Subscribers = append(run.Subscribers, workerRun.Subscribers...)
 	}
 	servicetest.Check(h.t, run, servicetest.Gapless)
+	return run
+}
+
+func TestWorker_WithoutHub(t *testing.T) {
+	t.Parallel()
+	h := newHostWithoutHub(t)
+	awaitProgress(h.startWorkers(2, workerConfig{Publishes: true})...)
+	h.awaitListeners(0, 2)
+	h.finish()
+	for _, w := range h.workers {
+		require.Empty(t, w.Stdout.Lines(eventFailover))
+		require.Empty(t, w.Stderr.Lines("hub"))
+	}
 }
 
 func TestHub_KilledUnderLoad(t *testing.T) {
@@ -263,43 +287,15 @@ func TestWorker_SocketPermissionDenied(t *testing.T) {
 	executable, err := os.ReadFile(os.Args[0])
 	require.NoError(t, err)
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "worker"), executable, 0o755))
-	for _, mode := range []failover.Mode{failover.Automatic, failover.HubOnly} {
+	for _, hubOnly := range []bool{false, true} {
 		cmd := exec.Command(filepath.Join(dir, "worker"))
 		cmd.Dir = dir
 		if os.Getuid() == 0 {
 			cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 65534, Gid: 65534}}
 		}
-		w := h.launchWorker(cmd, workerConfig{Mode: mode})
+		w := h.launchWorker(cmd, workerConfig{HubOnly: hubOnly})
 		require.ErrorAs(t, w.AwaitExit(t.Context()), new(*exec.ExitError))
 		require.NotEmpty(t, w.Stderr.Lines("permission denied: uid", h.socket))
 		require.Empty(t, w.Stdout.Lines(eventFailover))
-	}
-}
-
-// BenchmarkPublishToReceive compares the latency through a hub and through a local server.
-func BenchmarkPublishToReceive(b *testing.B) {
-	h := newHost(b)
-	h.startHub()
-	for _, mode := range []failover.Mode{failover.HubOnly, failover.LocalOnly} {
-		b.Run(mode.String(), func(b *testing.B) {
-			conn, err := failover.New(failover.Config{Hub: "unix://" + h.socket, Database: h.db.URL, Mode: mode, Logger: slog.New(slog.DiscardHandler)})
-			require.NoError(b, err)
-			defer conn.Close()
-			client := fanfarev1.NewFanfareServiceClient(conn)
-			call, err := client.Subscribe(b.Context(), &fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_Live{Live: true}})
-			require.NoError(b, err)
-			_, err = call.Recv() // Subscribed
-			require.NoError(b, err)
-			for b.Loop() {
-				_, err := client.Publish(b.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c"}})
-				var response *fanfarev1.SubscribeResponse
-				for err == nil && len(response.GetFrames()) == 0 {
-					response, err = call.Recv()
-				}
-				if err != nil {
-					b.Fatal(err)
-				}
-			}
-		})
 	}
 }

@@ -4,6 +4,7 @@ package e2e
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"encoding/gob"
 	"encoding/json"
@@ -51,11 +52,14 @@ func TestMain(m *testing.M) {
 // optionally publishes to them.
 type workerConfig struct {
 	Name      string
-	Hub       string // address of the Fanfare server that the host's workers share
 	Database  string // PostgreSQL URL, used when the worker runs without the hub
-	Mode      failover.Mode
+	HubOnly   bool
 	Session   bool // multiplex the subscriptions over one Session call
 	Publishes bool
+	// PublishInterval is the pause after each publish. The default is 5 ms.
+	PublishInterval time.Duration
+	// DefaultTimeouts keeps the clients' default timeouts and backoff.
+	DefaultTimeouts bool
 	// HistoryFile is the file to which the worker writes its publishes and received
 	// events, as a gob-encoded servicetest.Run.
 	HistoryFile string
@@ -90,17 +94,21 @@ func monotonicNow() servicetest.Tick {
 }
 
 func runWorker(cfg workerConfig) error {
-	conn, err := failover.New(failover.Config{
-		Hub: cfg.Hub, Database: cfg.Database, Mode: cfg.Mode,
-		ConnectTimeout: testenv.Timeout,
-		Logger:         slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn})),
-		OnFailover:     func(reason failover.Reason, _ error) { fmt.Println(eventFailover, reason) },
-	})
+	connConfig := failover.Config{
+		Database: cfg.Database, HubOnly: cfg.HubOnly,
+		Logger:     slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn})),
+		OnFailover: func(reason failover.Reason, _ error) { fmt.Println(eventFailover, reason) },
+	}
+	var options []clientlib.Option
+	if !cfg.DefaultTimeouts {
+		connConfig.ConnectTimeout = testenv.Timeout
+		options = append(options, clientlib.WithBackoff(5*time.Millisecond, 500*time.Millisecond))
+	}
+	conn, err := failover.New(connConfig)
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
-	options := []clientlib.Option{clientlib.WithBackoff(5*time.Millisecond, 500*time.Millisecond)}
 	if cfg.Session {
 		options = append(options, clientlib.WithSession())
 	}
@@ -117,7 +125,7 @@ func runWorker(cfg workerConfig) error {
 	fmt.Println(eventReady)
 	var stopPublishing atomic.Bool
 	if cfg.Publishes {
-		publishers.Go(func() { run.Publishes = publish(client, cfg.Name, &stopPublishing) })
+		publishers.Go(func() { run.Publishes = publish(client, cfg, &stopPublishing) })
 	}
 	for commands := bufio.NewScanner(os.Stdin); commands.Scan(); {
 		switch commands.Text() {
@@ -138,19 +146,19 @@ func runWorker(cfg workerConfig) error {
 }
 
 // publish publishes frames until stop is set. It exits the process on any error.
-func publish(client *clientlib.Client, name string, stop *atomic.Bool) (history []servicetest.Publish) {
+func publish(client *clientlib.Client, cfg workerConfig, stop *atomic.Bool) (history []servicetest.Publish) {
 	for n := 1; !stop.Load(); n++ {
-		s, payload := workerStream(rand.N(workerStreams)), fmt.Appendf(nil, "%s/%d", name, n)
+		s, payload := workerStream(rand.N(workerStreams)), fmt.Appendf(nil, "%s/%d", cfg.Name, n)
 		start := monotonicNow()
 		result, err := client.Publish(context.Background(), clientlib.FrameInput{Stream: clientlib.Stream(s), Payload: payload})
 		if err != nil {
 			log.Fatal(err)
 		}
-		history = append(history, confirmedPublish(name, s, payload, start, backlog.Position(result.Position)))
+		history = append(history, confirmedPublish(cfg.Name, s, payload, start, backlog.Position(result.Position)))
 		if n%10 == 0 {
 			fmt.Println(eventPublished)
 		}
-		time.Sleep(5 * time.Millisecond) // leave CPU time for the other processes
+		time.Sleep(cmp.Or(cfg.PublishInterval, 5*time.Millisecond)) // leave CPU time for the other processes
 	}
 	return history
 }

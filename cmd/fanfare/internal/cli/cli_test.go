@@ -127,6 +127,7 @@ func TestEnvironment_Precedence(t *testing.T) {
 		{"FANFARE_FROM=invalid", "streams"},
 		// Kubernetes sets the first three variables for a Service named "fanfare".
 		{"FANFARE_SERVICE_HOST=x FANFARE_PORT=x FANFARE_PORT_7420_TCP=x FANFARE_TEST_X=x", "streams"},
+		{"FANFARE_HUB=x", "streams"},
 	} {
 		// The command must ignore the variables in tc.env. It should therefore print no
 		// warning or usage error, and fail only when it tries to connect.
@@ -138,6 +139,13 @@ func TestEnvironment_WarnsAboutUnknownVariables(t *testing.T) {
 	t.Parallel()
 	newShell(t).withEnv("FANFARE_SEVER=x", "FANFARE_HELP=true", "FANFARE_VERSION=true").run("version").
 		expect(exitOK, "unknown environment variables: FANFARE_HELP, FANFARE_SEVER, FANFARE_VERSION\n")
+}
+
+// FANFARE_HUB configures the failover client. It is often set for a whole host, so it must
+// not set a flag too.
+func TestEnvironment_HubVariableIsReserved(t *testing.T) {
+	t.Parallel()
+	eachCommand(newRoot(), func(c *cobra.Command) { require.Nil(t, c.Flag("hub"), c.CommandPath()) })
 }
 
 type brokenWriter struct{}

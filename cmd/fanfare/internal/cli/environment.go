@@ -146,7 +146,8 @@ func checkExclusiveFlags(cmd *cobra.Command) error {
 }
 
 func (p *program) warnUnknownVariables(cmd *cobra.Command) {
-	knownNames := map[string]bool{}
+	// The failover client reads FANFARE_HUB, which is often set for a whole host.
+	knownNames := map[string]bool{environmentPrefix + "HUB": true}
 	eachCommand(cmd.Root(), func(c *cobra.Command) {
 		c.LocalFlags().VisitAll(func(f *pflag.Flag) {
 			if hasEnvVar(f) {
