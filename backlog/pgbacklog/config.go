@@ -205,6 +205,7 @@ func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 	if p.ConnConfig.DefaultQueryExecMode != pgx.QueryExecModeCacheStatement {
 		p.ConnConfig.DefaultQueryExecMode = poolerExecMode
 	}
+	p.ConnConfig.OnNotice = recordCanceledWait
 	pinEncoding(p.ConnConfig)
 	return p, nil
 }

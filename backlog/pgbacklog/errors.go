@@ -57,6 +57,23 @@ func (e *commitError) Unwrap() error { return e.err }
 // errRolledBack means that COMMIT returned the ROLLBACK command tag.
 var errRolledBack = errors.New("transaction rolled back")
 
+// errNotReplicated means that a transaction committed on the primary, but that a failover
+// may still lose it. classifyTxError treats it as an unknown outcome.
+var errNotReplicated = errors.New("the commit's wait for a synchronous standby was canceled")
+
+// notReplicatedKey is set in a connection's CustomData by recordCanceledWait.
+const notReplicatedKey = "fanfare.not_replicated"
+
+// recordCanceledWait is a pgconn.NoticeHandler. If a commit's wait for a synchronous standby
+// is canceled, PostgreSQL sends a warning and then reports success. The warning has no
+// SQLSTATE of its own and its message may be localized, so only its Routine identifies it.
+// The SQL function _pin_settings keeps client_min_messages from suppressing the warning.
+func recordCanceledWait(conn *pgconn.PgConn, notice *pgconn.Notice) {
+	if notice.Routine == "SyncRepWaitForLSN" {
+		conn.CustomData()[notReplicatedKey] = true
+	}
+}
+
 // errStatementTimeout means that the statement_timeout derived from the callers'
 // deadlines expired, and the transaction rolled back.
 var errStatementTimeout = errors.New("statement timed out before the caller's deadline")

@@ -121,8 +121,8 @@ type sequencer struct {
 	failing  bool
 }
 
-// round calls _sequence and returns its state, which is empty after an error. The previous
-// cursor remains valid whether or not a failed round committed.
+// round calls _sequence and returns its state, which is empty if there was no result. The
+// previous cursor remains valid whether or not a failed round committed.
 func (q *sequencer) round(ctx context.Context) (state string, err error) {
 	c := q.store.committer
 	// A round for paused writes waits for its turn. If it were skipped in favor of another

@@ -373,8 +373,11 @@ func (c *committer) transact(ctx context.Context, conn *pgxpool.Conn, timeouts l
 }
 
 // withConnRecovery calls run, retries once if a prepared statement is stale, and resets
-// the pool if the server appears to have changed.
+// the pool if the server appears to have changed. It returns errNotReplicated if run's commit
+// stopped waiting for a standby, so every write that is acknowledged must go through it.
 func (c *committer) withConnRecovery(ctx context.Context, conn *pgxpool.Conn, run func() error) error {
+	data := conn.Conn().PgConn().CustomData()
+	delete(data, notReplicatedKey)
 	err := run()
 	if isStaleStatement(err) {
 		err = run()
@@ -385,6 +388,9 @@ func (c *committer) withConnRecovery(ctx context.Context, conn *pgxpool.Conn, ru
 		// connections are probably dead too, and publishes sent on them would have
 		// unknown outcomes.
 		c.pool.Reset()
+	}
+	if data[notReplicatedKey] != nil {
+		return errNotReplicated
 	}
 	return err
 }

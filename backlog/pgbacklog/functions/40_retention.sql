@@ -209,7 +209,10 @@ begin
   p_stream_retention := coalesce(p_stream_retention, v_old.stream_retention);
   if num_nonnulls(p_backlog, p_retention_age, p_stream_retention, p_feed_backlog) = 0 then
     delete from policies p where p.channel = p_channel and p.prefix = p_prefix;
-    if not found then return false; end if;
+    if not found then
+      perform _await_replication();
+      return false;
+    end if;
   else
     -- Normalize intervals to seconds, since days and months vary in length.
     insert into policies as p (channel, prefix, backlog, retention_age, stream_retention, feed_backlog)

@@ -26,10 +26,26 @@ begin
   end if;
   if p_lock_timeout_ms is not null then
     v_ignored := set_config('lock_timeout', p_lock_timeout_ms::text, true);
+    -- Only a warning tells the replica that the wait for a synchronous standby was canceled.
+    if current_setting('client_min_messages') = 'error' then
+      v_ignored := set_config('client_min_messages', 'warning', true);
+    end if;
   else
     v_ignored := set_config('fanfare.application', 'on', true);
     set constraints fanfare_late_commit deferred; -- overrides SET CONSTRAINTS ALL IMMEDIATE
   end if;
+end $$;
+
+-- Makes the commit wait until the synchronous standbys have everything that this transaction
+-- has read. A commit becomes visible without being replicated if its wait is canceled or the
+-- server restarts. A retry that finds its work already done must therefore wait too, but
+-- PostgreSQL waits only in transactions that have written WAL.
+--
+-- Locking a row writes WAL, so this function is needed only where no row is locked. setval
+-- always writes WAL and assigns a transaction ID. It never blocks, and leaves no dead row.
+create or replace function _await_replication() returns void language plpgsql volatile as $$
+begin
+  perform setval('replication_barrier', 1);
 end $$;
 
 -- Locks a stream's row, creating the row if it is missing and waiting if it is already locked.

@@ -40,6 +40,7 @@ begin
                   p_max_attempts, p_key, p_release_key)
            u(id, channel, group_name, payload, content_type, headers, delay, max_attempts, key, release_key)
     on conflict (channel, group_name, unique_key) where unique_key is not null and finished is null do nothing;
+    if not found then perform _await_replication(); end if; -- every task is a duplicate
   exception when lock_not_available then
     if v_half = 0 then
       return query select null::bigint, false;
@@ -189,6 +190,8 @@ begin
                                   else 'waiting' end as state) s)
      where t.id = any (v_locked) returning t.id, t.state, t.due)
   select array_agg(u.id), array_agg(u.state), array_agg(u.due) into v_ids, v_states, v_dues from updated u;
+  -- A worker that repeats an update learns from 'not_open' that its first attempt committed.
+  if v_ids is null then perform _await_replication(); end if;
 
   for i in 1 .. cardinality(p_id) loop
     v_index := array_position(v_ids, v_locked[i]);

@@ -313,3 +313,6 @@ create type publish_status as enum (
   'sealed',             -- (the head)
   'locked'              -- another transaction has locked the stream
 );
+
+-- Its value is unused. _await_replication sets it in order to write WAL.
+create sequence replication_barrier;

@@ -1,0 +1,148 @@
+package pgbacklog
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// startWithoutStandby returns the URL of a database whose synchronous standby never connects.
+// Only transactions that raise synchronous_commit, as the store's writes must, wait for it.
+func startWithoutStandby(t *testing.T) string {
+	t.Helper()
+	server := pgtest.Start(t, "synchronous_standby_names=missing", "synchronous_commit=local", "client_min_messages=error")
+	return migrateDefaultSchema(t, server.URL("postgres"))
+}
+
+// interruptCommits runs write, and calls the SQL function interrupt on each backend that waits
+// for the standby. The store retries some writes, so write's context ends at the third commit.
+// The first may be left over from the previous call.
+func interruptCommits(t *testing.T, admin *pgx.Conn, interrupt string, write func(context.Context) error) error {
+	t.Helper()
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	result := runConcurrently(1, func(int) error { return write(ctx) })
+	commits := map[string]bool{}
+	testenv.Eventually(t, "the write to return", func() bool {
+		for _, xid := range pgtest.Query[[]string](t, admin, `select array_agg(backend_xid::text) filter (where `+interrupt+`(pid))
+			from pg_stat_activity where wait_event = 'SyncRep' and backend_xid is not null`) {
+			commits[xid] = true
+		}
+		if len(commits) >= 3 {
+			cancel()
+		}
+		return len(result) > 0
+	})
+	return <-result
+}
+
+func errorOf[T any](_ T, err error) error { return err }
+
+// No write may be acknowledged before the standby has it. That includes a retry, which finds
+// that the first attempt committed on the primary.
+func TestReplication_InterruptedWaitIsUnknown(t *testing.T) {
+	t.Parallel()
+	for _, interrupt := range []string{"pg_cancel_backend", "pg_terminate_backend"} {
+		t.Run(interrupt, func(t *testing.T) {
+			t.Parallel()
+			url := startWithoutStandby(t)
+			admin, s := pgtest.Dial(t, url), startStore(t, url)
+			for _, w := range acknowledgedWrites(t, s, admin) {
+				for _, attempt := range []string{"first attempt", "retry"} {
+					assert.ErrorIs(t, interruptCommits(t, admin, interrupt, w.run), backlog.ErrOutcomeUnknown, "%s: %s", w.name, attempt)
+				}
+			}
+		})
+	}
+}
+
+type namedWrite struct {
+	name string
+	run  func(context.Context) error
+}
+
+func acknowledgedWrites(t *testing.T, s *Store, admin *pgx.Conn) []namedWrite {
+	t.Helper()
+	const token = "00000000-0000-0000-0000-000000000001"
+	group := backlog.GroupName{Channel: "c", Group: "g"}
+	runningTask := func() int64 {
+		return pgtest.Query[int64](t, admin, `insert into fanfare.tasks (channel, group_name, payload, state, attempt, lease_token)
+			values ('c', 'g', '', 'running', 1, $1) returning id`, token)
+	}
+	update := func(u backlog.ClaimUpdate) func(context.Context) error {
+		u.ID, u.Group, u.LeaseToken = runningTask(), group, token
+		return func(ctx context.Context) error {
+			result := make(chan error, 1)
+			s.UpdateClaim(ctx, u, func(_ backlog.ClaimResult, err error) { result <- err })
+			return <-result
+		}
+	}
+	keyed := func(scope string) backlog.Publication { return withIdempotencyKey(publication(scope, "x"), "key") }
+	task, frames := runningTask(), uint64(5)
+	return []namedWrite{
+		{"publish", func(ctx context.Context) error { return errorOf(backlog.Publish(ctx, s, publication("s", "x"))) }},
+		{"publish with a key", func(ctx context.Context) error { return errorOf(backlog.Publish(ctx, s, keyed("k"))) }},
+		{"batch", func(ctx context.Context) error { return publishBatch(ctx, s, "x", "a", "b") }},
+		{"batch with keys", func(ctx context.Context) error {
+			return errorOf(s.PublishBatch(ctx, []backlog.Publication{keyed("a"), keyed("b")}))
+		}},
+		{"seal", func(ctx context.Context) error { return errorOf(s.SealStream(ctx, publication("s", "").Stream)) }},
+		{"close", func(ctx context.Context) error { return closeStream(ctx, s, "s") }},
+		{"revoke", func(ctx context.Context) error { return errorOf(s.Revoke(ctx, "alice")) }},
+		{"set policy", func(ctx context.Context) error {
+			return s.SetPolicy(ctx, backlog.Policy{Channel: "c", Backlog: &frames})
+		}},
+		{"remove policy", func(ctx context.Context) error { return s.SetPolicy(ctx, backlog.Policy{Channel: "c"}, "backlog") }},
+		{"enqueue", func(ctx context.Context) error {
+			return errorOf(s.Enqueue(ctx, backlog.NewTask{Group: group, UniqueKey: "key"}))
+		}},
+		{"complete", update(backlog.ClaimUpdate{Action: backlog.ActionComplete})},
+		{"fail", update(backlog.ClaimUpdate{Action: backlog.ActionFail, Error: "failed"})},
+		{"extend", update(backlog.ClaimUpdate{Action: backlog.ActionExtend, Duration: time.Minute})},
+		{"cancel", func(ctx context.Context) error { return errorOf(s.CancelTask(ctx, task)) }},
+		{"requeue", func(ctx context.Context) error { return errorOf(s.RequeueTask(ctx, task)) }},
+	}
+}
+
+// An application's retry must wait for the standby too.
+func TestReplication_SQLDuplicateWaits(t *testing.T) {
+	t.Parallel()
+	url := startWithoutStandby(t)
+	admin, app := pgtest.Dial(t, url), pgtest.Dial(t, url)
+	pgtest.Exec(t, app, "set synchronous_commit = on")
+	for _, call := range []string{"publish('c', 's', 'x', idempotency_key => 'key')", "enqueue('c', 'g', 'x', unique_key => 'key')"} {
+		for _, want := range []bool{false, true} {
+			var duplicate bool
+			result := runConcurrently(1, func(int) error {
+				return app.QueryRow(t.Context(), "select duplicate from fanfare."+call).Scan(&duplicate)
+			})
+			awaitBlockedCommit(t, admin)
+			pgtest.Exec(t, admin, "select pg_cancel_backend($1)", app.PgConn().PID())
+			require.NoError(t, <-result)
+			require.Equal(t, want, duplicate, call)
+		}
+	}
+}
+
+// A backend that waits for a standby does not notice that its client has gone. The store must
+// cancel the wait when it gives up, or each timeout would use up one of max_connections.
+func TestReplication_TimeoutLeavesNoBackend(t *testing.T) {
+	t.Parallel()
+	url := startWithoutStandby(t)
+	admin := pgtest.Dial(t, url)
+	s := startStore(t, url, func(c *committerConfig) { c.TxTimeout = 300 * time.Millisecond })
+	require.ErrorIs(t, errorOf(backlog.Publish(t.Context(), s, publication("s", "x"))), backlog.ErrOutcomeUnknown)
+	require.ErrorIs(t, closeStream(t.Context(), s, "s"), backlog.ErrOutcomeUnknown)
+	require.ErrorIs(t, errorOf(s.Enqueue(t.Context(), backlog.NewTask{Group: backlog.GroupName{Channel: "c", Group: "g"}})), backlog.ErrOutcomeUnknown)
+	testenv.Eventually(t, "the abandoned commits to end", func() bool {
+		return pgtest.Query[bool](t, admin, `select not exists (select from pg_stat_activity where wait_event = 'SyncRep')`)
+	})
+}
