@@ -106,12 +106,12 @@ func (c Config) connConfig() (*pgconn.Config, error) {
 	return config, nil
 }
 
-// isClientSetting reports whether name is a pgx or pgxpool parameter. The URL may contain
+// isClientSetting reports whether name is a parameter of the client. The URL may contain
 // such parameters if the connection pool also uses it. They must be removed, because
 // pgconn would send them to PostgreSQL, which would reject them.
 func isClientSetting(name string) bool {
 	switch name {
-	case "default_query_exec_mode", "statement_cache_capacity", "description_cache_capacity":
+	case "default_query_exec_mode", "statement_cache_capacity", "description_cache_capacity", "tcp_user_timeout":
 		return true
 	}
 	return strings.HasPrefix(name, "pool_")

@@ -34,7 +34,8 @@ type Config struct {
 	// transaction pooler, because the store keeps no session state. By default, the store
 	// uses named prepared statements only when there is no pooler. To override this, set
 	// default_query_exec_mode in the URL: cache_statement enables named prepared
-	// statements, and any other mode disables them.
+	// statements, and any other mode disables them. As in libpq, tcp_user_timeout closes a
+	// connection whose host has not responded for that many milliseconds (Linux only).
 	URL string
 	// Schema holds the tables and functions; default "fanfare". The name is quoted, so
 	// it is case-sensitive. It may have at most 49 bytes.
@@ -204,6 +205,9 @@ func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 	p.ConnConfig.RuntimeParams["application_name"] = applicationName(purpose, c.Instance)
 	if p.ConnConfig.DefaultQueryExecMode != pgx.QueryExecModeCacheStatement {
 		p.ConnConfig.DefaultQueryExecMode = poolerExecMode
+	}
+	if err := applyUserTimeout(&p.ConnConfig.Config); err != nil {
+		return nil, err
 	}
 	p.ConnConfig.OnNotice = recordCanceledWait
 	pinEncoding(p.ConnConfig)

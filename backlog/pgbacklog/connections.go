@@ -5,7 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"net"
+	"strconv"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -185,6 +187,33 @@ func awaitAdmission(ctx context.Context, tx pgx.Tx, schema string) error {
 			return errors.Join(backlog.ErrUnavailable, ctx.Err())
 		}
 	}
+}
+
+// applyUserTimeout implements libpq's parameter tcp_user_timeout, which pgx would only pass
+// to the server. Unlike a query timeout, it tells a silent host from a slow commit, because a
+// busy server still acknowledges packets.
+func applyUserTimeout(config *pgconn.Config) error {
+	value, ok := config.RuntimeParams["tcp_user_timeout"]
+	if !ok {
+		return nil
+	}
+	delete(config.RuntimeParams, "tcp_user_timeout")
+	millis, err := strconv.ParseInt(value, 10, 32)
+	if err != nil || millis < 0 {
+		return fmt.Errorf("tcp_user_timeout in the database URL is %q, it must be 0 to %d milliseconds", value, math.MaxInt32)
+	}
+	timeout, dial := time.Duration(millis)*time.Millisecond, config.DialFunc
+	config.DialFunc = func(ctx context.Context, network, address string) (net.Conn, error) {
+		conn, err := dial(ctx, network, address)
+		if tcp, ok := conn.(*net.TCPConn); ok && timeout > 0 {
+			setUserTimeout(tcp, timeout)
+			// A connection that is idle or waiting for a result sends nothing that could time out,
+			// so it needs keepalives. Like the timeout, they are set on a best-effort basis.
+			_ = tcp.SetKeepAliveConfig(net.KeepAliveConfig{Enable: true, Idle: timeout / 3, Interval: timeout / 3})
+		}
+		return conn, err
+	}
+	return nil
 }
 
 // dialWithLifetime wraps dial so that canceling the lifetime context interrupts dials and
