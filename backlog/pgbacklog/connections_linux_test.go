@@ -45,7 +45,7 @@ func openOnTwoHosts(t testing.TB, params string) (s *Store, silence func()) {
 		}
 	}()
 	u.Host = first.Addr().String() + "," + target
-	s = startStore(t, u.String()+params)
+	s = openStoreOn(t, Config{URL: u.String() + params, ConnectTimeout: Config{}.withDefaults().ConnectTimeout}).Store
 	mustPublish(t, s, publication("s", "before"))
 	require.NoError(t, errorOf(s.Load(t.Context(), 0, nil)))
 	return s, func() {

@@ -216,7 +216,7 @@ func openStoreOn(t testing.TB, cfg Config, tune ...func(*committerConfig)) *test
 	cfg.Logger = cmp.Or(cfg.Logger, discardLogger)
 	cfg.JanitorInterval = 1000 * time.Hour
 	setDefault(&cfg.PresenceLease, 1000*time.Hour)
-	cfg.ConnectTimeout = testenv.Timeout
+	setDefault(&cfg.ConnectTimeout, testenv.Timeout)
 	store, err := Open(t.Context(), cfg)
 	require.NoError(t, err)
 	for _, f := range tune {
