@@ -1,3 +1,4 @@
+# deploy/release.sh builds the archives with this file, and writes the checksums.
 version: 2
 project_name: fanfare
 dist: bin/dist
@@ -5,8 +6,7 @@ dist: bin/dist
 builds:
   - main: ./cmd/fanfare
     env: [CGO_ENABLED=0]
-    goos: [linux, darwin, windows]
-    goarch: [amd64, arm64]
+    targets: [linux_amd64, linux_arm64, darwin_amd64, darwin_arm64, windows_amd64, windows_arm64]
     flags: [-trimpath]
     ldflags: ["-s -w -X main.version=v{{ .Version }}"]
     mod_timestamp: "{{ .CommitTimestamp }}"
@@ -16,13 +16,18 @@ archives:
     format_overrides:
       - goos: windows
         formats: [zip]
-    files: [LICENSE, README.md, CHANGELOG.md, deploy/systemd/fanfare-hub.service]
+    files:
+      - LICENSE
+      - { src: bin/THIRD_PARTY_LICENSES, strip_parent: true }
+      - README.md
+      - CHANGELOG.md
+      - deploy/systemd/fanfare-hub.service
 
 checksum:
-  name_template: checksums.txt
+  disable: true
+
+changelog:
+  disable: true
 
 release:
-  draft: true
-  github:
-    owner: fanfare-io
-    name: fanfare
+  disable: true

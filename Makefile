@@ -132,9 +132,23 @@ bench-tasks: # Compare the task queue with River; see docs/benchmarks/tasks.md
 bench-go: # Run the Go benchmarks
 	$(WITH_POSTGRES) go test -p 1 -run '^$$' -bench . -benchmem -timeout 60m ./...
 
-.PHONY: lint lint-go lint-docs lint-proto lint-python lint-console lint-actions generate console docs
+.PHONY: release release-check vulncheck proto-baseline
 
-lint: lint-go lint-docs lint-proto lint-python lint-console lint-actions ## Run all linters
+release: $(RELEASE_TOOLS) # Build the artifacts of the current commit into bin/release; limit them with PLATFORMS=linux_amd64
+	$(WITH_RELEASE_TOOLS) deploy/release.sh
+
+release-check: release # Also install each artifact and run the README's examples with it
+	$(WITH_RELEASE_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags deploy,release -count 1 -timeout 30m -run '^TestRelease' ./deploy
+
+vulncheck: $(GOVULNCHECK) # Check the Go code and toolchain against the Go vulnerability database
+	CGO_ENABLED=0 $(GOVULNCHECK) ./...
+
+proto-baseline: $(BUF) # Record the protobuf API of a release, which lint-proto then protects
+	$(BUF) build --exclude-source-info --output proto/baseline.binpb
+
+.PHONY: lint lint-go lint-docs lint-proto lint-python lint-console lint-actions lint-version generate console docs
+
+lint: lint-go lint-docs lint-proto lint-python lint-console lint-actions lint-version ## Run all linters
 
 lint-go: $(GOLANGCI_LINT) # Run golangci-lint, and go vet on the task benchmark
 	$(GOLANGCI_LINT) run
@@ -144,8 +158,9 @@ lint-go: $(GOLANGCI_LINT) # Run golangci-lint, and go vet on the task benchmark
 lint-docs: # Check links, flags and error reasons in the documentation
 	go test -tags lint ./docs
 
-lint-proto: $(GENERATORS) # Lint the protobuf files and check that gen/ is up to date
+lint-proto: $(GENERATORS) # Lint the protobuf files, and check for breaking changes and that gen/ is up to date
 	$(BUF) lint
+	$(BUF) breaking --against proto/baseline.binpb
 	$(BUF) format --diff --exit-code
 	@$(MAKE) --silent generate OUT='$(abspath $(BIN))/_generated'
 	@diff -r -x __pycache__ '$(BIN)/_generated/gen' gen || { echo 'gen/ is out of date: run make generate'; exit 1; }
@@ -158,8 +173,11 @@ lint-console: # Type-check the web console and check that its bundle is up to da
 	@$(CONSOLE)/setup.sh
 	cd $(CONSOLE) && npm run --silent check
 
-lint-actions: $(ACTIONLINT) # Lint the GitHub Actions workflow
+lint-actions: $(ACTIONLINT) # Lint the GitHub Actions workflows
 	$(ACTIONLINT)
+
+lint-version: # Check that the changelog, the clients and the chart have the same version
+	deploy/version.sh
 
 OUT := $(CURDIR)
 

@@ -82,6 +82,11 @@ func stopAndCheckLog(t *testing.T, server *servicetest.Process) {
 	require.NotContains(t, server.Log(), "unknown environment variables")
 }
 
+// randomLoopbackIP returns an address on which a server can use its default ports.
+func randomLoopbackIP() string {
+	return fmt.Sprintf("127.%d.%d.%d", 1+rand.N(254), rand.N(256), rand.N(256))
+}
+
 // container simulates a container by running fanfare as a local process with the
 // Dockerfile's environment variables. A loopback address replaces the container's
 // network, and a temporary directory replaces its file system.
@@ -92,7 +97,7 @@ type container struct {
 }
 
 func newContainer(t *testing.T) *container {
-	ip := fmt.Sprintf("127.%d.%d.%d", 1+rand.N(254), rand.N(256), rand.N(256))
+	ip := randomLoopbackIP()
 	env := strings.Fields(directiveValue(t, readFile(t, "Dockerfile"), "ENV "))
 	return &container{t: t, ip: ip, root: t.TempDir(), env: append(env, "FANFARE_SERVER="+ip+":7420")}
 }
@@ -121,6 +126,7 @@ func TestDockerfile(t *testing.T) {
 	// Recreate the Docker build context from the paths that .dockerignore includes with "!".
 	for _, line := range strings.Split(readFile(t, "../.dockerignore"), "\n") {
 		if name, ok := strings.CutPrefix(line, "!"); ok {
+			require.NoError(t, os.MkdirAll(filepath.Dir(filepath.Join(buildContext, name)), 0o700))
 			require.NoError(t, os.Symlink(filepath.Join(testenv.Root(t), name), filepath.Join(buildContext, name)))
 		}
 	}

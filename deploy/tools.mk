@@ -4,6 +4,7 @@ TOOLS := $(CURDIR)/.tools
 
 GOLANGCI_LINT := $(TOOLS)/golangci-lint-v2.15.0/golangci-lint
 ACTIONLINT := $(TOOLS)/actionlint-v1.7.12/actionlint
+GOVULNCHECK := $(TOOLS)/govulncheck-v1.11.0/govulncheck
 HEALTH_PROBE := $(TOOLS)/grpc-health-probe-v0.4.63/grpc-health-probe
 CADDY := $(TOOLS)/caddy-v2.11.9/caddy
 PROTOC_GEN_GO := $(TOOLS)/protoc-gen-go-v1.36.12/protoc-gen-go
@@ -17,6 +18,9 @@ $(TOOLS)/golangci-lint-%/golangci-lint:
 
 $(TOOLS)/actionlint-%/actionlint:
 	GOBIN='$(@D)' go install github.com/rhysd/actionlint/cmd/actionlint@$*
+
+$(TOOLS)/govulncheck-%/govulncheck:
+	GOBIN='$(@D)' go install golang.org/x/vuln/cmd/govulncheck@$*
 
 $(TOOLS)/grpc-health-probe-%/grpc-health-probe:
 	GOBIN='$(@D)' go install github.com/grpc-ecosystem/grpc-health-probe@$*
@@ -190,6 +194,16 @@ COMPAT_TOOLS += $(FANFARE_TEST_FRAMEWORKS)/installed
 $(FANFARE_TEST_FRAMEWORKS)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(FRAMEWORKS_NPM)
 	deploy/venv.sh '$(@D)' --no-compile $(FRAMEWORKS_PYPI)
+
+BUILDAH := $(or $(shell command -v buildah),$(TOOLS)/buildah-rpath/buildah)
+RELEASE_TOOLS = $(HELM) $(GORELEASER) $(BUILDAH)
+WITH_RELEASE_TOOLS = PATH="$$PATH":'$(subst $() ,:,$(dir $(RELEASE_TOOLS)))'
+
+# buildah starts copies of itself with an empty environment, so the path of its libraries
+# must be in the binary.
+$(TOOLS)/buildah-rpath/buildah:
+	deploy/debian.sh '$(@D)' buildah patchelf
+	'$(@D)/run' patchelf --force-rpath --set-rpath "$$('$(@D)/run' printenv LD_LIBRARY_PATH)" --output '$@' '$(@D)/usr/bin/buildah'
 
 DEPLOY_TOOLS = $(HELM) $(COMPOSE) $(GORELEASER) $(call prebuilt,caddy,caddy) $(call prebuilt,openssl,openssl)
 HELM := $(call prebuilt,kubernetes-helm,helm)

@@ -1,6 +1,7 @@
 image:
-  # The repository and tag are required. Build the image from deploy/Dockerfile.
+  # The repository is required. Build the image from deploy/Dockerfile.
   repository: ""
+  # The default is the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []

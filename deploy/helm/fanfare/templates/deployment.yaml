@@ -48,7 +48,7 @@ spec:
               {{- include "fanfare.selector" . | nindent 14 }}
       containers:
         - name: fanfare
-          image: "{{ required "image.repository is required" .Values.image.repository }}:{{ required "image.tag is required" .Values.image.tag }}"
+          image: "{{ required "image.repository is required" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - serve

@@ -1,0 +1,54 @@
+# Builds and checks the artifacts of a tag, and attaches them to a draft release. A maintainer
+# publishes them; see CONTRIBUTING.md.
+name: Release
+
+on:
+  push:
+    tags: ['v*']
+
+permissions: {}
+
+jobs:
+  build:
+    # This image includes PostgreSQL, Node.js, Python, Helm, buildah and conda.
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-go@v6
+        with:
+          # go.mod names the oldest supported version, which lacks later security fixes.
+          go-version: '1.26'
+          check-latest: true
+          # Other workflows can write to the cache.
+          cache: false
+      - run: deploy/version.sh "$GITHUB_REF_NAME"
+      - run: make vulncheck
+      - run: make release-check
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: bin/release
+          if-no-files-found: error
+
+  # Only this job can write to the repository, and it runs none of the project's code or
+  # dependencies.
+  draft:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: release
+      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." ./*
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
