@@ -26,8 +26,9 @@ const NoHub = "off"
 // Config configures a Conn.
 type Config struct {
 	// Hub is the --grpc address of the hub, the Fanfare server that the processes on a host
-	// share: unix:///PATH, or a loopback host:port. The default is the value of FANFARE_HUB
-	// when New is called, or NoHub if that variable is unset or empty.
+	// share: unix:///PATH or HOST:PORT. The connection is not encrypted, so the host should be
+	// this one. The default is the value of FANFARE_HUB when New is called, or NoHub if that
+	// variable is unset or empty.
 	//
 	// With NoHub, the Conn always uses the local server, which runs inside this process and
 	// starts on the first call. That is not a failover.
