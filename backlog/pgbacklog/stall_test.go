@@ -335,7 +335,10 @@ func TestPublish_CommitHangs(t *testing.T) {
 	server := pgtest.Start(t)
 	url := migrateDefaultSchema(t, server.NewDatabase(t))
 	admin := pgtest.Dial(t, url)
-	s := startStore(t, url, func(c *committerConfig) { c.MaxQueuedFrames = 20 })
+	s := startStore(t, url, func(c *committerConfig) {
+		c.MaxQueuedFrames = 20
+		c.TxTimeout = time.Hour // the commit must outlast retryIfOutcomeUnknown, or the queued frames would start
+	})
 	head := mustPublish(t, s, publication("s", "0")).Position
 	release := blockCommits(t, admin)
 
