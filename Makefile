@@ -116,6 +116,11 @@ test-caddy: $(CADDY) # Build Caddy and test deploy/caddy with it
 test-deploy: $(DEPLOY_TOOLS) # Check the Docker, Compose, Helm, systemd and GoReleaser files (needs systemd-analyze)
 	PATH="$$PATH":'$(subst $() ,:,$(^D))' $(WITH_POSTGRES) $(GO_TEST) -tags deploy -count 1 ./deploy
 
+.PHONY: test-cluster
+test-cluster: $(CLUSTER)/run ## Fail over a Patroni cluster in network namespaces and check the guarantees; set SEED to reproduce a run
+	FANFARE_CHAOS_SEED='$(SEED)' $(WITH_CLUSTER) $(WITH_POSTGRES) go test -tags e2e,cluster -count 1 -v -run '^TestCluster$$' \
+		-timeout 20m -exec '$(CURDIR)/deploy/cluster/unshare.sh' $(TESTFLAGS) ./cmd/fanfare/e2e
+
 chaos: ## Inject faults for TIME (default 10m) and check the delivery guarantees; set SEED to reproduce a run
 	FANFARE_CHAOS_TIME='$(TIME)' FANFARE_CHAOS_SEED='$(SEED)' $(WITH_POSTGRES) \
 		$(GO_TEST) -tags e2e -count 1 -v -run '^TestStreamChaos$$' -timeout 0 ./cmd/fanfare/e2e

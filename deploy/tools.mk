@@ -99,6 +99,13 @@ WITH_PROMETHEUS := $(TOOLS)/prometheus/run
 $(WITH_PROMETHEUS):
 	deploy/debian.sh '$(@D)' prometheus
 
+# Patroni, etcd and HAProxy for test-cluster.
+CLUSTER := $(TOOLS)/cluster
+WITH_CLUSTER := PATH='$(CLUSTER)/usr/sbin:$(CLUSTER)/bin':"$$PATH:/usr/sbin" PYTHONPATH='$(CLUSTER)/usr/lib/python3/dist-packages' $(CLUSTER)/run
+
+$(CLUSTER)/run:
+	deploy/debian.sh '$(@D)' patroni python3-etcd etcd-server haproxy iproute2
+
 # Drivers and poolers for test-compat. Debian 12 (bookworm) has PgBouncer 1.18, which
 # lacks support for prepared statements, and Debian 13 (trixie) has 1.24.
 NODE_POSTGRES := $(TOOLS)/node-postgres-8.23.1/node_modules

@@ -367,9 +367,13 @@ func checkResumePositions(s Subscriber) []string {
 		if e.Kind != EventSubscribed || e.Start != StartAfter {
 			continue
 		}
-		gapFollows := i+1 < len(s.Events) && s.Events[i+1].isDurableGap()
+		rest := s.Events[i+1:]
+		if len(rest) > 0 && rest[0].Kind == EventGap && !rest[0].isDurableGap() {
+			rest = rest[1:] // SSE reports missed ephemeral frames first
+		}
+		gapFollows := len(rest) > 0 && rest[0].isDurableGap()
 		// A connection may break before the Gap.
-		disconnected := i+1 == len(s.Events) || s.Events[i+1].Kind == EventEnd
+		disconnected := len(rest) == 0 || rest[0].Kind == EventEnd
 		switch {
 		// A request for 0-0 resumes at sequence 0 of the current epoch.
 		case e.Resumed && e.Position != e.Requested && (!e.Requested.IsZero() || e.Position.Sequence != 0):

@@ -4,6 +4,8 @@ package e2e
 
 import (
 	"context"
+	"fmt"
+	"iter"
 	"maps"
 
 	"github.com/jackc/pgx/v5"
@@ -65,33 +67,42 @@ func (c *chaosRun) checkFeeds(run servicetest.Run) {
 func (c *chaosRun) readFeed(channel string) (copies map[sourceFrame]servicetest.Content, sealed map[string]bool) {
 	copies, sealed = map[sourceFrame]servicetest.Content{}, map[string]bool{}
 	heads := map[string]uint64{}
-	page := new(fanfarev1.ReadFramesResponse)
-	for {
-		request := &fanfarev1.ReadFramesRequest{Channel: backlog.FeedChannel, Scope: channel, After: page.GetNext()}
-		require.NoError(c.t, c.callWithRetry("read a feed", 0, func(ctx context.Context, client fanfarev1.FanfareServiceClient) (err error) {
-			page, err = client.ReadFrames(ctx, request)
-			return err
-		}))
-		if len(page.GetFrames()) == 0 {
-			return copies, sealed
+	for f := range c.readFrames(backlog.StreamName{Channel: backlog.FeedChannel, Scope: channel}) {
+		scope := f.GetHeaders()[backlog.HeaderScope]
+		position, err := backlog.ParsePosition(f.GetHeaders()[backlog.HeaderPosition])
+		require.NoError(c.t, err)
+		want := heads[scope]
+		switch f.GetEventType() {
+		case backlog.EventSourceSealed:
+			sealed[scope] = true
+		case backlog.EventSourceClosed:
+			heads[scope] = 0
+		default:
+			want++
+			heads[scope] = want
+			maps.DeleteFunc(f.GetHeaders(), func(name, _ string) bool { return name == backlog.HeaderScope || name == backlog.HeaderPosition })
+			copies[sourceFrame{scope, position}] = servicetest.ContentOfReceived(f)
 		}
-		for _, f := range page.GetFrames() {
-			scope := f.GetHeaders()[backlog.HeaderScope]
-			position, err := backlog.ParsePosition(f.GetHeaders()[backlog.HeaderPosition])
-			require.NoError(c.t, err)
-			want := heads[scope]
-			switch f.GetEventType() {
-			case backlog.EventSourceSealed:
-				sealed[scope] = true
-			case backlog.EventSourceClosed:
-				heads[scope] = 0
-			default:
-				want++
-				heads[scope] = want
-				maps.DeleteFunc(f.GetHeaders(), func(name, _ string) bool { return name == backlog.HeaderScope || name == backlog.HeaderPosition })
-				copies[sourceFrame{scope, position}] = servicetest.ContentOfReceived(f)
+		require.Equal(c.t, want, position.Sequence, "feed of %s: scope %q is out of order at %v", channel, scope, f.GetPosition())
+	}
+	return copies, sealed
+}
+
+// readFrames iterates over a stream's backlog.
+func (c *chaosRun) readFrames(s backlog.StreamName) iter.Seq[*fanfarev1.Frame] {
+	return func(yield func(*fanfarev1.Frame) bool) {
+		page := new(fanfarev1.ReadFramesResponse)
+		for more := true; more; more = len(page.GetFrames()) > 0 {
+			request := &fanfarev1.ReadFramesRequest{Channel: s.Channel, Scope: s.Scope, After: page.GetNext()}
+			require.NoError(c.t, c.callWithRetry(fmt.Sprint("read ", s), 0, func(ctx context.Context, client fanfarev1.FanfareServiceClient) (err error) {
+				page, err = client.ReadFrames(ctx, request)
+				return err
+			}))
+			for _, f := range page.GetFrames() {
+				if !yield(f) {
+					return
+				}
 			}
-			require.Equal(c.t, want, position.Sequence, "feed of %s: scope %q is out of order at %v", channel, scope, f.GetPosition())
 		}
 	}
 }

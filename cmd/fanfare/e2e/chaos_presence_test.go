@@ -19,6 +19,8 @@ import (
 func (c *chaosRun) startPresence() *servicetest.PresenceHistory {
 	history := &servicetest.PresenceHistory{Stream: chaosStream("room", 0)}
 	c.startPublisher("observer", 0, func(p *chaosPublisher, ctx context.Context) error {
+		c.noDataLoss.RLock()
+		defer c.noDataLoss.RUnlock()
 		ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 		defer cancel()
 		sleepContext(ctx, 200*time.Millisecond)

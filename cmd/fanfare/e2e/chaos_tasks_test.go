@@ -34,7 +34,9 @@ import (
 // the same transaction, and the other half are completed through the Work RPC.
 // "make chaos-tasks" runs the test at full size.
 func TestTaskChaos(t *testing.T) {
-	c := newTaskChaosRun(t)
+	base := &chaosRun{t: t, ctx: t.Context(), db: servicetest.NewPostgreSQL(t)}
+	base.startReplicas()
+	c := newTaskChaosRun(base, 8, base.replicas[0].clientProxy.Addr(), base.replicas[1].clientProxy.Addr())
 	faults := []func(chaosFault) error{
 		c.killWorker, c.killReplica, c.killListenerBackend, c.suspendWorker,
 		func(f chaosFault) error { return restartPostgres("immediate")(c.chaosRun, f) },
@@ -48,7 +50,9 @@ func TestTaskChaos(t *testing.T) {
 		require.NoError(t, producers.Wait())
 	}
 	c.awaitFinished()
-	c.checkTasks()
+	lost, retried := c.checkTasks()
+	assert.Zero(t, lost, "lost tasks")
+	assert.Positive(t, retried, "no fault interrupted a task")
 }
 
 // taskAuditSQL creates tables that record each task's side effect and completion. The
@@ -81,20 +85,17 @@ type taskChaosRun struct {
 	ackedPayloads [][]byte // payloads of acknowledged tasks
 }
 
-func newTaskChaosRun(t *testing.T) *taskChaosRun {
-	c := &taskChaosRun{
-		chaosRun: &chaosRun{t: t, ctx: t.Context(), db: servicetest.NewPostgreSQL(t)},
-		workers:  map[int]*servicetest.Process{},
-	}
-	c.startReplicas()
-	c.addresses = []string{c.replicas[0].clientProxy.Addr(), c.replicas[1].clientProxy.Addr()}
+// newTaskChaosRun starts workers that connect to the running replicas at addresses.
+func newTaskChaosRun(base *chaosRun, workers int, addresses ...string) *taskChaosRun {
+	t := base.t
+	c := &taskChaosRun{chaosRun: base, addresses: addresses, workers: map[int]*servicetest.Process{}}
 	c.client = fanfarev1.NewTaskServiceClient(clienttest.Connect(t, c.addresses))
 	pgtest.Exec(t, pgtest.Dial(t, c.db.URL), taskAuditSQL)
 	var err error
 	c.pool, err = pgxpool.New(c.ctx, c.db.URL)
 	require.NoError(t, err)
 	t.Cleanup(c.pool.Close)
-	for range 8 {
+	for range workers {
 		c.startWorker()
 	}
 	return c
@@ -196,7 +197,9 @@ func (c *taskChaosRun) suspendWorker(chaosFault) error {
 	return err
 }
 
-func (c *taskChaosRun) checkTasks() {
+// checkTasks checks the stored tasks. It returns the numbers of acknowledged tasks that were
+// not completed and of tasks that needed several attempts.
+func (c *taskChaosRun) checkTasks() (lost, retried int) {
 	t, conn := c.t, pgtest.Dial(c.t, c.db.URL)
 	count := func(query string, args ...any) int {
 		return pgtest.Query[int](t, conn, "select count(*) from ("+query+") found", args...)
@@ -205,18 +208,18 @@ func (c *taskChaosRun) checkTasks() {
 		completedSQL   = "select id from fanfare.tasks where state = 'completed'"
 		wantEffectsSQL = "select id, attempt from fanfare.tasks where state = 'completed' and content_type = $1"
 	)
-	assert.Zero(t, count("select unnest($1::bytea[]) except select payload from fanfare.tasks where state = 'completed'", c.ackedPayloads), "lost tasks")
+	lost = count("select unnest($1::bytea[]) except select payload from fanfare.tasks where state = 'completed'", c.ackedPayloads)
 	assert.Zero(t, count("select from fanfare.tasks group by payload having count(*) > 1"), "tasks stored twice")
 	assert.Zero(t, count("table completions except all "+completedSQL), "extra completions")
 	assert.Zero(t, count(wantEffectsSQL+" except all table effects", completeInSQL), "missing effects")
 	assert.Zero(t, count("table effects except all "+wantEffectsSQL, completeInSQL), "extra effects")
-	retried := count(completedSQL + " and attempt > 1")
-	assert.Positive(t, retried, "no fault interrupted a task")
+	retried = count(completedSQL + " and attempt > 1")
 	t.Logf("%d tasks acknowledged, %d completed, %d retried, %d effects", len(c.ackedPayloads), count(completedSQL), retried, count("table effects"))
 	c.checkReplicaLogs()
 	for pid, p := range c.workers {
 		assert.NotRegexp(t, "DATA RACE|panic:|fatal error:|worker exited", p.Log(), "worker %d", pid)
 	}
+	return lost, retried
 }
 
 // runChaosWorker is the main function of a worker process.

@@ -41,7 +41,9 @@ func TestStreamChaos(t *testing.T) {
 	// to fail the check of the Isolated guarantee (a stalled subscriber or locked stream
 	// must not delay other subscribers or streams).
 	seed, length := chaosSettings(t)
-	c := newChaosRun(t, seed, length)
+	c := newChaosRun(t, seed, length, servicetest.NewPostgreSQL(t))
+	c.startReplicas()
+	c.startWorkload()
 	c.causeRequiredEvents()
 	presence := c.startPresence()
 	for i, round := range planChaos(seed, length) {
@@ -61,17 +63,24 @@ func TestStreamChaos(t *testing.T) {
 func chaosSettings(t *testing.T) (seed uint64, length time.Duration) {
 	t.Helper()
 	seed, length = 1, 25*time.Second
-	var err error
 	if text := os.Getenv("FANFARE_CHAOS_TIME"); text != "" {
+		var err error
 		length, err = time.ParseDuration(text)
 		require.NoError(t, err)
 		seed = rand.Uint64N(1_000_000)
 	}
-	if text := os.Getenv("FANFARE_CHAOS_SEED"); text != "" {
-		seed, err = strconv.ParseUint(text, 10, 64)
-		require.NoError(t, err)
+	return chaosSeed(t, seed), length
+}
+
+// chaosSeed returns FANFARE_CHAOS_SEED, or fallback if that is not set.
+func chaosSeed(t *testing.T, fallback uint64) uint64 {
+	text := os.Getenv("FANFARE_CHAOS_SEED")
+	if text == "" {
+		return fallback
 	}
-	return seed, length
+	seed, err := strconv.ParseUint(text, 10, 64)
+	require.NoError(t, err)
+	return seed
 }
 
 // chaosRun is the state of one chaos test run. Its followers are test subscribers that
@@ -83,7 +92,12 @@ type chaosRun struct {
 	length   time.Duration
 	db       servicetest.Database
 	recorder *servicetest.Recorder
-	replicas [2]*chaosReplica
+	replicas []*chaosReplica
+	// maxPause is the longest pause between a publisher's calls.
+	maxPause time.Duration
+	// noDataLoss is write-locked by faults that can lose commits, and read-locked by the
+	// parts of the workload whose checks cannot allow for that.
+	noDataLoss sync.RWMutex
 	// resourceLocks serializes faults that use the same resource. The map is guarded by mu.
 	resourceLocks map[string]*sync.Mutex
 
@@ -119,31 +133,36 @@ func raceEnabled() bool {
 	return ok && slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"})
 }
 
-func newChaosRun(t *testing.T, seed uint64, length time.Duration) *chaosRun {
+func newChaosRun(t *testing.T, seed uint64, length time.Duration, db servicetest.Database) *chaosRun {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 2*length+5*time.Minute)
 	t.Cleanup(cancel)
 	c := &chaosRun{
 		t: t, ctx: ctx, seed: seed, length: length,
-		db:            servicetest.NewPostgreSQL(t),
+		db:            db,
+		maxPause:      50 * time.Millisecond,
 		recorder:      servicetest.NewRecorder(),
 		resourceLocks: map[string]*sync.Mutex{},
 		faults:        map[string]int{},
 	}
 	c.trafficCtx, c.stopTraffic = context.WithCancel(ctx)
 	c.followCtx, c.stopFollowing = context.WithCancel(ctx)
-	c.startReplicas()
-	t.Cleanup(c.stop)
-	c.enableFeeds()
-	c.startTraffic()
-	c.traffic.Go(c.sampleMemory)
 	return c
 }
 
+// startWorkload requires running replicas.
+func (c *chaosRun) startWorkload() {
+	c.t.Cleanup(c.stop)
+	c.enableFeeds()
+	c.startTraffic()
+	c.traffic.Go(c.sampleMemory)
+}
+
 func (c *chaosRun) startReplicas() {
-	for i, name := range []string{"a", "b"} {
-		c.replicas[i] = newChaosReplica(c.t, name, c.db)
-		require.NoError(c.t, c.replicas[i].start(c.ctx, c.t))
+	for _, name := range []string{"a", "b"} {
+		r := newChaosReplica(c.t, name, c.db)
+		c.replicas = append(c.replicas, r)
+		require.NoError(c.t, r.start(c.ctx, c.t))
 	}
 }
 
@@ -227,11 +246,23 @@ func (c *chaosRun) resourceLock(name string) *sync.Mutex {
 	return c.resourceLocks[name]
 }
 
-// awaitRecovery publishes a marker to each stream and waits until the marker has reached
-// every subscriber that stays connected and reads promptly. It then records the number of
-// LISTEN connections per replica. An earlier count could include a dead connection that
-// PostgreSQL still holds because of a network fault.
+// awaitRecovery calls awaitMarkers and then records the number of LISTEN connections per
+// replica. An earlier count could include a dead connection that PostgreSQL still holds
+// because of a network fault.
 func (c *chaosRun) awaitRecovery(marker string) error {
+	if err := c.awaitMarkers(marker); err != nil {
+		return err
+	}
+	connections, err := c.db.ListenerConnections(c.ctx)
+	for replica, n := range connections {
+		c.recorder.RecordListenerConnections(replica, n)
+	}
+	return err
+}
+
+// awaitMarkers publishes a marker to each stream and waits until the marker has reached
+// every subscriber that stays connected and reads promptly.
+func (c *chaosRun) awaitMarkers(marker string) error {
 	ctx, cancel := context.WithTimeout(c.ctx, testenv.Timeout)
 	defer cancel()
 	for _, s := range chaosStreams() {
@@ -247,11 +278,7 @@ func (c *chaosRun) awaitRecovery(marker string) error {
 			}
 		}
 	}
-	connections, err := c.db.ListenerConnections(ctx)
-	for replica, n := range connections {
-		c.recorder.RecordListenerConnections(replica, n)
-	}
-	return err
+	return nil
 }
 
 // finish stops the publishers and waits until every follower has the last frame of its
@@ -393,8 +420,8 @@ const deadAddress = "127.0.0.1:1"
 // connsPerReplica is the number of client connections to each replica.
 const connsPerReplica = 3
 
-// chaosReplica represents one replica, whose process may be restarted many times. All of
-// its connections pass through fault-injecting proxies.
+// chaosReplica represents one replica, whose process may be restarted many times. Except in
+// TestCluster, all of its connections pass through fault-injecting proxies.
 type chaosReplica struct {
 	name string
 	// The proxies carry the replica's pooled database connections, its LISTEN connection
@@ -418,12 +445,7 @@ func newChaosReplica(t *testing.T, name string, db servicetest.Database) *chaosR
 		listenProxy: pgtest.Proxy(t, db.URL),
 		clientProxy: pgtest.Proxy(t, deadAddress),
 	}
-	for i := range r.stubs {
-		r.stubs[i] = dialWithFastReconnect(t, r.clientProxy.Addr())
-		if i%2 == 1 {
-			r.stubs[i] = servicetest.NewSessionClient(r.stubs[i])
-		}
-	}
+	r.dial(t, r.clientProxy.Addr())
 	t.Cleanup(func() {
 		if p := r.process(); p != nil {
 			p.Kill()
@@ -435,6 +457,15 @@ func newChaosReplica(t *testing.T, name string, db servicetest.Database) *chaosR
 		}
 	})
 	return r
+}
+
+func (r *chaosReplica) dial(t *testing.T, address string) {
+	for i := range r.stubs {
+		r.stubs[i] = dialWithFastReconnect(t, address)
+		if i%2 == 1 {
+			r.stubs[i] = servicetest.NewSessionClient(r.stubs[i])
+		}
+	}
 }
 
 // start launches a process and routes clients to it once it is ready. A process must not

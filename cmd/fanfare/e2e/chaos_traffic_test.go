@@ -99,7 +99,9 @@ func (c *chaosRun) startTraffic() {
 
 func (c *chaosRun) startFollower(kind string, s backlog.StreamName, cfg servicetest.FollowerConfig) *chaosFollower {
 	connIndex := len(c.followers) % connsPerReplica
-	cfg.Client = func() fanfarev1.FanfareServiceClient { return c.replicas[rand.N(2)].stubs[connIndex] }
+	if cfg.Client == nil {
+		cfg.Client = func() fanfarev1.FanfareServiceClient { return c.randomReplica().stubs[connIndex] }
+	}
 	if s.Channel == "closing" {
 		cfg.ResubscribeAfterClose = 200 * time.Millisecond
 	}
@@ -112,6 +114,8 @@ func (c *chaosRun) startFollower(kind string, s backlog.StreamName, cfg servicet
 	c.followerGroup.Go(func() error { return f.Run(c.followCtx) })
 	return f
 }
+
+func (c *chaosRun) randomReplica() *chaosReplica { return c.replicas[rand.N(len(c.replicas))] }
 
 // followerToStall picks one of the steady followers, using the fault's random number.
 func (c *chaosRun) followerToStall(fault chaosFault) *chaosFollower {
@@ -144,7 +148,7 @@ func (c *chaosRun) newPublisher(name string, i int) *chaosPublisher {
 		rng:      rand.New(rand.NewPCG(c.seed, rand.Uint64())),
 		Publisher: servicetest.Publisher{
 			Name: fmt.Sprint(name, " ", i), Recorder: c.recorder, Timeout: 20 * time.Second,
-			Client: func() fanfarev1.FanfareServiceClient { return c.replicas[rand.N(2)].stubs[i%connsPerReplica] },
+			Client: func() fanfarev1.FanfareServiceClient { return c.randomReplica().stubs[i%connsPerReplica] },
 		},
 	}
 }
@@ -159,7 +163,7 @@ func (c *chaosRun) startPublisher(name string, i int, step func(p *chaosPublishe
 			if err := step(p, c.trafficCtx); err != nil && c.trafficCtx.Err() == nil {
 				return fmt.Errorf("%s: %w", p.Name, err)
 			}
-			sleepContext(c.trafficCtx, p.randomDelay(50*time.Millisecond))
+			sleepContext(c.trafficCtx, p.randomDelay(c.maxPause))
 		}
 		return nil
 	})
@@ -345,6 +349,8 @@ func (p *chaosPublisher) withFollower(ctx context.Context, s backlog.StreamName,
 // publishNewStream checks that a subscriber to a stream that does not exist yet receives
 // its first frames.
 func (p *chaosPublisher) publishNewStream(ctx context.Context) error {
+	p.chaosRun.noDataLoss.RLock()
+	defer p.chaosRun.noDataLoss.RUnlock()
 	s := chaosStream("new", p.sent)
 	err := p.withFollower(ctx, s, nil, func(f *servicetest.Follower) error {
 		err := f.AwaitSubscribed(ctx)
@@ -369,6 +375,8 @@ func (p *chaosPublisher) publishNewStream(ctx context.Context) error {
 // ends, so that a follower that misses the seal fails with a timeout instead of being
 // canceled.
 func (p *chaosPublisher) publishFiniteStream(trafficCtx context.Context) error {
+	p.chaosRun.noDataLoss.RLock()
+	defer p.chaosRun.noDataLoss.RUnlock()
 	ctx, cancel := context.WithTimeout(p.chaosRun.ctx, chaosTimeout)
 	defer cancel()
 	s := chaosStream("finite", p.sent)
