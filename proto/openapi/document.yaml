@@ -54,6 +54,7 @@ paths:
         - $ref: '#/components/parameters/from'
         - $ref: '#/components/parameters/format'
         - $ref: '#/components/parameters/heartbeat'
+        - $ref: '#/components/parameters/perStream'
         - $ref: '#/components/parameters/join'
         - $ref: '#/components/parameters/member'
         - $ref: '#/components/parameters/lastEventID'
@@ -105,7 +106,8 @@ paths:
       description: |
         Like /v1/events/{channel}/{scope}, but supports names with slashes, empty scopes,
         and up to 50 streams per connection. With several streams, each event ID lists all
-        their positions in URL order.
+        their positions in URL order. The parameters `after.N`, `last.N` and `from.N` set the
+        start of the N-th stream, counted from 0.
       parameters:
         - name: channel
           in: query
@@ -128,6 +130,7 @@ paths:
         - $ref: '#/components/parameters/from'
         - $ref: '#/components/parameters/format'
         - $ref: '#/components/parameters/heartbeat'
+        - $ref: '#/components/parameters/perStream'
         - $ref: '#/components/parameters/join'
         - $ref: '#/components/parameters/member'
         - $ref: '#/components/parameters/lastEventID'
@@ -193,7 +196,7 @@ paths:
                 properties:
                   url:
                     type: string
-                    description: The path and query, including the signature. Clients may append the parameters `after`, `last`, `from`, `format` and `heartbeat`.
+                    description: The path and query, including the signature. Clients may append the parameters `after`, `last`, `from`, `format`, `heartbeat` and `per_stream`.
                   expires:
                     type: string
                     format: date-time
@@ -265,6 +268,11 @@ components:
         heartbeat and M is the value of the SSE retry field. Treat the connection as dead
         after two or three missed heartbeats.
       schema: {type: string, enum: [comment, event], default: comment}
+    perStream:
+      name: per_stream
+      in: query
+      description: Makes the streams independent. The format is JSON, each stream's events have its `index` in the URL, and a forbidden or invalid stream gets `fanfare.error` while the others continue.
+      schema: {type: boolean, default: false}
     join:
       name: join
       in: query
