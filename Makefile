@@ -62,9 +62,15 @@ test: ## Run the unit and PostgreSQL integration tests; pass go test flags in TE
 test-e2e: $(E2E_TOOLS) test-clients ## Run the browser, proxy, client and short chaos tests
 	$(WITH_POSTGRES) $(GO_TEST) -tags e2e $(E2E_PACKAGES)
 
+# The suites mostly wait, so two run at a time.
 test-clients: build # Run the Python, TypeScript and fanfare.js tests
-	FANFARE_BIN='$(abspath $(BIN))/fanfare' clientlib/python/test.sh
-	FANFARE_BIN='$(abspath $(BIN))/fanfare' clientlib/typescript/test.sh
+	FANFARE_BIN='$(abspath $(BIN))/fanfare' $(MAKE) --jobs 2 test-typescript test-python test-browser-client
+
+.PHONY: test-python test-typescript test-browser-client
+test-python test-typescript:
+	clientlib/$(@:test-%=%)/test.sh
+
+test-browser-client:
 	cd clientlib/browser && node --test --test-reporter="$${FANFARE_TEST_REPORTER:-dot}" test/*.test.js
 
 .PHONY: test-java
