@@ -382,28 +382,17 @@ func TestJWKS_WaitHonorsContext(t *testing.T) {
 	server := startIssuer(t)
 	server.serve(jwkSet(jwk(p256Signer(), "ec")))
 	v := newVerifier(t, Config{JWKSURL: server.url})
-	requested, release := make(chan struct{}), make(chan struct{})
-	server.setHandler(func(http.ResponseWriter, *http.Request) {
-		close(requested)
-		<-release
-	})
-	var wg sync.WaitGroup
-	wg.Go(func() {
-		ctx, cancel := context.WithCancel(t.Context())
-		go func() {
-			<-requested
-			cancel()
-		}()
-		_, err := v.Verify(ctx, p256Signer().sign(t, header("kid", "1")))
-		assert.ErrorIs(t, err, context.Canceled, "call that triggered the fetch")
-	})
-	<-requested
 	ctx, cancel := context.WithCancel(t.Context())
-	cancel()
-	_, err := v.Verify(ctx, p256Signer().sign(t, header("kid", "2")))
+	defer cancel()
+	// The fetch stays in flight until the test ends.
+	server.setHandler(func(http.ResponseWriter, *http.Request) {
+		cancel()
+		<-t.Context().Done()
+	})
+	_, err := v.Verify(ctx, p256Signer().sign(t, header("kid", "1")))
+	assert.ErrorIs(t, err, context.Canceled, "call that triggered the fetch")
+	_, err = v.Verify(ctx, p256Signer().sign(t, header("kid", "2")))
 	assert.ErrorIs(t, err, context.Canceled, "call that joined the fetch")
-	close(release)
-	wg.Wait()
 }
 
 func TestJWKS_RefreshSchedule(t *testing.T) {
