@@ -39,8 +39,11 @@ export interface ClientOptions {
    * client for good. `streams` is the field of that name in `POST /v1/signed-url`, and may
    * name a stream twice. The callback runs for each connection and each presence snapshot,
    * and is retried like `token`. Signed URLs do not authorize publishing.
+   *
+   * Return `false` if any stream is forbidden. The client then calls once per stream, and ends
+   * the subscriptions to the forbidden ones with `PERMISSION_DENIED`.
    */
-  signUrl?: (request: { streams: (Stream & { join?: string })[]; refresh: boolean }) => string | URL | null | Promise<string | URL | null>;
+  signUrl?: (request: { streams: (Stream & { join?: string })[]; refresh: boolean }) => string | URL | false | null | Promise<string | URL | false | null>;
   /** The cookie policy, as for `fetch`. Default: `same-origin`. */
   credentials?: 'same-origin' | 'include' | 'omit';
   /**

@@ -55,6 +55,9 @@ const [overlapMs, maxDrainMs] = [250, 5_000];
 // The minimum time between renewals, in case they keep yielding the same expiry.
 const minRenewalMs = 500;
 
+// After a new token was denied a publish, that stream causes no token request for this long.
+const denialMs = 5_000;
+
 // A live view reports the changes of this period together, because each report copies all items.
 const batchMs = 16;
 
@@ -273,7 +276,7 @@ export class Client {
         this.#dropNext();
         return;
       }
-      const url = await this.#credentials.eventsURL(credential, entries, member);
+      const url = await this.#eventsURL(credential, entries, member);
       await connection.read(credential, entries, withStarts(url, entries), this.#credentials.requestInit(credential, resumeHeaders(entries)));
     } catch (error) {
       if (!connection.signal.aborted) {
@@ -281,6 +284,21 @@ export class Client {
       }
     } finally {
       this.#queueReconcile();
+    }
+  }
+
+  // One signature covers all streams. If it is refused, each stream is tried alone, so that
+  // the next connection can do without the forbidden ones.
+  async #eventsURL(credential, entries, member) {
+    try {
+      return await this.#credentials.eventsURL(credential, entries, member);
+    } catch (error) {
+      if (error.status !== 403) {
+        throw error;
+      }
+      const endIfDenied = (entry) => (cause) => cause.status === 403 && entry.subscribers.forEach((subscriber) => subscriber.end(cause));
+      await Promise.all(entries.map((entry) => this.#credentials.eventsURL(credential, [entry]).catch(endIfDenied(entry))));
+      throw new FanfareError(error.message); // not final
     }
   }
 
@@ -564,6 +582,9 @@ class Connection {
     const entry = this.entries[body.index];
     if (!entry) {
       throw new FanfareError(`received an event for unknown stream index ${body.index}; the server may not support per_stream`);
+    }
+    if (body.stream && (body.stream.channel !== entry.stream.channel || body.stream.scope !== entry.stream.scope)) {
+      throw new FanfareError(`received an event for the wrong stream at index ${body.index}; signUrl must sign all streams, in order`);
     }
     entry.answered = true;
     entry.caughtUp ||= type === 'fanfare.caught_up';
@@ -892,6 +913,8 @@ class Credentials {
   // The earliest time at which to ask for a new credential.
   #notBefore = 0;
   #backoff;
+  // Maps a stream to the time when a new token was denied a publish to it.
+  #denials = new Map();
 
   constructor(env, options, signal, stop) {
     this.#env = env;
@@ -935,6 +958,20 @@ class Credentials {
     return older;
   }
 
+  /** Like discardIfOlder, for a publish. A page may publish to a forbidden stream on every keystroke. */
+  discardForPublish(credential, requests, { channel, scope }) {
+    const [key, now] = [JSON.stringify([channel, scope]), this.#env.now()];
+    this.#denials.forEach((time, denied) => now - time >= denialMs && this.#denials.delete(denied));
+    if (this.#denials.has(key)) {
+      return false;
+    }
+    const older = this.discardIfOlder(credential, requests);
+    if (!older) {
+      this.#denials.set(key, now);
+    }
+    return older;
+  }
+
   requestInit({ token }, headers = {}) {
     return { credentials: this.#options.credentials ?? 'same-origin', headers: token ? { ...headers, Authorization: `Bearer ${token}` } : headers };
   }
@@ -974,8 +1011,12 @@ class Credentials {
   }
 
   async #sign(credential, streams) {
-    const address = String(await this.#call('signUrl', { streams, refresh: credential.refresh }));
+    const result = await this.#call('signUrl', { streams, refresh: credential.refresh });
+    if (result === false) {
+      throw new FanfareError('permission denied: the signUrl callback returned false', { status: 403, code: 'PERMISSION_DENIED', reason: 'PERMISSION_DENIED' });
+    }
     credential.refresh = false;
+    const address = String(result);
     // A server behind a proxy may not know its path prefix, so the prefix is added here.
     return address.startsWith('/v1/events') ? this.url(address) : new URL(address, address.startsWith('/') ? this.url('/') : this.#env.base).href;
   }
@@ -1369,7 +1410,7 @@ async function publish(env, credentials, frame, { signal, timeout = 30_000 }, cl
       }
       const canRefresh =
         (failure.status === 401 && credentials.hasToken && (!rejected || failure.retryIn !== undefined)) ||
-        (failure.status === 403 && credentials.discardIfOlder(credential, priorCredentials));
+        (failure.status === 403 && credentials.discardForPublish(credential, priorCredentials, body.frame));
       if (sent) {
         rejected = failure.status === 401 && failure.retryIn === undefined;
       }

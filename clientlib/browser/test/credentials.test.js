@@ -175,3 +175,42 @@ test('retries a denied publish or member list once with a new token', async () =
     assert.deepEqual(env.requests.slice(1).map(({ headers }) => headers.Authorization), ['Bearer t1', 'Bearer t2']);
   }
 });
+
+test('limits the token requests that denied publishes cause, per stream', async () => {
+  const { env, client, calls } = setupTokens();
+  env.onrequest = (request) => request.respond(403, JSON.stringify({ code: 'permission_denied', reason: 'PERMISSION_DENIED' }));
+  const publishEvery100ms = async (channel, count) => {
+    for (let i = 0; i < count; i++) {
+      await assert.rejects(client.publish({ channel }), { reason: 'PERMISSION_DENIED' });
+      await env.advance(100);
+    }
+    return calls.length;
+  };
+  assert.deepEqual([await publishEvery100ms('a', 40), await publishEvery100ms('b', 10), await publishEvery100ms('a', 40)], [1, 2, 3]);
+});
+
+const signAll = (streams) => `/v1/events?${streams.map(({ channel }) => `stream=${channel}/`).join('&')}`;
+
+test('a stream that signUrl refuses does not affect the others', async () => {
+  let calls = 0;
+  const signUrl = ({ streams }) => ++calls && streams.every(({ channel }) => !channel.endsWith('secret')) && signAll(streams);
+  const { env, client, errors, open } = setup({ signUrl, maxSilence: Infinity });
+  const alone = await open('secret');
+  const [a, forbidden, b] = await Promise.all([open('a'), open('secret'), open('b')]);
+  const room = client.presence({ channel: 'secret' });
+  await env.advance(1000);
+  assert.deepEqual([a.status.state, b.status.state, errors], ['open', 'open', []]);
+  assert.deepEqual([alone.status, forbidden.status, room.state].map(({ error }) => error.reason), Array(3).fill('PERMISSION_DENIED'));
+  const settled = calls;
+  await env.advance(60_000);
+  assert.equal(calls, settled);
+});
+
+test('does not deliver the frames of a stream that was signed in the place of another', async () => {
+  const { env, server, open } = setup({ signUrl: ({ streams }) => signAll(streams.reverse()) });
+  server.publish('b', 'for b');
+  const [a] = await Promise.all([open('a'), open('b')]);
+  await env.advance(1);
+  assert.match(a.status.error.message, /wrong stream/);
+  assert.equal(a.position, undefined);
+});

@@ -108,7 +108,8 @@ class FakeConnection {
       if (reason) {
         this.queue('fanfare.error', { code: 'unknown', reason, message: reason }, entry);
       } else {
-        this.queue('fanfare.subscribed', { position: after ?? server.position(channel, sequence), resumed: Boolean(after) && sequence >= trimmed, trimmed: trimmed > 0 }, entry);
+        const [stream, position] = [{ channel, scope: decodeURIComponent(this.query.getAll('stream')[index].split('/')[1]) }, after ?? server.position(channel, sequence)];
+        this.queue('fanfare.subscribed', { stream, position, resumed: Boolean(after) && sequence >= trimmed, trimmed: trimmed > 0 }, entry);
       }
       return entry;
     });
