@@ -37,7 +37,7 @@ func main() {
 	var cfg config
 	flag.StringVar(&cfg.database, "database", "", "PostgreSQL URL (env FANFARE_STORE)")
 	flag.StringVar(&cfg.binary, "fanfare", "bin/fanfare", "path to the fanfare binary")
-	flag.IntVar(&cfg.port, "port", 7490, "port of the dashboard on 127.0.0.1")
+	flag.IntVar(&cfg.port, "port", 7494, "port of the dashboard on 127.0.0.1")
 	flag.DurationVar(&cfg.interval, "interval", 700*time.Millisecond, "time between simulated changes; 0 creates only the initial orders")
 	flag.Parse()
 	if cfg.database = cmp.Or(cfg.database, os.Getenv("FANFARE_STORE")); cfg.database == "" {
