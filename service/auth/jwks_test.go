@@ -168,13 +168,17 @@ func TestJWKS_FetchOutlivesCaller(t *testing.T) {
 	v := newVerifier(t, Config{JWKSURL: server.url})
 	ctx, cancel := context.WithCancel(t.Context())
 	nextSigner := ecSigner(jwt.SigningMethodES256, elliptic.P256())
+	returned := make(chan struct{})
 	server.setHandler(func(w http.ResponseWriter, _ *http.Request) {
 		cancel()
+		<-returned
 		_, _ = w.Write(jwkSet(jwk(nextSigner, "next")))
 	})
 	_, err := v.Verify(ctx, nextSigner.sign(t, header("kid", "next")))
+	close(returned)
 	assert.ErrorIs(t, err, context.Canceled)
 	assert.NoError(t, tryVerify(t, v, nextSigner.sign(t, header("kid", "next"))))
+	assert.EqualValues(t, 2, server.fetchCount.Load(), "the initial fetch and one more")
 }
 
 // An empty key set yields ErrInvalid, not the retryable ErrNoKeys.
