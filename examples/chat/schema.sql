@@ -41,6 +41,8 @@ do $$ begin
   if not exists (select from pg_roles where rolname = 'chat_app') then
     create role chat_app nologin;
   end if;
+exception when duplicate_object or unique_violation then
+  null; -- roles are shared by all databases, but the advisory lock is not
 end $$;
 grant chat_app to current_user;
 
