@@ -10,6 +10,7 @@ import (
 	"math/big"
 	mathrand "math/rand/v2"
 	"net"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -185,8 +186,9 @@ func TestClient_TokenExpiry(t *testing.T) {
 	expiryErr := make(chan error, 1)
 	go func() { expiryErr <- noRenewalSub.drain() }()
 	// Publish three more frames after noRenewalSub has failed. len(expiryErr) is 0 before
-	// that failure and 1 afterward.
-	for n, framesAfterExpiry := 1, 0; framesAfterExpiry < 3; n, framesAfterExpiry = n+1, framesAfterExpiry+len(expiryErr) {
+	// that failure and 1 afterward. Each RPC has its own expiry timer, so also wait for
+	// standaloneSub's.
+	for n, framesAfterExpiry := 1, 0; framesAfterExpiry < 3 || !slices.Contains(standaloneSub.seen, "interrupted"); n, framesAfterExpiry = n+1, framesAfterExpiry+len(expiryErr) {
 		require.Less(t, n, 1000, "the token did not expire")
 		payload := strconv.Itoa(n)
 		requirePublished(t, enqueue(t, p, "s", payload)...)

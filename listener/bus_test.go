@@ -96,8 +96,8 @@ func TestBus_RejectsForgeries(t *testing.T) {
 	// frame, so the bus must report a possible loss.
 	testenv.Eventually(t, "OnMissed", func() bool { return len(b.sink.missedTimes()) >= 1 })
 	s := b.bus.Stats()
-	elapsedIntervals := int(time.Since(startTime)/resyncInterval) + 1
 	resyncs, missed := len(b.sink.resyncTimes()), len(b.sink.missedTimes())
+	elapsedIntervals := int(time.Since(startTime)/resyncInterval) + 1
 	require.LessOrEqual(t, resyncs, elapsedIntervals)
 	require.LessOrEqual(t, missed, elapsedIntervals)
 	require.GreaterOrEqual(t, s.Unreadable, uint64(100))
@@ -155,6 +155,8 @@ func TestBus_BlockedSink(t *testing.T) {
 	gate := make(chan struct{})
 	b := newBusFixture(t, &recordingSink{gate: gate})
 	b.pub.publish(1)
+	// An overflow would discard the frame if it were still in the inbox.
+	testenv.Eventually(t, "the bus to read the frame", func() bool { return b.bus.Stats().Envelopes == 1 })
 	otherConsumer := attachRecorder(t, b.listener, "other")
 	ensureListening(t, b.listener, "other")
 	largePayload := strings.Repeat("x", 7000)

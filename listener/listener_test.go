@@ -22,7 +22,7 @@ func TestListener_DeliversToAllConsumers(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	db := pgtest.Dial(t, url)
-	l, logs := startListener(t, Config{URL: url, Instance: "röplica-1", OriginSQL: "select 77"})
+	l, logs := startListener(t, Config{URL: url, Instance: "röplica-1", OriginSQL: "select 77"}, "a")
 	first := ensureListening(t, l, "a")
 	require.EqualValues(t, 1, first.ID)
 	require.EqualValues(t, 77, first.Origin)

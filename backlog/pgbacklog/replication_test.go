@@ -138,7 +138,9 @@ func TestReplication_TimeoutLeavesNoBackend(t *testing.T) {
 	t.Parallel()
 	url := startWithoutStandby(t)
 	admin := pgtest.Dial(t, url)
-	s := startStore(t, url, func(c *committerConfig) { c.TxTimeout = 300 * time.Millisecond })
+	// PostgreSQL ignores a cancel request that arrives before it has read the statement, so the
+	// timeout must leave a busy server time to reach the commit.
+	s := startStore(t, url, func(c *committerConfig) { c.TxTimeout = time.Second })
 	require.ErrorIs(t, errorOf(backlog.Publish(t.Context(), s, publication("s", "x"))), backlog.ErrOutcomeUnknown)
 	require.ErrorIs(t, closeStream(t.Context(), s, "s"), backlog.ErrOutcomeUnknown)
 	require.ErrorIs(t, errorOf(s.Enqueue(t.Context(), backlog.NewTask{Group: backlog.GroupName{Channel: "c", Group: "g"}})), backlog.ErrOutcomeUnknown)

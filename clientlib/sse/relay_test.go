@@ -10,6 +10,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // subscriptions returns the number of open Subscribe RPCs once the synctest bubble is idle.
@@ -115,7 +116,8 @@ func TestRelay_SecondFormatRespectsLimits(t *testing.T) {
 		plainClient := f.openCaughtUp(streamPath + "?from=live")
 		require.Greater(t, f.Stats().RelayBytes, int64(limit*9/10))
 		jsonClient := f.openCaughtUp(streamPath + "?format=json&from=live")
-		require.LessOrEqual(t, f.Stats().RelayBytes, int64(limit))
+		// A request does not wait for an eviction that another goroutine has begun.
+		testenv.Eventually(t, "the cache to fit its limit", func() bool { return f.Stats().RelayBytes <= limit })
 		u.publish(1)
 		plainClient.await("1-51")
 		jsonClient.await("1-51")

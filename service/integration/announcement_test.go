@@ -103,7 +103,8 @@ func TestAnnouncement_ForgeriesAreIgnored(t *testing.T) {
 	}
 	fx.publishAndExpectMarker(testStream, sub)
 	require.Len(t, sub.notices, 1, "CaughtUp must be the only notice")
-	require.Positive(t, fx.replicaB.ListenerBus.Stats().Forged)
+	// A resync can deliver the marker before the bus has read the remaining notifications.
+	testenv.Eventually(t, "a rejected forgery", func() bool { return fx.replicaB.ListenerBus.Stats().Forged > 0 })
 }
 
 func usePollMode(c *servicetest.Config) { c.PollInterval = 50 * time.Millisecond }

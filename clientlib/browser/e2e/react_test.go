@@ -253,11 +253,13 @@ func testContinuity(t *testing.T, s *site) {
 	// noticed yet. A leak would reach the browser's limit of six.
 	require.LessOrEqual(t, peak, 4, "open connections")
 	for n := 1; n <= 5; n++ {
-		testenv.Eventually(t, fmt.Sprintf("short token %d has expired", n), func() (expired bool) {
-			s.locked(func() { expired = len(s.expiries) > n && time.Now().After(s.expiries[n]) })
-			return expired
-		})
+		testenv.Eventually(t, fmt.Sprintf("short token %d has been issued", n), func() bool { return s.tokenRequests() > n })
 	}
+	// A disconnected client does not renew its token, so a short one could expire during the
+	// restart below and cause a 401.
+	var lastExpiry time.Time
+	s.locked(func() { s.lifetime, lastExpiry = time.Hour, s.expiries[len(s.expiries)-1] })
+	testenv.Eventually(t, "the last short token has expired", func() bool { return time.Now().After(lastExpiry) })
 	// Ephemeral frames may repeat while two connections overlap, and are lost in a restart.
 	last := awaitNext() - 1
 	ephemeral := slices.Compact(slices.Sorted(slices.Values(received(true))))

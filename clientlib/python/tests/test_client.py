@@ -301,8 +301,8 @@ class ClientTest(unittest.TestCase):
         with ThreadPoolExecutor(1) as pool:
             future = pool.submit(client.publish, "c", self.scope, b"third", idempotency_key="")
             eventually("the frame is stored", lambda: self.head() == 3)
+            proxy.cut()  # first, because the response may not have reached the proxy yet
             proxy.drop_responses = False
-            proxy.cut()
             with self.assertRaises(OutcomeUnknown):
                 future.result(TIMEOUT)
         self.publish(b"marker")

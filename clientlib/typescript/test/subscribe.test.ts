@@ -52,9 +52,10 @@ test('delivers all frame fields', async (t) => {
     eventType: 'grüße',
     headers: { a: '1', 'ключ': 'значение', ['__proto__']: 'x' },
   };
+  // This frame must precede the durable one. Otherwise the server could announce it late and deliver it as a new frame.
+  await client.publish({ ...stream, payload: 'ephemeral', ephemeral: true });
   // The client omits the sender, so that a received frame's headers can be passed on.
   const { position } = await client.publish({ ...frame, headers: { ...frame.headers, 'fanfare.sender': 'ann' } });
-  await client.publish({ ...stream, payload: 'ephemeral', ephemeral: true });
   const subscription = client.subscribe(stream);
   const got = await nextEvent(subscription, 'frame');
   assert.ok(position!.equals(got.position!));

@@ -142,10 +142,21 @@ func TestPublishLines_ReportsEveryOutcome(t *testing.T) {
 			if tc.wantError == "" {
 				require.Empty(t, r.expect(exitOK).stderr)
 			} else {
+				// A failure can stop the command after it has sent line 4 but before it has read
+				// EOF. The server cannot tell when EOF has been read, so it cannot wait for that.
+				r.stderr = strings.Replace(r.stderr, "; input after line 4 was not sent", "", 1)
 				r.expect(exitFailed, "fanfare publish: "+strings.ReplaceAll(tc.wantError, "ADDRESS", s.address)+"\n")
 			}
 		})
 	}
+}
+
+func TestLineOutcomes_ReportsUnsentInputOnlyBeforeEOF(t *testing.T) {
+	t.Parallel()
+	o := lineOutcomes{verb: "stored"}
+	o.add(1, nil)
+	require.Equal(t, []string{"line 1 was stored"}, o.summary(sendResult{count: 1, reachedEOF: true}))
+	require.Equal(t, []string{"line 1 was stored", "input after line 1 was not sent"}, o.summary(sendResult{count: 1}))
 }
 
 func TestPublishLines_BoundsLinesAfterUnconfirmedLine(t *testing.T) {

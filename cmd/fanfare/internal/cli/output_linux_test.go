@@ -162,11 +162,14 @@ func TestProgress_PublishLines(t *testing.T) {
 			pauseCtx, resume := context.WithCancel(t.Context())
 			defer resume()
 			sh := startFake(t, func(call *fakeCall) error {
-				for line := uint64(1); call.recvLines(1) == 1 && call.send(storedResponse(line)) == nil; line++ {
+				// Receive every line first, so that line 61 has been sent when the bar reaches 60%.
+				lines := uint64(call.recvLines(100))
+				for line := uint64(1); line <= lines && call.send(storedResponse(line)) == nil; line++ {
 					if line == 60 {
 						<-pauseCtx.Done()
 					}
 				}
+				call.recvLines(1) // waits for the client to end the call
 				return nil
 			}).withEnv("NO_COLOR=1").withInput(input)
 			terminal := newPTY(t)
