@@ -173,11 +173,12 @@ func readVersion(ctx context.Context, q querier, schema string) (version, minBin
 	var checksum string
 	err = q.QueryRow(ctx, qualify(schema, `select version, oldest_binary, coalesce(to_jsonb(v)->>'checksum', '') from fanfare.fanfare_version v`)).
 		Scan(&version, &minBinaryVersion, &checksum)
+	want, known := embeddedSchema.checksums()[version]
 	switch {
 	case err != nil:
 		return 0, 0, fmt.Errorf("read the version of schema %q: %w", schema, err)
-	case checksum == "", version == schemaVersion && checksum != embeddedSchema.checksum:
-		return 0, 0, incompatibleSchemaError(schema, fmt.Sprintf("its checksum is %q, this binary needs %q", checksum, embeddedSchema.checksum))
+	case checksum == "", known && checksum != want:
+		return 0, 0, incompatibleSchemaError(schema, fmt.Sprintf("its checksum is %q, this binary needs %q", checksum, cmp.Or(want, embeddedSchema.checksum)))
 	}
 	return version, minBinaryVersion, nil
 }
@@ -216,7 +217,7 @@ func checkObjects(ctx context.Context, q querier, schema string) error {
 
 func incompatibleSchemaError(schema, problem string) error {
 	return fmt.Errorf("incompatible schema %q: %s; it was created by a pre-release build or modified by hand; "+
-		"choose another --schema, or recreate this one, which deletes all frames and tasks, and drops the send_row triggers and views that use it: "+
+		"choose another --schema, or recreate this one, which deletes all frames, tasks, policies and revocations, and drops its grants and the send_row triggers and views that use it: "+
 		"as the schema's owner run DROP SCHEMA %s CASCADE, then fanfare migrate%s",
 		schema, problem, pgx.Identifier{schema}.Sanitize(), schemaFlag(schema))
 }

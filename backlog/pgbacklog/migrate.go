@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"maps"
 	"path"
 	"strings"
 	"text/template"
@@ -115,6 +116,10 @@ func MigrationSQL(schema string) (string, error) {
 // embeddedSchema is the schema that this binary installs.
 var embeddedSchema = readSchemaSource(migrationFiles)
 
+// releasedChecksums maps each released schema version to its checksum. Another schema with
+// such a version comes from a development build, and cannot be upgraded.
+var releasedChecksums = map[int]string{1: "13d75488c8f0921b"}
+
 // schemaSource is the SQL that defines one version of the schema.
 type schemaSource struct {
 	version    int            // the number of the newest migration
@@ -146,6 +151,13 @@ func readSchemaSource(files fs.FS) schemaSource {
 	return source
 }
 
+// checksums returns the checksum that each known schema version must have.
+func (s schemaSource) checksums() map[int]string {
+	checksums := maps.Clone(releasedChecksums)
+	checksums[s.version] = s.checksum
+	return checksums
+}
+
 func (s schemaSource) script(schema string) (string, error) {
 	if err := validateSchema(schema); err != nil {
 		return "", err
@@ -159,6 +171,7 @@ func (s schemaSource) script(schema string) (string, error) {
 		"Schema":       quoteLiteral(schema),
 		"Version":      s.version,
 		"Checksum":     s.checksum,
+		"Checksums":    s.checksums(),
 		"OldestBinary": oldestCompatibleBinary,
 		"Migrations":   s.migrations,
 		"Functions":    s.functions,

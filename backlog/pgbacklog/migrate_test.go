@@ -17,9 +17,21 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/backlogtest"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
+
+func TestReleasedSchemasAreUnchanged(t *testing.T) {
+	t.Parallel()
+	var migrations []string
+	for version := 1; version <= schemaVersion; version++ {
+		migrations = append(migrations, embeddedSchema.migrations[version])
+	}
+	backlogtest.CheckReleasedSchemas(t, map[string]backlogtest.SchemaPin{
+		"0.1.0": {Version: 1, Migrations: "ceae774abfd9e613", Checksum: releasedChecksums[1]},
+	}, migrations, embeddedSchema.checksum)
+}
 
 func TestMigrate_RecordsSchemaVersion(t *testing.T) {
 	t.Parallel()

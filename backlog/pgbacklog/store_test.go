@@ -291,12 +291,12 @@ func TestOpen_RefusesSchemaOfOtherDevelopmentBuild(t *testing.T) {
 	script, err := MigrationSQL(DefaultSchema)
 	require.NoError(t, err)
 	// Builds without a checksum used the versions 1 to 3.
-	for _, columns := range []string{"1 as version, 'other' as checksum", "3 as version"} {
+	for _, columns := range []string{"1 as version, 'other' as checksum", fmt.Sprint(schemaVersion, " as version, 'other' as checksum"), "3 as version"} {
 		execute(t, u, `drop view fanfare.fanfare_version; create view fanfare.fanfare_version as
 			select 1 as oldest_binary, '{}'::text[] as relations, '{}'::text[] as functions, `+columns)
 		_, scriptErr := pgtest.Dial(t, u).Exec(t.Context(), script)
 		for _, err := range []error{openError(t, Config{URL: u}), Migrate(t.Context(), u, "", discardLogger), scriptErr} {
-			requireErrorContains(t, err, "incompatible schema", "pre-release build")
+			requireErrorContains(t, err, "incompatible schema", "pre-release build", "deletes all frames")
 		}
 	}
 }

@@ -387,8 +387,13 @@ func (s *Store) checkVersion(ctx context.Context, db *sql.DB) error {
 	if err := db.QueryRowContext(ctx, "pragma user_version").Scan(&checksum); err != nil {
 		return err
 	}
-	if checksum == 0 || version == schemaVersion && checksum != schemaChecksum {
-		return fmt.Errorf("incompatible schema in %q: it was created by another pre-release build; delete the file and its -wal and -shm files, or use another path", s.path)
+	want, known := releasedChecksums[version]
+	if version == schemaVersion {
+		want, known = schemaChecksum, true
+	}
+	if checksum == 0 || known && checksum != want {
+		return fmt.Errorf("incompatible schema in %q: it was created by another pre-release build; "+
+			"use another path, or delete the file and its -wal and -shm files, which deletes all frames, tasks, policies and revocations", s.path)
 	}
 	return nil
 }
@@ -404,6 +409,9 @@ var (
 	// schemaVersion is the version that this binary creates. The binary can also use a newer
 	// schema, provided that the settings.oldest_binary column is at most schemaVersion.
 	schemaVersion = len(migrations)
+	// releasedChecksums maps each released schema version to its checksum. Another schema with
+	// such a version comes from a development build, and cannot be upgraded.
+	releasedChecksums = map[int]int32{1: -1744183494}
 )
 
 func readMigrations() (scripts []string, checksum int32) {

@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/backlogtest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -269,17 +270,24 @@ func TestOpen_NewerSchema(t *testing.T) {
 	require.Equal(t, schemaVersion+3, query[int](t, s, "select schema_version from settings"))
 }
 
+func TestReleasedSchemasAreUnchanged(t *testing.T) {
+	t.Parallel()
+	backlogtest.CheckReleasedSchemas(t, map[string]backlogtest.SchemaPin{
+		"0.1.0": {Version: 1, Migrations: "f557c241f6ec31da", Checksum: fmt.Sprint(releasedChecksums[1])},
+	}, migrations, fmt.Sprint(schemaChecksum))
+}
+
 func TestOpen_RefusesSchemaOfOtherDevelopmentBuild(t *testing.T) {
 	t.Parallel()
 	path := createSmallDatabase(t, realTempDir(t))
 	// Builds without a checksum used the versions 1 to 3.
-	for _, statements := range []string{"pragma user_version = 1", "pragma user_version = 0; update settings set schema_version = 3"} {
+	for _, statements := range []string{"pragma user_version = 1", "update settings set schema_version = 1", "pragma user_version = 0; update settings set schema_version = 3"} {
 		db, err := sql.Open("sqlite", path)
 		require.NoError(t, err)
 		_, err = db.Exec(statements)
 		require.NoError(t, err)
 		require.NoError(t, db.Close())
-		requireContains(t, requireOpenError(t, path), "incompatible schema", "pre-release build")
+		requireContains(t, requireOpenError(t, path), "incompatible schema", "pre-release build", "deletes all frames")
 	}
 }
 

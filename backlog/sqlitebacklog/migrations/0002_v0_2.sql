@@ -1,0 +1,1 @@
+-- Version 2 is the schema of release 0.2.0. So far, it has the same tables as version 1.
