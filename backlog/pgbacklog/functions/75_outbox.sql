@@ -72,6 +72,36 @@ begin
   update outbox set created = created where ctid = p_row;
 end $$;
 
+-- Reports whether a transaction that has just inserted an outbox row must call _schedule_wake.
+-- The planner inlines this function.
+--
+-- One notification per transaction and schema is enough. The setting fanfare.wake_scheduled
+-- records the search_path at the time of the last notification, which identifies the schema.
+-- A rollback to a savepoint undoes both the notification and the setting.
+--
+-- Otherwise a sender notifies if the sequencer requested it or the sender lock is unavailable.
+-- The second call to _wake_requested detects a sequencer that became idle just before the lock
+-- was taken.
+create or replace function _must_wake() returns boolean language sql volatile as $$
+  select case when current_setting('fanfare.wake_scheduled', true) = current_setting('search_path') then false
+              when _wake_requested() then true
+              when pg_try_advisory_xact_lock_shared(_sender_lock()) then _wake_requested()
+              else true end
+$$;
+
+-- Wakes the sequencer when the transaction commits. p_row is the caller's new outbox row.
+create or replace function _schedule_wake(p_row tid) returns void language plpgsql volatile as $$
+declare
+  v_ignored text;
+begin
+  if current_setting('max_prepared_transactions') = '0' then
+    v_ignored := _wake_sequencer();
+  else
+    v_ignored := _wake_at_commit(p_row);
+  end if;
+  v_ignored := set_config('fanfare.wake_scheduled', current_setting('search_path'), true);
+end $$;
+
 -- Implements send. Row-level triggers call it once per row, so it must be fast: the usual
 -- call executes one statement, and _check_frame runs only if the arguments fail a quick
 -- test. If p_by_pointer is set, the frame's NOTIFY omits the payload.
@@ -107,24 +137,7 @@ begin
     -- no error and the loop retries the insert.
     v_ignored := _check_frame(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers);
   end loop;
-  -- One notification per transaction and schema is enough. The setting
-  -- fanfare.wake_scheduled records the search_path at the time of the last notification,
-  -- which identifies the schema. A rollback to a savepoint undoes both the notification
-  -- and the setting.
-  if current_setting('fanfare.wake_scheduled', true) = current_setting('search_path') then return true; end if;
-  -- Notify if the sequencer requested it or the sender lock is unavailable. The second
-  -- call to _wake_requested detects a sequencer that became idle just before the lock was
-  -- taken.
-  if (case when _wake_requested() then true
-           when pg_try_advisory_xact_lock_shared(_sender_lock()) then _wake_requested()
-           else true end) then
-    if current_setting('max_prepared_transactions') = '0' then
-      v_ignored := _wake_sequencer();
-    else
-      v_ignored := _wake_at_commit(v_row);
-    end if;
-    v_ignored := set_config('fanfare.wake_scheduled', current_setting('search_path'), true);
-  end if;
+  if _must_wake() then v_ignored := _schedule_wake(v_row); end if;
   return true;
 end $$;
 

@@ -20,15 +20,6 @@ begin
   insert into outbox (by_pointer, channel, scope, content_type, event_type, headers, payload)
   values (false, 'fanfare.revocations', '', '', '', jsonb_build_object('fanfare.until', v_until::text), v_payload)
   returning ctid into v_row;
-  -- See _send for this test.
-  if (case when _wake_requested() then true
-           when pg_try_advisory_xact_lock_shared(_sender_lock()) then _wake_requested()
-           else true end) then
-    if current_setting('max_prepared_transactions') = '0' then
-      perform _wake_sequencer();
-    else
-      perform _wake_at_commit(v_row);
-    end if;
-  end if;
+  if _must_wake() then perform _schedule_wake(v_row); end if;
   return to_timestamp(v_until);
 end $$;
