@@ -35,10 +35,14 @@ func run(m *testing.M) int {
 	return code
 }
 
+var migratedTemplate = pgtest.Template{Prepare: func(url string) error {
+	return Migrate(context.Background(), url, DefaultSchema, discardLogger)
+}}
+
 // newMigratedDatabase returns the URL of a new, migrated database.
 func newMigratedDatabase(t testing.TB) string {
 	t.Helper()
-	return migrateDefaultSchema(t, pgtest.NewDatabase(t))
+	return migratedTemplate.NewDatabase(t)
 }
 
 func migrateDefaultSchema(t testing.TB, url string) string {

@@ -271,8 +271,7 @@ func TestSQLSetPolicy_Transactional(t *testing.T) {
 // settings stay the same.
 func TestOpen_SetsDefaultBacklog(t *testing.T) {
 	t.Parallel()
-	url := pgtest.NewDatabase(t)
-	migrate(t, url, "")
+	url := newMigratedDatabase(t)
 	openAndReadLog := func(n *int64) string {
 		var log testenv.Logs
 		s, err := Open(t.Context(), Config{URL: url, Backlog: n, Logger: log.Logger()})

@@ -63,8 +63,10 @@ func (s *testStore) runPresenceQueries(t *testing.T) {
 
 func TestPresence_IdleMembersCauseNoWrites(t *testing.T) {
 	t.Parallel()
-	s := openStore(t)
-	// walBytes returns the minimum of several runs, because a run can also log a full-page image.
+	// The first change to a page after a checkpoint logs the whole page. The shared server has a
+	// checkpoint for each new database, so this test needs its own server.
+	s := openStoreOn(t, Config{URL: migrateDefaultSchema(t, pgtest.Start(t, "checkpoint_timeout=1d", "autovacuum=off").URL("postgres"))})
+	// walBytes returns the minimum of several runs, because a run can also prune a page.
 	walBytes := func(call string) int {
 		least := math.MaxInt
 		for range 5 {

@@ -231,8 +231,7 @@ func TestServerInfo_Validate(t *testing.T) {
 // a role that does not own the schema to use the store.
 func TestOpen_MissingPrivileges(t *testing.T) {
 	t.Parallel()
-	u := pgtest.NewDatabase(t)
-	migrate(t, u, "")
+	u := newMigratedDatabase(t)
 	role := query[string](t, u, "select current_database() || '_role'")
 	execute(t, u, "create role "+role+" login password 'x'")
 	t.Cleanup(func() { execute(t, u, "drop owned by "+role+"; drop role "+role) })
@@ -270,8 +269,7 @@ func TestOpen_MissingPrivileges(t *testing.T) {
 
 func TestOpen_SchemaVersions(t *testing.T) {
 	t.Parallel()
-	u := pgtest.NewDatabase(t)
-	migrate(t, u, "")
+	u := newMigratedDatabase(t)
 	setVersions := func(version, oldest int) {
 		execute(t, u, fmt.Sprintf(`create or replace view fanfare.fanfare_version as
 			select %d as version, %d as oldest_binary, '{}'::text[] as relations, '{}'::text[] as functions, 'other' as checksum`, version, oldest))
@@ -344,8 +342,7 @@ func TestOpen_SavesSettings(t *testing.T) {
 
 func TestStore_MaxFrameBytes(t *testing.T) {
 	t.Parallel()
-	u := pgtest.NewDatabase(t)
-	migrate(t, u, "")
+	u := newMigratedDatabase(t)
 	execute(t, u, `update fanfare.settings set max_frame_bytes = 10`)
 	for limit, s := range map[int]*testStore{10: openStoreOn(t, Config{URL: u}), 20: openStoreOn(t, Config{URL: u, MaxFrameBytes: 20})} {
 		p := backlog.Publication{Stream: backlog.StreamName{Channel: "limit"}, Payload: make([]byte, limit)}

@@ -52,6 +52,12 @@ var testServer, benchmarkServer sharedServer
 //	func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
 func Run(m *testing.M) int {
 	code := m.Run()
+	for _, name := range externalTemplates {
+		if err := execute(os.Getenv(databaseURLEnv), "drop database if exists "+name); err != nil {
+			fmt.Fprintln(os.Stderr, "pgtest:", err)
+			code = max(code, 1)
+		}
+	}
 	for _, s := range []*Server{testServer.server, benchmarkServer.server} {
 		if s == nil {
 			continue
@@ -75,9 +81,61 @@ func isTest(t testing.TB) bool {
 // database is dropped after t ends, even if sessions are still connected.
 func NewDatabase(t testing.TB) string {
 	t.Helper()
+	return copyDatabase(t, sharedServerURL(t), emptyTemplate)
+}
+
+// Template is a database that is prepared once per process and then copied for each test,
+// which is much cheaper than installing a schema each time.
+type Template struct {
+	// Prepare fills the empty database at url. It must close its connections.
+	Prepare func(url string) error
+
+	names map[string]string // by server URL; guarded by templatesMu
+}
+
+var (
+	templatesMu       sync.Mutex
+	externalTemplates []string // databases that Run drops from an existing server
+)
+
+// NewDatabase is like the function [NewDatabase], but returns a copy of the template.
+func (tpl *Template) NewDatabase(t testing.TB) string {
+	t.Helper()
+	serverURL := sharedServerURL(t)
+	return copyDatabase(t, serverURL, tpl.nameOn(t, serverURL))
+}
+
+// nameOn returns the name of the template's database on a server, and creates it on first use.
+func (tpl *Template) nameOn(t testing.TB, serverURL string) string {
+	t.Helper()
+	templatesMu.Lock()
+	defer templatesMu.Unlock()
+	if name, ok := tpl.names[serverURL]; ok {
+		return name
+	}
+	name := createDatabase(t, serverURL, emptyTemplate)
+	if isExternal(serverURL) {
+		externalTemplates = append(externalTemplates, name)
+	}
+	require.NoError(t, tpl.Prepare(withDatabase(t, serverURL, name)))
+	if tpl.names == nil {
+		tpl.names = map[string]string{}
+	}
+	tpl.names[serverURL] = name
+	return name
+}
+
+func isExternal(serverURL string) bool { return serverURL == os.Getenv(databaseURLEnv) }
+
+// sharedServerURL returns the URL of the shared server, and starts it if necessary.
+func sharedServerURL(t testing.TB) string {
+	t.Helper()
 	testenv.Integration(t)
 	if serverURL := os.Getenv(databaseURLEnv); serverURL != "" {
-		return newExternalDatabase(t, serverURL)
+		if !strings.HasPrefix(serverURL, "postgres://") && !strings.HasPrefix(serverURL, "postgresql://") {
+			t.Fatalf("%s must be a postgres:// URL", databaseURLEnv)
+		}
+		return serverURL
 	}
 	shared := &benchmarkServer
 	if isTest(t) {
@@ -87,20 +145,26 @@ func NewDatabase(t testing.TB) string {
 		shared.server, shared.err = launch(append(defaultSettings(t), "max_connections=500"))
 	})
 	require.NoError(t, shared.err)
-	serverURL := shared.server.URL("postgres")
-	name := createDatabase(t, serverURL, fileCopyStrategy)
-	t.Cleanup(func() { require.NoError(t, dropInBackground(serverURL, name)) })
-	return shared.server.URL(name)
+	return shared.server.URL("postgres")
 }
 
-func newExternalDatabase(t testing.TB, serverURL string) string {
+func withDatabase(t testing.TB, serverURL, name string) string {
 	t.Helper()
 	u, err := url.Parse(serverURL)
-	if err != nil || (u.Scheme != "postgres" && u.Scheme != "postgresql") {
-		t.Fatalf("%s must be a postgres:// URL", databaseURLEnv)
-	}
-	name := createDatabase(t, serverURL, "")
+	require.NoError(t, err)
+	u.Path = "/" + name
+	return u.String()
+}
+
+// copyDatabase returns the URL of a copy of template, which is dropped after t ends.
+func copyDatabase(t testing.TB, serverURL, template string) string {
+	t.Helper()
+	name := createDatabase(t, serverURL, template)
 	t.Cleanup(func() {
+		if !isExternal(serverURL) {
+			require.NoError(t, dropInBackground(serverURL, name))
+			return
+		}
 		// Retry, because DROP DATABASE waits only 5 s for sessions to exit, which can be
 		// too short on a busy machine.
 		testenv.Eventually(t, "the test database to be dropped", func() bool {
@@ -112,19 +176,21 @@ func newExternalDatabase(t testing.TB, serverURL string) string {
 			return true
 		})
 	})
-	u.Path = "/" + name
-	return u.String()
+	return withDatabase(t, serverURL, name)
 }
 
-// fileCopyStrategy makes CREATE DATABASE copy the template without writing it to the WAL.
-const fileCopyStrategy = "strategy file_copy"
+// emptyTemplate has no sessions that could block a copy, unlike template1.
+const emptyTemplate = "template0"
 
-// createDatabase creates a database and returns its name. It copies template0, which
-// has no sessions that could block the copy.
-func createDatabase(t testing.TB, serverURL, options string) string {
+// createDatabase creates a copy of template and returns its name.
+func createDatabase(t testing.TB, serverURL, template string) string {
 	t.Helper()
 	name := "fanfare_test_" + strings.ToLower(rand.Text()[:16])
-	require.NoError(t, execute(serverURL, "create database "+name+" template template0 encoding 'UTF8' "+options))
+	sql := "create database " + name + " template " + template + " encoding 'UTF8'"
+	if !isExternal(serverURL) {
+		sql += " strategy file_copy" // skips the WAL, but forces checkpoints, which are cheap without fsync
+	}
+	require.NoError(t, execute(serverURL, sql))
 	return name
 }
 

@@ -77,7 +77,7 @@ func (s *Server) URL(database string) string {
 // long as the server.
 func (s *Server) NewDatabase(t testing.TB) string {
 	t.Helper()
-	return s.URL(createDatabase(t, s.URL("postgres"), fileCopyStrategy))
+	return s.URL(createDatabase(t, s.URL("postgres"), emptyTemplate))
 }
 
 // Stop shuts the server down and waits for it to exit. mode is a pg_ctl shutdown mode:
