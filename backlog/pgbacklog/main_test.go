@@ -35,9 +35,11 @@ func run(m *testing.M) int {
 	return code
 }
 
-var migratedTemplate = pgtest.Template{Prepare: func(url string) error {
-	return Migrate(context.Background(), url, DefaultSchema, discardLogger)
-}}
+var migratedTemplate = newTemplate(DefaultSchema)
+
+func newTemplate(schema string) *pgtest.Template {
+	return &pgtest.Template{Prepare: func(url string) error { return Migrate(context.Background(), url, schema, discardLogger) }}
+}
 
 // newMigratedDatabase returns the URL of a new, migrated database.
 func newMigratedDatabase(t testing.TB) string {

@@ -8,7 +8,6 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -513,14 +512,16 @@ func TestStore_TooManyConnections(t *testing.T) {
 }
 
 // Each test gets its own schema, which is cheaper than a database.
+// The conformance suite uses a schema name that needs quoting.
+const conformanceSchema = "Test schema"
+
+var conformanceTemplate = newTemplate(conformanceSchema)
+
 func TestStore_Conformance(t *testing.T) {
 	t.Parallel()
-	url := pgtest.NewDatabase(t)
-	var schemas atomic.Int32
+	testenv.Integration(t)
 	open := func(t *testing.T) backlog.Store {
-		schema := fmt.Sprintf("Test %d", schemas.Add(1))
-		migrate(t, url, schema)
-		return openStoreOn(t, Config{URL: url, Schema: schema})
+		return openStoreOn(t, Config{URL: conformanceTemplate.NewDatabase(t), Schema: conformanceSchema})
 	}
 	hooks := backlogtest.Hooks{
 		Sweep:    func(t *testing.T, s backlog.Store) { s.(*testStore).sweepWithoutGrace(t) },
