@@ -13,9 +13,7 @@ import (
 	"path"
 	"strings"
 	"text/template"
-	"time"
 
-	"github.com/cenkalti/backoff/v5"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 )
@@ -26,18 +24,14 @@ var migrationFiles embed.FS
 //go:embed migrations/repairs.sql
 var repairsSQL string
 
-// beginMigrationSQL starts the migration's transaction and overrides the database role's
-// timeouts. lock_timeout is short because a migration that waits for a table lock blocks
-// all later queries on that table. transaction_timeout was added in PostgreSQL 17, so it
-// is set only if it exists.
+// beginMigrationSQL starts a transaction and overrides the database role's timeouts. The
+// migration treats lock_timeout as the limit for all its attempts together.
+// transaction_timeout was added in PostgreSQL 17, so it is set only if it exists.
 const beginMigrationSQL = `begin isolation level read committed;
 	set local statement_timeout = 0;
 	set local idle_in_transaction_session_timeout = 0;
-	set local lock_timeout = '2s';
+	set local lock_timeout = '2min';
 	select set_config('transaction_timeout', '0', true) where current_setting('transaction_timeout', true) is not null`
-
-// migrationRetryTimeout limits how long Migrate retries after lock timeouts and deadlocks.
-const migrationRetryTimeout = 2 * time.Minute
 
 // Migrate creates the schema or upgrades it to this binary's version, in one transaction.
 // After a partial restore or TRUNCATE, it also recreates the required rows and revokes
@@ -45,6 +39,9 @@ const migrationRetryTimeout = 2 * time.Minute
 // serving, because migrations run one at a time and only add to the schema. A newer schema
 // that is compatible with this binary is left unchanged. For a first installation, the
 // schema must be empty or not exist.
+//
+// An upgrade waits for locks too briefly to deadlock with an application, and then retries.
+// After 2 minutes it leaves the schema unchanged and returns an error that names the blockers.
 //
 // url may point to a connection pooler. If the schema needs changes, the connecting role
 // must own the schema or be allowed to create it. Connection failures wrap
@@ -67,18 +64,7 @@ func Migrate(ctx context.Context, url, schema string, logger *slog.Logger) error
 	}
 	defer conn.Close(context.WithoutCancel(ctx))
 
-	retryBackoff := backoff.NewExponentialBackOff()
-	retryBackoff.InitialInterval, retryBackoff.MaxInterval = 100*time.Millisecond, 5*time.Second
-	_, err = backoff.Retry(ctx, func() (struct{}, error) {
-		err := pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{BeginQuery: beginMigrationSQL}, func(tx pgx.Tx) error {
-			return migrateIfNeeded(ctx, tx, cfg)
-		})
-		if err != nil && !hasCode(err, codeLockNotAvailable) && !hasCode(err, codeDeadlockDetected) {
-			err = backoff.Permanent(err)
-		}
-		return struct{}{}, err
-	}, backoff.WithBackOff(retryBackoff), backoff.WithMaxElapsedTime(migrationRetryTimeout))
-	if err != nil {
+	if err := migrateIfNeeded(ctx, conn, cfg); err != nil {
 		return fmt.Errorf("migrate schema %q: %w", cfg.Schema, wrapMigrationError(cfg.Schema, classifyStartupError(err)))
 	}
 	return nil
@@ -86,19 +72,31 @@ func Migrate(ctx context.Context, url, schema string, logger *slog.Logger) error
 
 // migrateIfNeeded runs MigrationSQL if the schema is missing, outdated or in need of
 // repair.
-func migrateIfNeeded(ctx context.Context, tx pgx.Tx, cfg Config) error {
-	if err := checkServer(ctx, tx, cfg.Logger); err != nil {
-		return err
+func migrateIfNeeded(ctx context.Context, conn *pgx.Conn, cfg Config) error {
+	inTransaction := func(fn func(pgx.Tx) error) error {
+		return pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{BeginQuery: beginMigrationSQL}, fn)
 	}
+	// The check has a transaction of its own. Otherwise its lock on fanfare_version would block
+	// another replica's upgrade, for which this one would then wait.
+	err := inTransaction(func(tx pgx.Tx) error {
+		if err := checkServer(ctx, tx, cfg.Logger); err != nil {
+			return err
+		}
+		return checkSchema(ctx, tx, cfg.Schema)
+	})
 	var neededErr *migrationNeededError
-	if err := checkSchema(ctx, tx, cfg.Schema); !errors.As(err, &neededErr) {
+	if !errors.As(err, &neededErr) {
 		return err
 	}
 	script, err := MigrationSQL(cfg.Schema)
 	if err != nil {
 		return err
 	}
-	if _, err := tx.Exec(ctx, script); err != nil {
+	err = inTransaction(func(tx pgx.Tx) error {
+		_, err := tx.Exec(ctx, script)
+		return err
+	})
+	if err != nil {
 		return err
 	}
 	cfg.Logger.Info("migrated", "schema", cfg.Schema, "version", schemaVersion, "previous_state", strings.TrimPrefix(neededErr.reason, "is "))

@@ -9,8 +9,10 @@ import (
 	"regexp"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/fstest"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/assert"
@@ -125,9 +127,7 @@ func TestMigrate_RunningPublishSurvivesUpgrade(t *testing.T) {
 	require.NoError(t, publish(0))
 	pgtest.Exec(t, migrator, "begin;"+futureMigrationScript(t, "alter table streams add future int"))
 	done := runConcurrently(1, publish)
-	testenv.Eventually(t, "the publish to wait for the migration", func() bool {
-		return pgtest.Query[bool](t, migrator, "select pg_blocking_pids($1) <> '{}'", app.PgConn().PID())
-	})
+	awaitBlocked(t, migrator, app)
 	pgtest.Exec(t, migrator, "commit")
 	require.NoError(t, <-done)
 	require.NoError(t, publish(0))
@@ -225,26 +225,142 @@ func TestMigrate_SchemasAreIndependent(t *testing.T) {
 	require.NotEqual(t, string(secondKeys[0].Secret), string(firstKeys[0].Secret))
 }
 
-// While a migration waits for a lock, later queries queue behind it. The migration must
-// therefore time out and retry instead of waiting indefinitely.
-func TestMigrate_RetriesAfterLockTimeout(t *testing.T) {
+const addColumnsSQL = "alter table streams add future int; alter table tasks add future int; alter table outbox add future int"
+
+// A transaction takes one lock after another, the second once the upgrade is waiting for the
+// first. Whichever order the upgrade starts with, one of the cases is a deadlock.
+func TestMigrate_YieldsToApplication(t *testing.T) {
 	t.Parallel()
-	dbURL := pgtest.NewDatabase(t)
-	lockHolder := pgtest.Dial(t, dbURL)
-	pgtest.Exec(t, lockHolder, "create schema fanfare")
-	pgtest.Exec(t, lockHolder, "begin")
-	pgtest.Exec(t, lockHolder, "create table fanfare.settings()")
-	done := make(chan error, 1)
-	go func() { done <- Migrate(t.Context(), dbURL, "", discardLogger) }()
-	isBlocked := func() bool {
-		return query[bool](t, dbURL, `select exists (select from pg_stat_activity where datname = current_database()
-			and application_name = 'fanfare-migrate' and wait_event_type = 'Lock')`)
+	const (
+		send    = "select fanfare.send('c', 'sent', 'x')"
+		publish = "select fanfare.publish('c', 's', 'x')"
+		enqueue = "select fanfare.enqueue('c', 'g', 'x')"
+	)
+	for name, calls := range map[string][2]string{
+		"send, enqueue":    {send, enqueue},
+		"enqueue, send":    {enqueue, send},
+		"publish, enqueue": {publish, enqueue},
+		"enqueue, view":    {enqueue, "select from fanfare.stream_states"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			dbURL := newMigratedDatabase(t)
+			app, migrator, observer := pgtest.Dial(t, dbURL), pgtest.Dial(t, dbURL), pgtest.Dial(t, dbURL)
+			pgtest.Exec(t, app, "begin;"+calls[0])
+			done := startScript(t, migrator, futureMigrationScript(t, addColumnsSQL))
+			awaitBlocked(t, observer, migrator)
+			pgtest.Exec(t, app, calls[1]+"; commit")
+			require.NoError(t, <-done)
+			require.Equal(t, schemaVersion+1, pgtest.Query[int](t, app, "select version from fanfare.fanfare_version"))
+		})
 	}
-	testenv.Eventually(t, "the migration to block", isBlocked)
-	testenv.Eventually(t, "the lock timeout", func() bool { return !isBlocked() })
-	pgtest.Exec(t, lockHolder, "rollback")
+}
+
+func startScript(t *testing.T, conn *pgx.Conn, script string) chan error {
+	return runConcurrently(1, func(int) error {
+		_, err := conn.Exec(t.Context(), script)
+		return err
+	})
+}
+
+func awaitBlocked(t *testing.T, observer, conn *pgx.Conn) {
+	t.Helper()
+	testenv.Eventually(t, "a session to wait for a lock", func() bool {
+		return pgtest.Query[bool](t, observer, "select pg_blocking_pids($1) <> '{}'", conn.PgConn().PID())
+	})
+}
+
+func TestMigrate_RetryLocksBlockedTableFirst(t *testing.T) {
+	t.Parallel()
+	dbURL := newMigratedDatabase(t)
+	app, migrator := pgtest.Dial(t, dbURL), pgtest.Dial(t, dbURL)
+	pgtest.Exec(t, app, "begin; select fanfare.enqueue('c', 'g', 'x')")
+	done := startScript(t, migrator, futureMigrationScript(t, addColumnsSQL))
+	testenv.Eventually(t, "the upgrade to wait for tasks while it blocks nothing else", func() bool {
+		return pgtest.Query[bool](t, app, `select array_agg(relation) is not distinct from array['fanfare.tasks'::regclass::oid]
+			from pg_locks where pid = $1 and mode = 'AccessExclusiveLock' and locktype = 'relation'`, migrator.PgConn().PID())
+	})
+	pgtest.Exec(t, app, "commit")
 	require.NoError(t, <-done)
-	openStoreOn(t, Config{URL: dbURL})
+}
+
+func TestMigrate_GivesUpAndNamesBlockers(t *testing.T) {
+	t.Parallel()
+	dbURL := newMigratedDatabase(t)
+	app, migrator := pgtest.Dial(t, dbURL), pgtest.Dial(t, dbURL)
+	pgtest.Exec(t, app, "set application_name = shop; begin; select fanfare.enqueue('c', 'g', 'x')")
+	pgtest.Exec(t, migrator, "set lock_timeout = '1s'")
+	err := <-startScript(t, migrator, futureMigrationScript(t, addColumnsSQL))
+	requireCode(t, err, codeLockNotAvailable)
+	requireErrorContains(t, err, "tasks", fmt.Sprint("process ", app.PgConn().PID()), `"shop"`)
+	require.Equal(t, schemaVersion, pgtest.Query[int](t, app, "select version from fanfare.fanfare_version"))
+}
+
+// The upgrade's short waits would never make autovacuum yield.
+func TestMigrate_InterruptsAutovacuum(t *testing.T) {
+	t.Parallel()
+	dbURL := migrateDefaultSchema(t, pgtest.Start(t, "autovacuum_naptime=1", "autovacuum_vacuum_cost_limit=1", "autovacuum_vacuum_cost_delay=100").URL("postgres"))
+	conn := pgtest.Dial(t, dbURL)
+	pgtest.Exec(t, conn, `do $$ begin
+		for i in 1 .. 3000 loop perform fanfare.send('c', 's', repeat('x', 1900)); end loop; delete from fanfare.outbox; end $$`)
+	testenv.Eventually(t, "autovacuum to start on the outbox", func() bool {
+		pgtest.Exec(t, conn, `select pg_cancel_backend(pid) from pg_stat_activity
+			where backend_type = 'autovacuum worker' and query like 'autovacuum%' and query not like '%fanfare.outbox'`)
+		return pgtest.Query[bool](t, conn, "select exists (select from pg_stat_progress_vacuum where relid = 'fanfare.outbox'::regclass)")
+	})
+	pgtest.Exec(t, conn, "set lock_timeout = '30s';"+futureMigrationScript(t, addColumnsSQL))
+}
+
+// Three sessions write to a streamed table, work for up to 280 ms and enqueue a task. If some
+// use the opposite order, there may be no opening for an upgrade.
+func TestMigrate_UnderTrafficAbortsNoTransaction(t *testing.T) {
+	t.Parallel()
+	const write, work, enqueue = "insert into t values (1);", "select pg_sleep(random() * 0.28);", "select fanfare.enqueue('c', 'g', 'x');"
+	const usual, reversed = write + work + enqueue, enqueue + work + write
+	for name, tt := range map[string]struct {
+		transactions []string
+		lockTimeout  string
+		mayGiveUp    bool
+	}{
+		"one order":   {[]string{usual, usual, usual}, "0", false},
+		"both orders": {[]string{usual, usual, usual, reversed, reversed}, "3s", true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := openStore(t)
+			execute(t, s.url, "create table t (id int);"+sendRowTrigger("c"))
+			var stop atomic.Bool
+			var commits atomic.Int64
+			var sessions sync.WaitGroup
+			defer sessions.Wait()
+			defer stop.Store(true)
+			for _, transaction := range tt.transactions {
+				app := pgtest.Dial(t, s.url)
+				sessions.Go(func() {
+					for !stop.Load() {
+						if _, err := app.Exec(t.Context(), transaction); !assert.NoError(t, err) {
+							return
+						}
+						commits.Add(1)
+					}
+				})
+			}
+			migrator := pgtest.Dial(t, s.url)
+			pgtest.Exec(t, migrator, "set lock_timeout = "+quoteLiteral(tt.lockTimeout))
+			var migrations []string
+			for i := range testenv.Scale(1, 20) {
+				resumed := commits.Load() + int64(len(tt.transactions))
+				testenv.Eventually(t, "traffic", func() bool { return commits.Load() >= resumed })
+				migrations = append(migrations, strings.ReplaceAll(addColumnsSQL, "future", fmt.Sprint("future", i)))
+				start := time.Now()
+				_, err := migrator.Exec(t.Context(), futureMigrationScript(t, migrations...))
+				t.Logf("upgrade %d took %s: %v", i+1, time.Since(start).Round(time.Millisecond), err)
+				if !tt.mayGiveUp || !hasCode(err, codeLockNotAvailable) {
+					require.NoError(t, err)
+				}
+			}
+		})
+	}
 }
 
 func TestMigrate_RejectsStandby(t *testing.T) {
