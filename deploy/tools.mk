@@ -92,6 +92,15 @@ $(FANFARE_TEST_REACT)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(REACT_NPM)
 	touch '$@'
 
+# The release from which test-upgrade upgrades: 0.1.0.
+PREVIOUS_RELEASE := 59393b1a
+export FANFARE_TEST_PREVIOUS_RELEASE ?= $(TOOLS)/fanfare-$(PREVIOUS_RELEASE)/fanfare
+
+$(TOOLS)/fanfare-%/fanfare:
+	@git cat-file -e '$*^{commit}' || { echo 'commit $* not found; fetch the Git history, or set FANFARE_TEST_PREVIOUS_RELEASE to its binary' >&2; exit 1; }
+	source=$$(mktemp -d); trap 'rm -rf "$$source"' EXIT; git archive '$*' | tar -x -C "$$source"; \
+		go build -C "$$source" -trimpath -o '$@' ./cmd/fanfare
+
 # Prometheus comes from Debian, because conda-forge's package lacks promtool. Each WITH_*
 # variable is a command prefix that runs a command with access to the named tools.
 WITH_PROMETHEUS := $(TOOLS)/prometheus/run
