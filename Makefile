@@ -98,18 +98,21 @@ test-python-versions: $(GRPCIO_TOOLS)/installed # Test the Python client with th
 	FANFARE_TEST_PYTHON='$(TOOLS)/python-newest/bin/python' clientlib/python/test.sh
 
 .PHONY: test-upgrade
-test-upgrade: # Test a rolling upgrade to a build with one more migration
-	$(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -v -run '^TestRollingUpgrade$$' ./service/compat
+test-upgrade: $(FANFARE_TEST_PREVIOUS_RELEASE) # Upgrade from the previous release under load, and run 40 trial migrations beside an application
+	$(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -v -run 'Upgrade$$' ./service/compat
+	FANFARE_LONG=1 $(WITH_POSTGRES) $(GO_TEST) -count 1 -v -run '^TestMigrate_UnderTraffic' ./backlog/pgbacklog
 
-test-compat: $(COMPAT_TOOLS) test-upgrade test-metrics test-sse-clients test-java test-python-versions # Test upgrades, Prometheus, SSE clients, React 18, Java, Python, SQL drivers, migration tools, PgBouncer, failover, and PostgreSQL 15 and 18
+test-compat: $(COMPAT_TOOLS) test-metrics test-sse-clients test-java test-python-versions # Test Prometheus, SSE clients, React 18, Java, Python, SQL drivers, migration tools and PgBouncer
 	$(MAKE) test-react REACT_VERSION=18
 	clientlib/typescript/setup.sh
-	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -skip '^TestRollingUpgrade$$' ./service/compat
-	unset FANFARE_TEST_DATABASE_URL; for version in 15 18; do \
-		echo "PostgreSQL $$version"; export POSTGRES_VERSION=$$version; \
-		$(WITH_POSTGRES) $(GO_TEST) -count 1 ./backlog/pgbacklog/... ./listener; \
-		$(WITH_POSTGRES) $(GO_TEST) -count 1 -run '^TestFailover_' ./service/integration; \
-	done
+	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -skip 'Upgrade$$' ./service/compat
+
+POSTGRES_VERSIONS := 15 16 17 18
+SUITES := test-long test-upgrade test-compat test-cluster chaos chaos-tasks test-caddy test-deploy
+
+.PHONY: nightly
+nightly: ## Run the long SUITES on each of POSTGRES_VERSIONS, and print a summary (takes hours)
+	@deploy/nightly.sh '$(POSTGRES_VERSIONS)' '$(SUITES)'
 
 test-long: $(E2E_TOOLS) # Run all Go tests with full-size load and chaos (up to an hour)
 	FANFARE_LONG=1 $(WITH_POSTGRES) go test $(TESTFLAGS) -tags e2e -timeout 120m ./...

@@ -1,0 +1,39 @@
+# Runs the suites that are too long for CI. "make nightly" runs the same ones locally.
+name: Nightly
+
+on:
+  schedule:
+    - cron: '17 2 * * *'
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  nightly:
+    name: PostgreSQL ${{ matrix.postgres }}
+    # This image includes Chrome, nginx, Node.js, Python, Java, Maven, Helm and conda.
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    strategy:
+      fail-fast: false
+      matrix:
+        postgres: [15, 16, 17, 18]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # test-upgrade builds the previous release
+          persist-credentials: false
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: go.mod
+      # test-compat verifies PgBouncer packages from Debian.
+      - run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
+      # test-cluster needs unprivileged user namespaces.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - run: make nightly POSTGRES_VERSIONS=${{ matrix.postgres }}
+      - if: ${{ !success() }}
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ matrix.postgres }}
+          path: bin/nightly
