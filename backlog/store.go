@@ -3,6 +3,7 @@ package backlog
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 )
 
@@ -94,7 +95,7 @@ type Reader interface {
 	Changed(ctx context.Context, origin uint64, cached []StreamState) ([]int, error)
 
 	// ReadPage reads frames that follow a position, oldest first. Errors:
-	// ErrEpochGone, ErrTrimmed, ErrOriginMismatch.
+	// ErrEpochGone, ErrTrimmed (which may be a *Hole), ErrOriginMismatch.
 	ReadPage(ctx context.Context, origin uint64, request PageRequest) (Page, error)
 
 	// ListStreams returns up to limit (1 to MaxListedStreams) streams, ordered bytewise
@@ -192,14 +193,41 @@ type Loaded struct {
 	// add the time elapsed on the monotonic clock. NotBefore is zero if there is no age
 	// limit.
 	NotBefore time.Time
-	// Before is the position before Frames[0], or State.Head if Frames is empty. Its epoch
-	// is 0 if the frame at that position was deleted, which happens only below State.Base.
+	// Before is the position before Frames[0], or State.Head if Frames is empty.
 	Before Position
 	// Frames are contiguous, ascending, and end at State.Head.
 	Frames []Frame
 	// LookupResults has a position for each sequence in LookupSequences. An epoch of 0 means
-	// unknown. The epoch is known only for stored frames, State.Head and State.Floor.
+	// unknown. The epoch is known from State.Floor to State.Head; see [Hole] for missing rows.
 	LookupResults []Position
+	// LookupAliases has the other valid position of each looked-up sequence in a Hole: the one
+	// with the epoch of the frame before the hole, if that epoch differs.
+	LookupAliases []Position
+	// Holes lists the missing rows that the load found. They all precede Frames.
+	Holes []Hole
+}
+
+// Hole is a run of frames whose rows are missing from the table, although retention has not
+// trimmed them. Only a manual DELETE or a partial restore causes one. As an error, it wraps
+// [ErrTrimmed].
+//
+// A position in a hole has the epoch of the next stored frame, or of the head. The missing
+// frame may have had the epoch of the previous frame instead, so that is valid too.
+type Hole struct {
+	First uint64   // the first missing sequence
+	Last  Position // the last missing position
+}
+
+func (h *Hole) Error() string {
+	return fmt.Sprintf("frames %d to %d are missing from the table", h.First, h.Last.Sequence)
+}
+
+// Unwrap returns ErrTrimmed.
+func (h *Hole) Unwrap() error { return ErrTrimmed }
+
+// Contains reports whether the frame with the given sequence is in the hole.
+func (h *Hole) Contains(sequence uint64) bool {
+	return h.First <= sequence && sequence <= h.Last.Sequence
 }
 
 // LoadResult is the result of Load.
@@ -263,41 +291,43 @@ func Publish(ctx context.Context, s Store, p Publication) (Outcome, error) {
 }
 
 // KeepContiguous is a helper for Store implementations. It reduces l.Frames, which must
-// be ascending, to the contiguous run that ends at the head. Trimming never leaves holes,
-// but deleting a row by hand does. Dropping the frames before a hole prevents subscribers
-// from silently skipping the missing frame.
+// be ascending and follow l.Before, to the contiguous run that ends at the head, and sets
+// l.Holes. Subscribers read the frames before a hole in pages, which report the hole.
 func (l *Loaded) KeepContiguous() {
-	next := l.State.Head.Sequence
-	for i := len(l.Frames) - 1; i >= 0; i-- {
-		if l.Frames[i].Position.Sequence != next {
-			l.Frames = l.Frames[i+1:]
-			l.Before = Position{Sequence: next}
-			if len(l.Frames) == 0 {
-				l.Before = l.State.Head
-			}
-			return
+	l.Frames = slices.DeleteFunc(l.Frames, func(f Frame) bool { return f.Position.Sequence > l.State.Head.Sequence })
+	previous := l.Before.Sequence
+	for _, f := range l.Frames {
+		if last := f.Position.Sequence - 1; last > previous {
+			l.Before = Position{Epoch: f.Position.Epoch, Sequence: last}
+			l.Holes = append(l.Holes, Hole{First: previous + 1, Last: l.Before})
 		}
-		next--
+		previous = f.Position.Sequence
 	}
-	if l.Before.Sequence < next {
-		l.Before = Position{Sequence: next}
-		if len(l.Frames) == 0 {
-			l.Before = l.State.Head
-		}
+	if l.State.Head.Sequence > previous {
+		l.Before = l.State.Head
+		l.Holes = append(l.Holes, Hole{First: previous + 1, Last: l.Before})
 	}
+	l.Frames = l.Frames[len(l.Frames)-int(l.State.Head.Sequence-l.Before.Sequence):]
 }
 
 // Resolve is a helper for Store implementations. It verifies that page continues from
 // r.After and truncates it at the first missing frame. storedAfter is the stored position
-// at r.After.Sequence, with epoch 0 if there is none. The error is ErrEpochGone or
-// ErrTrimmed.
-func (r *PageRequest) Resolve(page *Page, storedAfter Position) error {
-	err := r.checkState(&page.State, storedAfter)
-	if err == nil {
-		err = r.truncateAtHole(page)
-	}
-	if err != nil {
+// at r.After.Sequence, with epoch 0 if there is none. beforeNext is the position before the
+// next stored frame, or the head if there is no such frame. The error is ErrEpochGone,
+// ErrTrimmed or a *Hole.
+func (r *PageRequest) Resolve(page *Page, storedAfter, beforeNext Position) error {
+	after := r.After.Sequence
+	if err := r.checkState(&page.State, storedAfter); err != nil {
 		return fmt.Errorf("%w: after %s", err, r.After)
+	}
+	if beforeNext.Sequence > after {
+		return &Hole{First: after + 1, Last: beforeNext}
+	}
+	for i := range page.Frames {
+		if page.Frames[i].Position.Sequence != after+1+uint64(i) {
+			page.Frames = page.Frames[:i]
+			break
+		}
 	}
 	return nil
 }
@@ -320,21 +350,6 @@ func (r *PageRequest) checkState(state *StreamState, storedAfter Position) error
 		return ErrEpochGone
 	}
 	if !r.SubscriptionEstablished && r.After.Sequence < state.Base.Sequence {
-		return ErrTrimmed
-	}
-	return nil
-}
-
-// truncateAtHole ends the page before a manually deleted frame.
-func (r *PageRequest) truncateAtHole(page *Page) error {
-	after := r.After.Sequence
-	for i := range page.Frames {
-		if page.Frames[i].Position.Sequence != after+1+uint64(i) {
-			page.Frames = page.Frames[:i]
-			break
-		}
-	}
-	if len(page.Frames) == 0 && after < page.State.Head.Sequence {
 		return ErrTrimmed
 	}
 	return nil

@@ -110,13 +110,22 @@ func (s *Server) readFramesOnce(ctx context.Context, r readFramesParams) (*fanfa
 	if resolved.WaitsForOpen || resolved.After == loaded.State.Head {
 		return response, nil
 	}
-	page, err := s.store.ReadPage(ctx, result.Origin, backlog.PageRequest{
+	request := backlog.PageRequest{
 		Stream:      r.load.Stream,
 		StreamEpoch: loaded.State.StreamEpoch,
 		After:       resolved.After,
 		MaxFrames:   r.limit,
 		MaxBytes:    maxPageBytes,
-	})
+	}
+	page, err := s.store.ReadPage(ctx, result.Origin, request)
+	if hole, ok := errors.AsType[*backlog.Hole](err); ok {
+		if response.Gap == nil {
+			response.Gap = gapProto(hub.Gap{Reason: hub.GapTrimmed, Requested: resolved.After, Oldest: loaded.State.Base.Sequence + 1, Head: loaded.State.Head})
+		}
+		request.After = hole.Last
+		response.Gap.ResumeAfter, response.Next = positionProto(hole.Last), positionProto(hole.Last)
+		page, err = s.store.ReadPage(ctx, result.Origin, request)
+	}
 	if err != nil {
 		return nil, err
 	}

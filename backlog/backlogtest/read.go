@@ -185,6 +185,45 @@ var pageTests = []test{
 	{"WrongPositions", testWrongPositions},
 	{"StreamThatNeverExisted", testPageOfMissingStream},
 	{"NewStream", testPageOfNewStream},
+	{"MissingRows", testMissingRows},
+}
+
+func testMissingRows(h *harness) {
+	stream := streamName("holes")
+	p := h.publishMany(stream, 3)
+	h.Store = h.hooks.ChangeOrigin(h.T, h.Store)
+	p = append(p, h.publishMany(stream, 5)...)
+	h.hooks.DeleteRows(h.T, h.Store, 3, 5)
+	hole := backlog.Hole{First: 3, Last: p[4]}
+	inHole := backlog.Position{Epoch: p[5].Epoch, Sequence: 3}
+
+	request := allFramesRequest(stream)
+	request.LookupSequences = []uint64{2, 3, 6}
+	loaded := h.load(request)
+	equal(h, "before", loaded.Before, p[4])
+	equalAll(h, "frames", framePositions(loaded.Frames), p[5:])
+	equalAll(h, "holes", loaded.Holes, []backlog.Hole{hole})
+	equalAll(h, "lookups", loaded.LookupResults, []backlog.Position{p[1], inHole, p[5]})
+	equalAll(h, "aliases", loaded.LookupAliases, []backlog.Position{p[2]})
+
+	expectHole := func(after backlog.Position, want backlog.Hole) {
+		h.Helper()
+		_, err := h.ReadPage(h.context(), 0, backlog.PageRequest{Stream: stream, After: after, MaxFrames: 1, MaxBytes: 1})
+		equal(h, "hole", *requireErrorAs[*backlog.Hole](h, "page", err), want)
+	}
+	equalAll(h, "page before the hole", framePositions(h.page(pageRequestAfter(stream, backlog.Position{})).Frames), p[:2])
+	expectHole(p[1], hole)
+	expectHole(inHole, backlog.Hole{First: 4, Last: p[4]})
+	equalAll(h, "page after the hole", framePositions(h.page(pageRequestAfter(stream, hole.Last)).Frames), p[5:])
+
+	h.setBounds(backlog.Bounds{Backlog: 3})
+	equal(h, "base", h.state(stream).Base, p[4])
+
+	h.hooks.DeleteRows(h.T, h.Store, 8, 8)
+	loaded = h.load(request)
+	equal(h, "before a missing head", loaded.Before, p[7])
+	equal(h, "frames", len(loaded.Frames), 0)
+	expectHole(p[6], backlog.Hole{First: 8, Last: p[7]})
 }
 
 func testPages(h *harness) {

@@ -25,6 +25,15 @@ const stateColumns = `s.channel, s.scope, s.created, s.updated, array[s.epoch, s
 const serverRowSQL = `select 0::bigint, null::bigint, pg_is_in_recovery()::int::bigint, fanfare._origin(), null::bytea, null::jsonb, ` +
 	`null::text, null::text, clock_timestamp(), null::timestamptz, null::bigint[]`
 
+// originAtSQL returns an expression for the origin of a sequence in the stream s. It is null
+// below the floor and beyond the head. A missing row takes the origin of the next frame; see
+// backlog.Hole.
+func originAtSQL(sequence string) string {
+	return fmt.Sprintf(`case when %[1]s = s.head then s.head_origin when %[1]s = s.floor then s.floor_origin
+	  when %[1]s between s.floor and s.head then coalesce((select f.origin from fanfare.channel_frames f
+	    where f.stream_id = s.stream_id and f.sequence >= %[1]s order by f.sequence limit 1), s.head_origin) end`, sequence)
+}
+
 // loadSQL reads many streams in one snapshot. It selects frames by a primary key range that
 // covers only the requested number of frames. With a wider range, the planner may read and
 // sort the entire stream. If a stream exceeds the byte limit, the query adds up the size
@@ -39,7 +48,7 @@ const serverRowSQL = `select 0::bigint, null::bigint, pg_is_in_recovery()::int::
 // $1 to $7 have one element per request: channel, scope, exclusive starting sequence,
 // maximum frames, maximum bytes, and the first and last index (1-based) of the request's
 // part of $8. $8 is the concatenation of every request's LoadRequest.LookupSequences.
-const loadSQL = `
+var loadSQL = `
 with stream as materialized (
   select r.ord, s.*, least(s.head, case when s.stored_bytes <= r.max_bytes then greatest(r.after, s.floor, s.head - r.max_frames)
            else (select min(c.sequence) - 1
@@ -48,17 +57,17 @@ with stream as materialized (
                           where n.stream_id = s.stream_id and n.sequence > greatest(r.after, s.floor, s.head - r.max_frames)
                          window newest as (order by n.sequence desc rows unbounded preceding)) c
                   where c.bytes <= r.max_bytes or c.count = 1) end) as start_after,
-         array(select case v.sequence when s.head then s.head_origin when s.floor then s.floor_origin
-                 else (select f.origin from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence = v.sequence) end
+         array(select array[` + originAtSQL("v.sequence") + `,
+                 case when v.sequence > s.floor and v.sequence < s.head and s.floor_origin <> s.head_origin then coalesce(
+                   (select f.origin from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence > s.floor
+                       and f.sequence <= v.sequence order by f.sequence desc limit 1), s.floor_origin) end]
                  from (select ($8::bigint[])[i] as sequence from generate_series(r.lookup_first, r.lookup_last) i) v) as lookup_origins
     from unnest($1::text[], $2::text[], $3::bigint[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[]) with ordinality
            as r(channel, scope, after, max_frames, max_bytes, lookup_first, lookup_last, ord)
     cross join lateral (select * from fanfare.stream_states s where s.channel = r.channel and s.scope = r.scope order by s.generation desc limit 1) s)
 ` + serverRowSQL + `, null::bigint[]
 union all
-select 1, s.ord, s.start_after,
-       case s.start_after when s.head then s.head_origin when s.floor then s.floor_origin
-         else (select f.origin from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence = s.start_after) end,
+select 1, s.ord, s.start_after, ` + originAtSQL("s.start_after") + `,
        null, null, ` + stateColumns + `, s.lookup_origins
   from stream s
 union all
@@ -91,9 +100,9 @@ type row struct {
 	channelOrContentType, scopeOrEventType pgtype.Text
 	created, updated                       pgtype.Timestamptz
 	stateFields                            []pgtype.Int8
-	// lookupOrigins holds the origin of each looked-up sequence, or null if unknown. It is set
-	// only in the rowState rows of loadSQL.
-	lookupOrigins []pgtype.Int8
+	// lookupOrigins holds two origins for each looked-up sequence: its own, and that of the last
+	// stored frame up to it. Either may be null. It is set only in the rowState rows of loadSQL.
+	lookupOrigins [][]pgtype.Int8
 }
 
 // The following methods return the scan targets for the columns of each statement.
@@ -123,6 +132,7 @@ const (
 	rowState        = 1
 	rowFrame        = 2
 	rowFeedDisabled = 3
+	rowBeforeNext   = 4 // has the sequence and epoch of the position before a page's first stored frame
 )
 
 // Indexes into the integer array of stateColumns.
@@ -275,9 +285,13 @@ func collectLoad(rows pgx.Rows, requests []backlog.LoadRequest) (serverIdentity,
 func (r *row) decodeLoaded(l *backlog.Loaded) {
 	l.State = r.state()
 	l.Before = r.startPosition(l.State.StreamEpoch)
-	for i, origin := range r.lookupOrigins {
-		if origin.Valid && i < len(l.LookupResults) {
-			l.LookupResults[i].Epoch = l.State.StreamEpoch ^ uint64(origin.Int64)
+	for i, origins := range r.lookupOrigins {
+		own, previous := origins[0], origins[1]
+		if own.Valid {
+			l.LookupResults[i].Epoch = l.State.StreamEpoch ^ uint64(own.Int64)
+		}
+		if previous.Valid && previous != own {
+			l.LookupAliases = append(l.LookupAliases, backlog.Position{Epoch: l.State.StreamEpoch ^ uint64(previous.Int64), Sequence: l.LookupResults[i].Sequence})
 		}
 	}
 	l.Frames = growFrames(l.Frames, l.State.Head.Sequence-l.Before.Sequence)
@@ -311,7 +325,7 @@ func sortFrames(frames []backlog.Frame) {
 //
 // Parameters: channel, scope, stream epoch (0 for the current one), exclusive starting
 // sequence, last sequence and maximum bytes.
-const pageSQL = `
+var pageSQL = `
 with stream as materialized (
   select s.channel, s.scope, s.stream_id, s.epoch, s.head, s.head_origin, s.floor, s.floor_origin, s.closed, s.ever_closed, s.previous_epoch, s.ephemeral,
          s.stored_bytes, s.backlog, s.retention_age, s.base, s.base_origin, s.created, s.updated, s.sealed
@@ -324,11 +338,13 @@ with stream as materialized (
    where r.channel = $1::text and r.scope = $2::text and r.epoch = $3::bigint)
 ` + serverRowSQL + `
 union all
-select 1, null, $4::bigint,
-       case $4::bigint when s.head then s.head_origin when s.floor then s.floor_origin
-         else (select f.origin from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence = $4::bigint) end,
+select 1, null, $4::bigint, ` + originAtSQL("$4::bigint") + `,
        null, null, ` + stateColumns + `
   from stream s
+union all
+select 4, null, coalesce(f.sequence - 1, s.head), s.epoch # coalesce(f.origin, s.head_origin), null, null, null, null, null, null, null
+  from stream s left join lateral (
+    select * from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence > $4::bigint order by f.sequence limit 1) f on true
 union all
 select 2, null, f.sequence, s.epoch # f.origin, f.payload, f.headers, f.content_type, f.event_type, f.created, null, null
   from stream s cross join lateral (
@@ -356,22 +372,22 @@ func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.Pag
 	args := []any{request.Stream.Channel, request.Stream.Scope, clampToBigint(request.StreamEpoch), clampToBigint(request.After.Sequence),
 		clampToBigint(request.After.Sequence + min(uint64(max(request.MaxFrames, 0)), math.MaxUint64-request.After.Sequence)), max(request.MaxBytes, 0)}
 	page := backlog.Page{State: backlog.StreamState{Stream: request.Stream}}
-	var after backlog.Position // the stored position at request.After.Sequence
+	var after, beforeNext backlog.Position // see PageRequest.Resolve
 	err := s.read(ctx, s.pagePool, origin, "read page", s.sql.page, args, func(rows pgx.Rows) (identity serverIdentity, err error) {
-		identity, page, after, err = collectPage(rows, request)
+		identity, page, after, beforeNext, err = collectPage(rows, request)
 		return identity, err
 	})
 	if err != nil {
 		return backlog.Page{}, err
 	}
-	if err := request.Resolve(&page, after); err != nil {
+	if err := request.Resolve(&page, after, beforeNext); err != nil {
 		return backlog.Page{}, err
 	}
 	return page, nil
 }
 
 // collectPage reads the rows of pageSQL, in whatever order they come.
-func collectPage(rows pgx.Rows, request backlog.PageRequest) (identity serverIdentity, page backlog.Page, after backlog.Position, err error) {
+func collectPage(rows pgx.Rows, request backlog.PageRequest) (identity serverIdentity, page backlog.Page, after, beforeNext backlog.Position, err error) {
 	page.State.Stream = request.Stream
 	err = eachRow(rows, (*row).pageTargets, func(r *row) error {
 		switch r.kind {
@@ -383,13 +399,15 @@ func collectPage(rows pgx.Rows, request backlog.PageRequest) (identity serverIde
 			if head := page.State.Head.Sequence; head > after.Sequence {
 				page.Frames = growFrames(page.Frames, min(head-after.Sequence, uint64(max(request.MaxFrames, 0))))
 			}
+		case rowBeforeNext:
+			beforeNext = r.frame().Position
 		case rowFrame:
 			page.Frames = append(page.Frames, r.frame())
 		}
 		return nil
 	})
 	sortFrames(page.Frames)
-	return identity, page, after, err
+	return identity, page, after, beforeNext, err
 }
 
 // changedSQL returns the streams whose rows differ from the caller's cached states. It

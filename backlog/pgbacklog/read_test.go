@@ -58,24 +58,6 @@ func TestRead_StaleStatements(t *testing.T) {
 	}
 }
 
-// Manually deleted rows must be reported as a gap.
-func TestRead_MissingRows(t *testing.T) {
-	t.Parallel()
-	s := openStore(t)
-	s.publishPayloads(t, "1", "2", "3", "4", "5")
-	execute(t, s.url, "delete from fanfare.channel_frames where sequence = 3")
-	loaded, _ := s.loadAll(t)
-	require.Len(t, loaded.Frames, 2)
-	require.Equal(t, backlog.Position{Sequence: 3}, loaded.Before)
-	requirePage(t, s, backlog.Position{}, "1", "2")
-	_, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, After: backlog.Position{Epoch: loaded.State.Head.Epoch, Sequence: 2}, MaxFrames: 9, MaxBytes: 99})
-	assert.ErrorIs(t, err, backlog.ErrTrimmed)
-	execute(t, s.url, "delete from fanfare.channel_frames where sequence = 5")
-	loaded, _ = s.loadAll(t)
-	require.Empty(t, loaded.Frames)
-	require.Equal(t, loaded.State.Head, loaded.Before)
-}
-
 // A query plan that was cached while the tables were small must not use sequential scans,
 // which become slow once the tables grow.
 func TestRead_UsesPrimaryKey(t *testing.T) {

@@ -538,6 +538,13 @@ func TestStore_Conformance(t *testing.T) {
 				            where channel = $1 and scope = $2 returning stream_id)
 				delete from fanfare.channel_frames f using s where f.stream_id = s.stream_id`, stream.Channel, stream.Scope, int64(sequence))
 		},
+		DeleteRows: func(t *testing.T, s backlog.Store, first, last uint64) {
+			s.(*testStore).execute(t, `delete from fanfare.channel_frames where sequence between $1 and $2`, first, last)
+		},
+		ChangeOrigin: func(t *testing.T, s backlog.Store) backlog.Store {
+			s.(*testStore).execute(t, `select fanfare.rotate_origin()`)
+			return s
+		},
 		ExpireHolder: func(t *testing.T, store backlog.Store, holder uint64) {
 			s := store.(*testStore)
 			s.execute(t, `update fanfare.holders set expires = '-infinity' where id = $1`, holder)

@@ -42,6 +42,10 @@ var suiteHooks = backlogtest.Hooks{
 	SetHead: func(t *testing.T, s backlog.Store, stream backlog.StreamName, sequence uint64) {
 		s.(*runningStore).setHead(t, stream, sequence)
 	},
+	DeleteRows: func(t *testing.T, s backlog.Store, first, last uint64) {
+		s.(*runningStore).execute(t, `delete from channel_frames where sequence between ? and ?`, first, last)
+	},
+	ChangeOrigin: func(t *testing.T, s backlog.Store) backlog.Store { return s.(*runningStore).reopen(t) },
 	ExpireHolder: func(t *testing.T, store backlog.Store, holder uint64) {
 		s := store.(*runningStore)
 		s.execute(t, `update holders set expires = 0 where id = ?`, holder)

@@ -94,7 +94,7 @@ func (s *Store) load(ctx context.Context, snap *snapshot, requests []backlog.Loa
 		loaded.LookupResults = make([]backlog.Position, len(requests[i].LookupSequences))
 		for j, sequence := range requests[i].LookupSequences {
 			loaded.LookupResults[j].Sequence = sequence
-			lookups = append(lookups, positionLookup{row: &rows[i], position: &loaded.LookupResults[j]})
+			lookups = append(lookups, positionLookup{row: &rows[i], position: &loaded.LookupResults[j], aliases: &loaded.LookupAliases})
 		}
 		ranges = append(ranges, frameRange{row: &rows[i], after: int64(loaded.Before.Sequence), last: rows[i].head, frames: &loaded.Frames})
 	}
@@ -222,13 +222,22 @@ func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.Pag
 		return backlog.Page{}, err
 	}
 	var page backlog.Page
-	after := backlog.Position{Sequence: request.After.Sequence} // resolveEpochs fills in the stored epoch
+	// See PageRequest.Resolve. resolveEpochs fills in the stored epochs.
+	after, beforeNext := backlog.Position{Sequence: request.After.Sequence}, backlog.Position{}
 	err := s.read(ctx, s.reads.limits.bulkReads, "read a page", func(snap *snapshot) error {
 		row, lookups, err := s.findEpoch(ctx, snap, &request)
 		if err != nil {
 			return err
 		}
-		if err := snap.resolveEpochs(ctx, append(lookups, positionLookup{row: row, position: &after})); err != nil {
+		next, err := snap.lastSequenceWithin(ctx, snap.statements.oldestSizes, row.id, clampToInt64(after.Sequence), 1, 0)
+		if err != nil {
+			return err
+		}
+		if beforeNext.Sequence = uint64(row.head); next > 0 {
+			beforeNext.Sequence = uint64(next - 1)
+		}
+		lookups = append(lookups, positionLookup{row: row, position: &after}, positionLookup{row: row, position: &beforeNext})
+		if err := snap.resolveEpochs(ctx, lookups); err != nil {
 			return err
 		}
 		page = backlog.Page{State: row.state()}
@@ -238,7 +247,7 @@ func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.Pag
 	if err != nil {
 		return backlog.Page{}, err
 	}
-	if err := request.Resolve(&page, after); err != nil {
+	if err := request.Resolve(&page, after, beforeNext); err != nil {
 		return backlog.Page{}, err
 	}
 	return page, nil

@@ -18,27 +18,6 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// If rows were deleted manually, reads must stop at the missing frame instead of silently
-// skipping it.
-func TestRead_ManuallyDeletedRows(t *testing.T) {
-	t.Parallel()
-	s := openRunning(t, fileConfig(t))
-	positions := s.publishPayloads(t, "1", "2", "3", "4", "5")
-	s.execute(t, "delete from channel_frames where sequence = 3")
-	loaded := s.loadOne(t, allFrames(testStream))
-	require.Len(t, loaded.Frames, 2)
-	require.Equal(t, backlog.Position{Sequence: 3}, loaded.Before)
-	page, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, MaxFrames: 9, MaxBytes: 99})
-	require.NoError(t, err)
-	require.Len(t, page.Frames, 2)
-	_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, After: positions[1], MaxFrames: 9, MaxBytes: 99})
-	assert.ErrorIs(t, err, backlog.ErrTrimmed)
-	s.execute(t, "delete from channel_frames where sequence = 5")
-	loaded = s.loadOne(t, allFrames(testStream))
-	require.Empty(t, loaded.Frames)
-	require.Equal(t, loaded.State.Head, loaded.Before)
-}
-
 // A load sees either all of a multi-stream transaction or none of it.
 func TestLoad_UsesOneSnapshot(t *testing.T) {
 	t.Parallel()

@@ -209,9 +209,14 @@ const (
 	oldestUnexpiredSQL = `select j.key, (select f.sequence from channel_frames f
 		where f.stream_id = j.value->>0 and f.sequence > j.value->>1 and f.created >= j.value->>2 order by f.sequence limit 1)
 		from json_each(?1) j`
-	// originsSQL takes [stream_id, sequence] tuples.
-	originsSQL = `select j.key, f.origin
-		from json_each(?1) j cross join channel_frames f on f.stream_id = j.value->>0 and f.sequence = j.value->>1`
+	// originsSQL takes [stream_id, sequence, head_origin, floor_origin] tuples. It returns the
+	// origins of the nearest frames at or after, and at or before, the sequence; see backlog.Hole.
+	originsSQL = `select j.key,
+		coalesce((select f.origin from channel_frames f
+			where f.stream_id = j.value->>0 and f.sequence >= j.value->>1 order by f.sequence limit 1), j.value->>2),
+		coalesce((select f.origin from channel_frames f
+			where f.stream_id = j.value->>0 and f.sequence <= j.value->>1 order by f.sequence desc limit 1), j.value->>3)
+		from json_each(?1) j`
 )
 
 // epochRow describes one epoch of a stream: a row of streams or retired_streams. The
@@ -293,9 +298,10 @@ func (snap *snapshot) readStreams(ctx context.Context, names []backlog.StreamNam
 // positionLookup is a request to find the epoch of a position whose sequence is known.
 type positionLookup struct {
 	row *epochRow
-	// position.Epoch is filled in if position.Sequence belongs to a stored frame or equals
-	// row.head or row.floor.
+	// position.Epoch is filled in if position.Sequence is in the range row.floor to row.head.
 	position *backlog.Position
+	// aliases, if not nil, is the Loaded.LookupAliases to add to.
+	aliases *[]backlog.Position
 }
 
 // resolveEpochs fills in the epoch of each lookup's position, using at most one query.
@@ -309,12 +315,15 @@ func (snap *snapshot) resolveEpochs(ctx context.Context, lookups []positionLooku
 		case sequence == lookup.row.floor:
 			lookup.position.Epoch = uint64(lookup.row.epoch ^ lookup.row.floorOrigin)
 		case sequence < lookup.row.head && sequence > lookup.row.floor:
-			batch.add(lookup, lookup.row.id, sequence)
+			batch.add(lookup, lookup.row.id, sequence, lookup.row.headOrigin, lookup.row.floorOrigin)
 		}
 	}
-	var origin int64
-	return forEachBatchRow(ctx, snap, snap.statements.origins, &batch, []any{&origin}, func(lookup positionLookup) error {
+	var origin, previous int64
+	return forEachBatchRow(ctx, snap, snap.statements.origins, &batch, []any{&origin, &previous}, func(lookup positionLookup) error {
 		lookup.position.Epoch = uint64(lookup.row.epoch ^ origin)
+		if previous != origin && lookup.aliases != nil {
+			*lookup.aliases = append(*lookup.aliases, lookup.row.position(int64(lookup.position.Sequence), previous))
+		}
 		return nil
 	})
 }

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
@@ -165,4 +166,44 @@ func TestResume_OnRestoredSQLiteBackup(t *testing.T) {
 	// after a new frame reuses the sequence number.
 	fx.publishN(testStream, int(afterBackup.Sequence), 0)
 	fx.subscribe(after(testStream, afterBackup)).requireGap(gapEpochChanged)
+}
+
+func TestResume_AcrossMissingRows(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newFixture(t, db)
+		positions := fx.publishN(testStream, 5, 0)
+		db.DeleteRows(t, testStream, 2, 3)
+
+		sub := fx.subscribe(fromOldest(testStream))
+		sub.requireSequences(1, 1)
+		require.Equal(t, positions[2], toPosition(sub.requireGap(fanfarev1.GapReason_GAP_REASON_TRIMMED).GetResumeAfter()))
+		sub.requireSequences(4, 5)
+		require.Len(t, sub.gaps(), 1)
+		resumed := fx.resume(testStream, positions[2])
+		resumed.requireSequences(4, 5)
+		require.Empty(t, resumed.gaps())
+
+		page := fx.readFrames(testStream, nil)
+		require.Len(t, page.GetFrames(), 1)
+		page = fx.readFrames(testStream, page.GetNext())
+		require.Equal(t, positions[2], toPosition(page.GetGap().GetResumeAfter()))
+		require.Len(t, page.GetFrames(), 2)
+	})
+}
+
+func TestSubscribe_RowDeletedBeforeCommit(t *testing.T) {
+	parallel(t)
+	var logs testenv.Logs
+	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Logger = logs.Logger() })
+	fx.publish(durable(testStream, "before"))
+	sub, conn := fx.subscribe(live(testStream)), fx.dialSQL()
+	pgtest.Exec(t, conn, "begin")
+	pgtest.Exec(t, conn, "select fanfare.publish($1, $2, repeat('x', 9000))", testStream.Channel, testStream.Scope)
+	id := pgtest.Query[string](t, conn, "delete from fanfare.channel_frames where sequence = 2 returning id::text")
+	pgtest.Exec(t, conn, "commit")
+
+	sub.requireGap(fanfarev1.GapReason_GAP_REASON_TRIMMED)
+	fx.publishAndExpectMarker(testStream, sub)
+	require.Len(t, sub.gaps(), 1)
+	require.Len(t, logs.Lines("channel dropped "+id), 1)
 }

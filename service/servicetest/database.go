@@ -160,6 +160,14 @@ func (db Database) SetHead(t testing.TB, s backlog.StreamName, sequence uint64) 
 		int64(sequence), s.Channel, s.Scope)
 }
 
+// DeleteRows deletes the rows of the frames first to last, as an operator might. It works on all
+// stores.
+func (db Database) DeleteRows(t testing.TB, s backlog.StreamName, first, last uint64) {
+	t.Helper()
+	db.exec(t, `delete from channel_frames where stream_id = (select stream_id from streams where channel = $1 and scope = $2)
+		and sequence between $3 and $4`, s.Channel, s.Scope, int64(first), int64(last))
+}
+
 // StepClock shifts all stored timestamps as if the database clock had jumped by d. All
 // replicas must be stopped first. StepClock works on all stores.
 func (db Database) StepClock(t testing.TB, d time.Duration) {

@@ -248,8 +248,9 @@ select s.channel, s.scope, s.stream_id, s.epoch, s.head, s.head_origin, s.floor,
        p.backlog, p.retention_age, b.base,
        case when b.base = s.head then s.head_origin
             when b.base = s.floor then s.floor_origin
-            else (select f.origin from channel_frames f
-                   where f.stream_id = s.stream_id and f.sequence = b.base) end as base_origin,
+            else coalesce((select f.origin from channel_frames f -- the row may be missing; see backlog.Hole
+                            where f.stream_id = s.stream_id and f.sequence >= b.base order by f.sequence limit 1),
+                          s.head_origin) end as base_origin,
        s.sealed, s.generation
   from streams s
   cross join lateral _policy(s.channel, s.scope) p

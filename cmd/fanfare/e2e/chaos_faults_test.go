@@ -163,6 +163,7 @@ func faultKinds() []faultKind {
 		{name: "policy changed", minDuration: time.Second, maxDuration: 4 * time.Second, resources: []string{"policy"}, inject: (*chaosRun).shrinkBacklog},
 		{name: "database clock stepped", resources: databaseAndReplicas, inject: (*chaosRun).stepClock},
 		{name: "sequencing replica killed", minDuration: shortestOutage, maxDuration: time.Second, resources: databaseAndReplicas, inject: (*chaosRun).killSequencer},
+		{name: "rows deleted", inject: (*chaosRun).deleteRows},
 	}
 	kinds = append(kinds, isolationFaultKinds()...)
 	for _, p := range []struct{ name, part string }{

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"iter"
 	"maps"
+	"slices"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/assert"
@@ -43,6 +44,9 @@ func (c *chaosRun) checkFeeds(run servicetest.Run) {
 		require.NotEmpty(c.t, copies, channel)
 		c.t.Logf("feed of %s: %d copies, %d seals", channel, len(copies), len(sealed))
 		undelivered := maps.Clone(copies)
+		maps.DeleteFunc(undelivered, func(f sourceFrame, _ servicetest.Content) bool {
+			return slices.Contains(c.deleted[backlog.StreamName{Channel: channel, Scope: f.scope}], f.position.Sequence)
+		})
 		for _, s := range run.Subscribers {
 			for _, e := range s.Events {
 				frame := sourceFrame{s.Stream.Scope, e.Position}

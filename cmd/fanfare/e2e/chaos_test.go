@@ -25,6 +25,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/cli"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -51,7 +52,8 @@ func TestStreamChaos(t *testing.T) {
 	}
 	c.finish()
 	run := c.recorder.History()
-	results := servicetest.Validate(run, servicetest.GaplessExcept(mayHaveGaps), c.finishPresence(presence))
+	gapless := servicetest.GaplessExcept(func(s backlog.StreamName) bool { return mayHaveGaps(s) || losesRows(s) })
+	results := servicetest.Validate(run, gapless, c.gapsCoverOnlyDeletedRows(), c.finishPresence(presence))
 	c.printReport(run, results)
 	servicetest.Report(t, results)
 	c.checkCoverage(run)
@@ -110,8 +112,9 @@ type chaosRun struct {
 	followCtx     context.Context
 	followers     []*chaosFollower
 
-	mu     sync.Mutex
-	faults map[string]int // number injected, by kind
+	mu      sync.Mutex
+	faults  map[string]int                  // number injected, by kind
+	deleted map[backlog.StreamName][]uint64 // the sequences of deleted rows
 }
 
 // chaosTimeout bounds waits that faults can prolong. Several faults in a row may keep a
@@ -144,6 +147,7 @@ func newChaosRun(t *testing.T, seed uint64, length time.Duration, db servicetest
 		recorder:      servicetest.NewRecorder(),
 		resourceLocks: map[string]*sync.Mutex{},
 		faults:        map[string]int{},
+		deleted:       map[backlog.StreamName][]uint64{},
 	}
 	c.trafficCtx, c.stopTraffic = context.WithCancel(ctx)
 	c.followCtx, c.stopFollowing = context.WithCancel(ctx)

@@ -47,7 +47,7 @@ type Subscribed struct {
 type GapReason uint8
 
 const (
-	// GapTrimmed means that retention removed frames after the subscriber's position.
+	// GapTrimmed means that frames after the subscriber's position were trimmed or deleted.
 	GapTrimmed GapReason = iota + 1
 	// GapEpochChanged means that the position belongs to a different epoch, for example
 	// because the stream has since been closed and reopened.

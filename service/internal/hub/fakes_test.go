@@ -51,6 +51,29 @@ type fakeEpoch struct {
 	floorOrigin uint64
 	closed      bool
 	sealed      bool
+	// deleted holds the sequences of the rows that reads do not find.
+	deleted map[uint64]bool
+}
+
+// deleteRows deletes rows of the current epoch by hand.
+func (f *fakeStore) deleteRows(name backlog.StreamName, first, last uint64) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	epoch := f.streams[name].current
+	if epoch.deleted == nil {
+		epoch.deleted = map[uint64]bool{}
+	}
+	for sequence := first; sequence <= last; sequence++ {
+		epoch.deleted[sequence] = true
+	}
+}
+
+// nearestEpoch returns the epoch of the first known position from sequence in direction step.
+func (epoch *fakeEpoch) nearestEpoch(sequence uint64, step int) uint64 {
+	for epoch.deleted[sequence] && sequence > epoch.floor && sequence < epoch.head {
+		sequence += uint64(step)
+	}
+	return epoch.position(sequence).Epoch
 }
 
 func newFakeStore() *fakeStore {
@@ -222,6 +245,9 @@ func (epoch *fakeEpoch) position(sequence uint64) backlog.Position {
 	case sequence == epoch.floor:
 		return backlog.Position{Epoch: epoch.streamEpoch ^ epoch.floorOrigin, Sequence: sequence}
 	case sequence > epoch.floor && sequence < epoch.head:
+		if epoch.deleted[sequence] {
+			return backlog.Position{Epoch: epoch.nearestEpoch(sequence, 1), Sequence: sequence}
+		}
 		return epoch.rows[sequence-epoch.floor-1].Position
 	default:
 		return backlog.Position{Sequence: sequence}
@@ -326,6 +352,9 @@ func (f *fakeStore) loadLocked(r backlog.LoadRequest) backlog.Loaded {
 		p := backlog.Position{Sequence: sequence}
 		if epoch != nil {
 			p = epoch.position(sequence)
+			if previous := epoch.nearestEpoch(sequence, -1); previous != p.Epoch {
+				loaded.LookupAliases = append(loaded.LookupAliases, backlog.Position{Epoch: previous, Sequence: sequence})
+			}
 		}
 		loaded.LookupResults = append(loaded.LookupResults, p)
 	}
@@ -344,9 +373,10 @@ func (f *fakeStore) loadLocked(r backlog.LoadRequest) backlog.Loaded {
 		}
 		from--
 	}
-	loaded.Frames = slices.Clone(epoch.rows[from:])
+	loaded.Frames = slices.DeleteFunc(slices.Clone(epoch.rows[from:]), func(f backlog.Frame) bool { return epoch.deleted[f.Position.Sequence] })
 	f.loadedFrames += len(loaded.Frames)
 	loaded.Before = epoch.position(epoch.floor + uint64(from))
+	loaded.KeepContiguous()
 	return loaded
 }
 
@@ -367,10 +397,17 @@ func (f *fakeStore) ReadPage(ctx context.Context, origin uint64, r backlog.PageR
 	case epoch.position(r.After.Sequence) != r.After:
 		return page, backlog.ErrEpochGone
 	}
+	last := r.After.Sequence
+	for epoch.deleted[last+1] {
+		last++
+	}
+	if last > r.After.Sequence {
+		return page, &backlog.Hole{First: r.After.Sequence + 1, Last: epoch.position(last)}
+	}
 	bytes := 0
 	for _, row := range epoch.rows[r.After.Sequence-epoch.floor:] {
 		bytes += len(row.Payload)
-		if len(page.Frames) > 0 && (bytes > r.MaxBytes || len(page.Frames) == r.MaxFrames) {
+		if epoch.deleted[row.Position.Sequence] || len(page.Frames) > 0 && (bytes > r.MaxBytes || len(page.Frames) == r.MaxFrames) {
 			break
 		}
 		page.Frames = append(page.Frames, row)

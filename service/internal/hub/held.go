@@ -190,6 +190,9 @@ func (s *stream) reconcileHeldAnnouncementsLocked(snap readSnapshot, loaded back
 		s.held.lossUnreported, s.hasEphemerals = false, true
 		s.reportOutageToAllLocked(hooks)
 	}
+	for _, hole := range loaded.Holes {
+		s.recordHoleLocked(cmp.Or(s.closedTail, s.current), hole)
+	}
 	list := s.held.takeAll()
 	s.updateHeldBytesLocked()
 	for len(list) > 0 && list[0].id <= snap.lastHeldID {
@@ -241,11 +244,42 @@ func (s *stream) recordIfDroppedLocked(a *backlog.Announcement) {
 	switch known, ok := t.positionAt(p.Sequence); {
 	case p.Sequence > t.head.Sequence: // the store does not have the row
 	case p.Sequence <= min(t.base.Sequence, s.state.Floor): // retention deleted the row
+	case slices.ContainsFunc(t.holes, func(h backlog.Hole) bool { return h.Contains(p.Sequence) }):
 	case ok && known != p: // a failover lost the row, and another frame has its sequence
+	case p.Sequence <= t.base.Sequence: // only a page read can tell
+		t.await(a)
+		return
 	default:
 		return
 	}
 	s.recordDropped(a)
+}
+
+// await remembers an announced frame until a page reads it. At the limit it forgets the oldest.
+func (t *tail) await(a *backlog.Announcement) {
+	t.awaited = append(t.awaited[max(0, len(t.awaited)+1-maxHeldCount):],
+		backlog.Announcement{RowID: a.RowID, Frame: backlog.Frame{Position: a.Frame.Position}})
+}
+
+// forgetAwaited removes the awaited frames for which done returns true.
+func (t *tail) forgetAwaited(done func(a backlog.Announcement) bool) {
+	if t.awaited = slices.DeleteFunc(t.awaited, done); len(t.awaited) == 0 {
+		t.awaited = nil
+	}
+}
+
+// recordHoleLocked records the awaited frames in a hole as dropped, and remembers the hole.
+func (s *stream) recordHoleLocked(t *tail, hole backlog.Hole) {
+	if !slices.Contains(t.holes, hole) {
+		t.holes = append(t.holes[max(0, len(t.holes)+1-maxHeldCount):], hole)
+	}
+	t.forgetAwaited(func(a backlog.Announcement) bool {
+		missing := hole.Contains(a.Frame.Position.Sequence)
+		if missing {
+			s.recordDropped(&a)
+		}
+		return missing
+	})
 }
 
 // announcesRow reports whether a announces a durable frame.

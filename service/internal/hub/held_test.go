@@ -187,6 +187,7 @@ func TestHeldAnnouncements_FreedWithStream(t *testing.T) {
 // deletion of its row.
 func TestHeldAnnouncements_LogsFrameWithoutRow(t *testing.T) {
 	trim := func(fx *fixture) { fx.store.trim(ordersStream, 1) }
+	deleteRow := func(fx *fixture) { fx.store.deleteRows(ordersStream, 2, 2) }
 	for _, tt := range []struct {
 		name string
 		// laterFrames is the number of frames published after the frame that is lost.
@@ -195,6 +196,10 @@ func TestHeldAnnouncements_LogsFrameWithoutRow(t *testing.T) {
 		announcedLate bool
 		deleteRow     func(*fixture)
 	}{
+		{"deleted", 4, false, deleteRow},
+		{"deleted head", 0, false, deleteRow},
+		{"deleted before the announcement", 4, true, deleteRow},
+		{"deleted and closed", 4, false, func(fx *fixture) { deleteRow(fx); fx.bus.close(ordersStream) }},
 		{"trimmed", 4, false, trim},
 		{"trimmed after the queue overflowed", 2 * maxHeldCount, false, func(fx *fixture) { fx.store.trim(ordersStream, 2*maxHeldCount) }},
 		{"trimmed before the announcement", 4, true, trim},

@@ -281,11 +281,7 @@ func (s *stream) finishLoad(load *streamLoad, session backlog.ListenSession, loa
 	}
 	if len(load.starts) > 0 && s.shouldAwaitMissedEpochLocked(loaded.State) {
 		s.pending = append(load.starts, s.pending...)
-		time.AfterFunc(overdueCheckInterval, func() {
-			s.mu.Lock()
-			defer s.mu.Unlock()
-			s.queueLoadLocked()
-		})
+		s.queueLoadAfter(overdueCheckInterval)
 		return
 	}
 	if session.ID == 0 || s.hub.sessionID.Load() > session.ID || !s.applyLoadLocked(load.snapshot, loaded, newEntries, session.ID, hooks) {

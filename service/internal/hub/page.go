@@ -36,7 +36,7 @@ type page struct {
 	started      bool         // the read has started
 	done         bool         // the read has completed or was abandoned
 	validity     pageValidity // recorded when the read starts
-	// err is nil, backlog.ErrTrimmed, backlog.ErrEpochGone or errPageNotContiguous.
+	// err is nil, backlog.ErrTrimmed (possibly a *backlog.Hole), backlog.ErrEpochGone or errPageNotContiguous.
 	err error
 
 	// content is nil before the page has been read and after it was evicted.
@@ -217,11 +217,25 @@ func (h *Hub) finishPage(p *page, entries []*entry, err error) {
 	s := p.stream
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	hole, isHole := errors.AsType[*backlog.Hole](err)
+	if isHole {
+		s.recordHoleLocked(p.tail, *hole)
+	} else if err == nil {
+		p.tail.forgetAwaited(func(a backlog.Announcement) bool {
+			sequence := a.Frame.Position.Sequence
+			return sequence > p.after.Sequence && sequence-p.after.Sequence <= uint64(len(entries))
+		})
+	}
 	if p.forEndedEpoch {
-		if err != nil {
+		if isHole {
+			// Skip the hole. Each reader gets a Gap when its own page read reaches the hole.
+			p.tail.merge(hole.Last, nil)
+			s.updateTailBytesLocked(p.tail)
+			p.tail.headWaiters.wake(&hooks)
+		} else if err != nil {
 			entries, p.tail.closesWhenDrained = nil, false
 		}
-		if s.applyDrainPageLocked(p.tail, entries, &hooks) {
+		if isHole || s.applyDrainPageLocked(p.tail, entries, &hooks) {
 			h.pageQueue.push(&page{stream: s, tail: p.tail, after: p.tail.head, forEndedEpoch: true})
 		}
 		return

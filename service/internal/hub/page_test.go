@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // pagingConfig keeps only ten frames in memory, so the hub must read older frames from the
@@ -477,5 +478,107 @@ func TestPrefetch_FreedOnClose(t *testing.T) {
 		synctest.Wait()
 		fx.expectPageReads(4)
 		require.Zero(t, fx.hub.Stats().PageBytes)
+	})
+}
+
+func TestMissingRows_OneGapThenNextStoredFrame(t *testing.T) {
+	// Each case loses the frames 2 and 3 of 4, and returns a subscriber that is at frame 1.
+	publishWithHole := func(fx *fixture) {
+		fx.bus.pause()
+		defer fx.bus.resume()
+		for _, payload := range []string{"2", "3", "4"} {
+			fx.bus.publishByReference(ordersStream, payload)
+		}
+		fx.store.deleteRows(ordersStream, 2, 3)
+	}
+	for name, start := range map[string]func(fx *fixture, first backlog.Position) *subscriber{
+		"live": func(fx *fixture, _ backlog.Position) *subscriber {
+			s := fx.subscribe(ordersStream, Live())
+			publishWithHole(fx)
+			return s
+		},
+		"replay": func(fx *fixture, first backlog.Position) *subscriber {
+			publishWithHole(fx)
+			return fx.subscribe(ordersStream, After(first))
+		},
+		"ended epoch": func(fx *fixture, _ backlog.Position) *subscriber {
+			s := fx.subscribe(ordersStream, Live())
+			fx.withoutAnnouncements(func() {
+				publishWithHole(fx)
+				fx.bus.close(ordersStream)
+				fx.bus.publish(ordersStream, "reopened")
+			})
+			fx.bus.requestRefresh()
+			return s
+		},
+	} {
+		for _, tailFrames := range []int{1, 100} {
+			t.Run(fmt.Sprint(name, "/", tailFrames), func(t *testing.T) {
+				withHub(t, Config{TailFrames: tailFrames}, func(t *testing.T, fx *fixture) {
+					s := start(fx, fx.bus.publish(ordersStream, "1"))
+					require.Equal(t, []string{"4"}, s.readDurables(1))
+					require.Equal(t, 1, s.gapCount())
+					require.Less(t, fx.store.loadCount()+fx.store.pageCount(), 10)
+				})
+			})
+		}
+	}
+}
+
+// The frames before and after the missing row have different epochs.
+func TestMissingRows_RestartRepeatsNothing(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.bus.publish(ordersStream, "1")
+		running := fx.subscribe(ordersStream, Live())
+		missing := fx.bus.publish(ordersStream, "2")
+		fx.bus.disconnect()
+		fx.store.restart()
+		next := fx.bus.publish(ordersStream, "3")
+		fx.store.deleteRows(ordersStream, 2, 2)
+		fx.bus.listen()
+
+		require.Equal(t, []string{"2", "3"}, running.readDurables(2))
+		require.Zero(t, running.gapCount())
+		for _, epoch := range []uint64{missing.Epoch, next.Epoch} {
+			s := fx.subscribe(ordersStream, After(backlog.Position{Epoch: epoch, Sequence: 2}))
+			require.Equal(t, []string{"3"}, s.readDurables(1))
+			require.Zero(t, s.gapCount())
+		}
+		fx.subscribe(ordersStream, After(backlog.Position{Epoch: missing.Epoch ^ 2, Sequence: 2})).expectGap(GapEpochChanged)
+	})
+}
+
+func TestMissingRows_LoggedWhenOnlyPageFindsThem(t *testing.T) {
+	var log testenv.Logs
+	withHub(t, Config{TailFrames: 1, Logger: log.Logger()}, func(t *testing.T, fx *fixture) {
+		fx.bus.publish(ordersStream, "1")
+		s := fx.subscribe(ordersStream, Live())
+		fx.bus.pause()
+		for _, payload := range []string{"2", "3", "4", "5"} {
+			fx.bus.publishByReference(ordersStream, payload)
+		}
+		fx.store.deleteRows(ordersStream, 2, 3)
+		fx.bus.resume()
+		require.Equal(t, []string{"4", "5"}, s.readDurables(2))
+		synctest.Wait()
+		require.Len(t, log.Lines("channel dropped "), 2)
+	})
+}
+
+// A load that accepts a position for which pages keep failing must not cause a busy loop.
+func TestReposition_WaitsWithoutProgress(t *testing.T) {
+	withHub(t, Config{TailFrames: 1}, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 3)
+		var pages atomic.Int32
+		fx.store.setBeforeRead(func(op string) {
+			if op == "page" && pages.Add(1) <= 5 {
+				fx.store.setReadError(backlog.ErrTrimmed)
+			} else {
+				fx.store.setReadError(nil)
+			}
+		})
+		start := time.Now()
+		fx.subscribe(ordersStream, Oldest()).readDurables(3)
+		require.Equal(t, 4*repositionDelay, time.Since(start))
 	})
 }

@@ -150,7 +150,8 @@ func resolvePosition(p backlog.Position, loaded backlog.Loaded) StartResult {
 	if reason, ok := gapReasonFor(p, loaded); ok {
 		return gapResult(reason, p, state, !state.Exists)
 	}
-	return StartResult{After: p, Resumed: true}
+	// The stored position differs from p if p is an alias.
+	return StartResult{After: loadedPositionAt(loaded, p.Sequence), Resumed: true}
 }
 
 // resolveZeroPosition handles a request to start after the zero position, that is, at the
@@ -189,13 +190,18 @@ func gapReasonFor(p backlog.Position, loaded backlog.Loaded) (GapReason, bool) {
 		return GapAhead, true
 	case storedPosition.Epoch == 0 && beforeBacklog && !unknownEpoch:
 		return GapTrimmed, true
-	case storedPosition.Epoch == 0 || storedPosition.Epoch != p.Epoch:
+	case !isStored(p, loaded):
 		return GapEpochChanged, true
 	case beforeBacklog:
 		return GapTrimmed, true
 	default:
 		return 0, false
 	}
+}
+
+// isStored reports whether a load that looked up p's sequence found p in the stream's history.
+func isStored(p backlog.Position, loaded backlog.Loaded) bool {
+	return p.Epoch != 0 && loadedPositionAt(loaded, p.Sequence) == p || slices.Contains(loaded.LookupAliases, p)
 }
 
 // gapResult returns a StartResult with a Gap. Delivery continues at the start of the

@@ -150,8 +150,8 @@ func (s *stream) applyToFinishingTailLocked(t *tail, a *backlog.Announcement, fr
 	switch {
 	case a.Kind == backlog.AnnounceEphemeral:
 		s.handleEphemeralLocked(t, a, frame, atArrival, hooks)
-	case announcesRow(a) && t.draining && a.Frame.Position.Sequence > t.head.Sequence && len(t.awaited) < maxHeldCount:
-		t.awaited = append(t.awaited, backlog.Announcement{RowID: a.RowID, Frame: backlog.Frame{Position: a.Frame.Position}})
+	case announcesRow(a) && t.draining && a.Frame.Position.Sequence > t.head.Sequence:
+		t.await(a)
 	case a.Kind != backlog.AnnounceClosed:
 	case t.draining:
 		t.closePosition = a.Frame.Position
@@ -362,6 +362,14 @@ func (s *stream) queueLoadLocked() {
 		s.loadQueued = true
 		s.hub.loads.push(s)
 	}
+}
+
+func (s *stream) queueLoadAfter(delay time.Duration) {
+	time.AfterFunc(delay, func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.queueLoadLocked()
+	})
 }
 
 // queueRefreshLocked queues a refresh, unless the first load is still pending. In that
@@ -591,7 +599,7 @@ func checkDivergence(head backlog.Position, l backlog.Loaded) (GapReason, bool) 
 		// them from the store.
 		return 0, false
 	}
-	return GapEpochChanged, storedPosition.Epoch != head.Epoch
+	return GapEpochChanged, storedPosition != head && !isStored(head, l)
 }
 
 // replaceTailLocked creates the successor of t from a load.

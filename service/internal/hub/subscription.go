@@ -1,9 +1,11 @@
 package hub
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
+	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
 )
@@ -50,7 +52,9 @@ type Subscription struct {
 	// repositioning is true after a read of stored frames failed, while the hub reloads the stream
 	// from the store to find where delivery can continue.
 	repositioning bool
-	closed        bool
+	// repositioned is true if no page has been read since the subscription last repositioned.
+	repositioned bool
+	closed       bool
 	// finishedPage is true once the subscription has read a page to its end.
 	finishedPage bool
 	// statusVersion is the value of Hub.statusVersion as of the subscription's start or
@@ -307,9 +311,14 @@ func (s *Subscription) deliverFromPageLocked(maxBytes int) (Delivery, stepResult
 		return Delivery{}, stepBlocked
 	case p.err != nil:
 		s.leavePageLocked()
-		s.repositionLocked()
+		if hole, ok := errors.AsType[*backlog.Hole](p.err); ok {
+			s.queueHoleGapLocked(hole)
+		} else {
+			s.repositionLocked()
+		}
 		return Delivery{}, stepContinue
 	}
+	s.repositioned = false
 	entries := s.hub.pages.get(p)
 	from := s.cursor.Sequence - p.after.Sequence
 	if from >= uint64(len(entries)) {
@@ -372,7 +381,30 @@ func (s *Subscription) armWakeIfAtEndLocked() bool {
 func (s *Subscription) repositionLocked() {
 	s.repositioning = true
 	s.stream.pending = append(s.stream.pending, &pendingStart{start: After(s.cursor), sub: s})
-	s.stream.queueLoadLocked()
+	if s.repositioned {
+		s.stream.queueLoadAfter(repositionDelay)
+	} else {
+		s.stream.queueLoadLocked()
+	}
+	s.repositioned = true
+}
+
+// repositionDelay is the wait before a subscription repositions again without having made
+// progress.
+const repositionDelay = time.Second
+
+// queueHoleGapLocked queues a Gap that moves the cursor past missing rows, or to the first
+// frame that is still in memory.
+func (s *Subscription) queueHoleGapLocked(hole *backlog.Hole) {
+	t, after := s.tail, hole.Last
+	if t.base.Sequence <= after.Sequence {
+		after = backlog.Position{Epoch: cmp.Or(t.base.Epoch, after.Epoch), Sequence: t.base.Sequence}
+	}
+	if after.Sequence > s.cursor.Sequence {
+		oldest := t.replayBase(s.stream.state.Backlog, s.stream.replayCutoffLocked()) + 1
+		s.pendingGap = &pendingGap{tail: t, after: after,
+			gap: Gap{Reason: GapTrimmed, Requested: s.cursor, Oldest: oldest, Head: t.head, ResumeAfter: after}}
+	}
 }
 
 func (s *Subscription) deliverStatusLocked() Delivery {

@@ -85,9 +85,12 @@ type tail struct {
 	// draining is true if this tail's stream epoch has been replaced, but its last frames
 	// must still be read from the store.
 	draining bool
-	// awaited identifies the announced frames that a draining tail has yet to read, so that
-	// those without a row can be logged.
+	// awaited identifies the announced frames that a page has yet to read, so that those
+	// without a row can be logged.
 	awaited []backlog.Announcement
+	// holes lists the latest missing rows that reads found, so that late announcements of those
+	// rows can be logged.
+	holes []backlog.Hole
 	// closesWhenDrained is true if the epoch was replaced while the hub was receiving
 	// announcements. In that case the close announcement is probably in transit, so
 	// subscriptions get Closed instead of a Gap after the remaining frames.
