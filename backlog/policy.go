@@ -63,6 +63,10 @@ type Bounds struct {
 // is kept this much longer than its StreamRetention.
 const LastUsedUpdateInterval = time.Minute
 
+// NeverStoredRetention replaces the default StreamRetention for an unsealed stream that has
+// never stored a frame, such as one that carries only ephemeral frames.
+const NeverStoredRetention = time.Hour
+
 // DefaultBounds apply unless a policy overrides them.
 var DefaultBounds = Bounds{Backlog: 1000, StreamRetention: 7 * 24 * time.Hour}
 

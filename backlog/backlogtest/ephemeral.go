@@ -19,6 +19,7 @@ var ephemeralTests = []test{
 	{"ClosingWithoutDurableFrames", testCloseEphemeralOnly},
 	{"StoreRestart", testEphemeralAfterRestart},
 	{"RemovedAfterStreamRetention", testEphemeralRetention},
+	{"NeverStoredRetention", testNeverStoredRetention},
 	{"KeptWhileInUse", testEphemeralKeepsStreamAlive},
 	{"ExhaustedSequence", testEphemeralExhaustedSequence},
 	{"Expectations", testEphemeralExpectations},
@@ -200,6 +201,32 @@ func testEphemeralAfterRestart(h *harness) {
 	_, err := h.tryPublish(withExpectedHead(durable(newStream, "x"), 0, head.Epoch^1))
 	expectHeadMismatch(h, "wrong epoch", err, head)
 	equal(h, "sequence", h.publish(withExpectedHead(durable(newStream, "1"), 0, head.Epoch)).Sequence, 1)
+}
+
+func testNeverStoredRetention(h *harness) {
+	h.setPolicy(backlog.Policy{Channel: "kept/", Prefix: true, StreamRetention: new(backlog.DefaultBounds.StreamRetention)})
+	removed, recent, withPolicy := streamName("removed"), streamName("recent"), streamName("kept/typing")
+	sealed, reopened := streamName("sealed"), streamName("reopened")
+	h.publish(durable(reopened, "x"))
+	h.close(reopened)
+	streams := []backlog.StreamName{removed, recent, withPolicy, sealed, reopened}
+	for _, s := range streams {
+		h.publishEphemeral(ephemeral(s, "x"))
+	}
+	_, err := h.SealStream(h.context(), sealed)
+	require.NoError(h, err)
+	h.hooks.Sweep(h.T, h.Store)
+	for _, s := range streams {
+		age := backlog.NeverStoredRetention + 2*backlog.LastUsedUpdateInterval
+		if s == recent {
+			age = backlog.NeverStoredRetention / 2
+		}
+		h.hooks.Age(h.T, h.Store, s, age)
+	}
+	h.hooks.Sweep(h.T, h.Store)
+	for _, s := range streams {
+		equal(h, s.Channel+" exists", h.state(s).Exists, s != removed)
+	}
 }
 
 func testEphemeralRetention(h *harness) {

@@ -48,7 +48,15 @@ func newPolicySet(all []backlog.Policy) *policySet {
 // bounds returns the same result as backlog.BoundsOf, but finds the matching policies by
 // map lookup instead of scanning all policies.
 func (set *policySet) bounds(channel string) backlog.Bounds {
-	var matching []backlog.Policy
+	return backlog.BoundsOf(set.matching(channel), channel, false)
+}
+
+// setsStreamRetention reports whether a policy sets the stream retention of a channel.
+func (set *policySet) setsStreamRetention(channel string) bool {
+	return slices.ContainsFunc(set.matching(channel), func(p backlog.Policy) bool { return p.StreamRetention != nil })
+}
+
+func (set *policySet) matching(channel string) (matching []backlog.Policy) {
 	if p, ok := set.exact[channel]; ok {
 		matching = append(matching, p)
 	}
@@ -59,7 +67,7 @@ func (set *policySet) bounds(channel string) backlog.Bounds {
 			}
 		}
 	}
-	return backlog.BoundsOf(matching, channel, false)
+	return matching
 }
 
 // bounds returns a channel's effective retention bounds.

@@ -14,6 +14,7 @@ const never = math.MaxInt64
 
 const (
 	selectCandidatesSQL = `select s.channel, s.scope, s.head, s.floor, s.closed_at, s.updated, s.ephemeral, s.sealed,
+		s.head = 0 and s.previous_epoch is null,
 		coalesce((select f.created from channel_frames f where f.stream_id = s.stream_id and f.sequence = s.floor + 1), s.created),
 		coalesce(s.cleanup_at, 9223372036854775807), s.cleanup_head, (select grace from settings),
 		s.channel glob 'fanfare.presence.*' and exists (
@@ -61,6 +62,7 @@ type candidate struct {
 	closedAt               sql.NullInt64
 	updated, oldestCreated int64
 	ephemeral, sealed      bool
+	neverStored            bool
 	cleanupAt, cleanupHead int64
 	grace                  int64
 	hasMembers             bool // see backlog.PresenceBounds
@@ -76,7 +78,7 @@ func findCandidates(ctx context.Context, conn *sql.Conn, query string, args ...a
 	for rows.Next() {
 		var c candidate
 		if err := rows.Scan(&c.name.Channel, &c.name.Scope, &c.head, &c.floor, &c.closedAt, &c.updated, &c.ephemeral, &c.sealed,
-			&c.oldestCreated, &c.cleanupAt, &c.cleanupHead, &c.grace, &c.hasMembers); err != nil {
+			&c.neverStored, &c.oldestCreated, &c.cleanupAt, &c.cleanupHead, &c.grace, &c.hasMembers); err != nil {
 			return nil, err
 		}
 		found = append(found, c)
@@ -113,6 +115,9 @@ func (j *janitor) scheduleOf(c *candidate) schedule {
 	}
 	if c.closedAt.Valid && !empty {
 		s.trimAt = min(s.trimAt, max(c.closedAt.Int64, c.oldestCreated)+c.grace+1)
+	}
+	if c.neverStored && !c.sealed && !j.store.reads.policies.set.Load().setsStreamRetention(c.name.Channel) {
+		bounds.StreamRetention = backlog.NeverStoredRetention
 	}
 	if (empty || c.sealed) && !c.hasMembers {
 		s.removeAt = c.idleSince() + bounds.StreamRetention.Microseconds() + 1

@@ -25,7 +25,13 @@ language sql stable as $$
                      where r.channel = substr(s.channel, length('fanfare.presence.') + 1) and r.scope = s.scope)
               then null
               when s.sealed or s.floor = s.head
-              then coalesce(s.closed_at, s.updated) + p.stream_retention
+              then coalesce(s.closed_at, s.updated)
+                   -- See backlog.NeverStoredRetention.
+                   + case when s.head = 0 and s.previous_epoch is null and not s.sealed and not exists (
+                            select from policies q
+                             where q.stream_retention is not null
+                               and (q.channel = s.channel or q.prefix and starts_with(s.channel, q.channel)))
+                          then interval '1 hour' else p.stream_retention end
                    + case when s.ephemeral and not s.sealed then _last_used_update_interval() else '0' end
          end,
          case when s.floor = s.head and p.retention_age is not null then s.head

@@ -24,7 +24,8 @@ type Notice interface{ notice() }
 // Subscribed is the first delivery of every subscription.
 type Subscribed struct {
 	// Head is the stream's newest position when the subscription starts. It is zero if the
-	// stream does not exist, and the final position if the stream is closed.
+	// stream does not exist or has only carried ephemeral frames, and the final position if
+	// the stream is closed.
 	Head backlog.Position
 	// Oldest is the oldest sequence that a new subscription could replay. If there is nothing
 	// to replay, it is Head.Sequence + 1.

@@ -591,3 +591,28 @@ func (h *Hub) evictDurable(name backlog.StreamName) {
 	s.current.clearWindow()
 	s.updateTailBytesLocked(s.current)
 }
+
+func TestEphemeral_RemovalOfNeverStoredStreamCausesNoGap(t *testing.T) {
+	for _, removalSeen := range []bool{false, true} {
+		t.Run(fmt.Sprint("removal seen ", removalSeen), func(t *testing.T) {
+			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+				fx.bus.publishEphemeral(ordersStream, "creates the stream")
+				running := fx.subscribe(ordersStream, Live())
+				saved := running.position
+				fx.store.remove(ordersStream)
+				subscribers := []*subscriber{running}
+				if removalSeen {
+					subscribers = append(subscribers, fx.subscribe(ordersStream, After(saved)))
+				}
+				fx.bus.publishEphemeral(ordersStream, "typing")
+				synctest.Wait()
+				fx.bus.publish(ordersStream, "first")
+				require.Equal(t, []string{"typing"}, running.readEphemerals(1))
+				for _, s := range append(subscribers, fx.subscribe(ordersStream, After(saved))) {
+					require.Equal(t, []string{"first"}, s.readDurables(1))
+					require.Zero(t, s.gapCount())
+				}
+			})
+		})
+	}
+}

@@ -103,6 +103,24 @@ type StartResult struct {
 // ever closed and the position's epoch differs from the epochs at both the start and the
 // end of the backlog, the reason is GapEpochChanged.
 func ResolveStart(start Start, loaded backlog.Loaded) StartResult {
+	result := resolveStart(start, loaded)
+	if neverStored(loaded.State) {
+		result.After = backlog.Position{}
+		if result.Gap != nil {
+			result.Gap.Head, result.Gap.ResumeAfter = backlog.Position{}, backlog.Position{}
+		}
+	}
+	return result
+}
+
+// neverStored reports whether a stream exists only because of ephemeral frames. Retention soon
+// removes such a stream, and its epoch with it. Subscribers therefore get the zero position, as
+// for a stream that does not exist, which stays valid after the removal.
+func neverStored(state backlog.StreamState) bool {
+	return state.Exists && state.Head.Sequence == 0 && !state.EverClosed && !state.Sealed
+}
+
+func resolveStart(start Start, loaded backlog.Loaded) StartResult {
 	if start.kind == startAfter {
 		return resolvePosition(start.position, loaded)
 	}
@@ -300,6 +318,9 @@ func (s *stream) placementForLocked(res StartResult, state backlog.StreamState) 
 		Resumed:     res.Resumed,
 		Closed:      state.Closed,
 		Sealed:      state.Sealed,
+	}
+	if neverStored(state) {
+		target.subscribed.Head = backlog.Position{}
 	}
 	if res.Gap != nil {
 		target.subscribed.ResumeAfter = res.Gap.Requested

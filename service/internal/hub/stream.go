@@ -454,6 +454,11 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 		s.applySealLocked(snap, loaded.State, false, hooks)
 		return true
 	}
+	removed := !loaded.State.Exists || loaded.State.StreamEpoch != t.streamEpoch && loaded.State.PreviousStreamEpoch == 0
+	if removed && neverStored(s.state) && t.maxAnnouncedSequence() == 0 && t.seal == (sealState{}) {
+		// Nothing was lost, so t waits for the stream to be created again.
+		t.streamEpoch, t.epochAtSeqZero, t.base, t.head = 0, 0, backlog.Position{}, backlog.Position{}
+	}
 	// Report outages before adding the loaded frames, because a lost ephemeral frame may have
 	// been published before any of those frames.
 	outageReported := s.reportNewOutagesLocked(s.held.reportableOutageCount(snap.outages), hooks)

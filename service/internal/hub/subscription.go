@@ -633,7 +633,9 @@ func (s *Subscription) nextInWindowLocked(position backlog.Position) *entry {
 func (s *Subscription) outageGapLocked() Delivery {
 	t, state := s.tail, &s.stream.state
 	head, oldest := t.head, t.replayBase(state.Backlog, s.stream.replayCutoffLocked())+1
-	if t.streamEpoch == 0 {
+	if neverStored(*state) && head.Sequence == 0 {
+		head = backlog.Position{}
+	} else if t.streamEpoch == 0 {
 		// The stream is closed or does not exist yet. Report its last head and an empty
 		// backlog, as the Subscribed notice does.
 		head, oldest = state.Head, state.Head.Sequence+1

@@ -130,6 +130,8 @@ func newTail(l backlog.Loaded, newEntries []*entry) *tail {
 		head:        l.Before,
 		start:       l.State.Base,
 		backlogBase: l.State.Base.Sequence,
+
+		epochAtSeqZero: loadedPositionAt(l, 0).Epoch,
 	}
 	t.add(newEntries)
 	return t

@@ -1457,8 +1457,8 @@ func (*SubscribeResponse_Reconnect) isSubscribeResponse_Notice() {}
 // this notice will be delivered.
 type Subscribed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The stream's newest position; 0-0 if it does not exist. For a closed stream, this is
-	// the last position before the close.
+	// The stream's newest position; 0-0 if it does not exist or has carried only ephemeral
+	// frames. For a closed stream, this is the last position before the close.
 	Head *Position `protobuf:"bytes,1,opt,name=head,proto3" json:"head,omitempty"`
 	// The oldest sequence number available for replay, or head + 1 if the backlog is
 	// empty. A value above 1 means that earlier frames are no longer available.
@@ -3364,7 +3364,7 @@ func (x *SealStreamResponse) GetAlreadySealed() bool {
 // Each limit comes from the most specific policy that sets it: first the exact channel,
 // then prefixes from longest to shortest. The empty prefix matches all channels. The
 // built-in defaults are a backlog of 1,000 frames, no age limit, and a stream retention
-// of 7 days.
+// of 7 days, or 1 hour for an unsealed stream that never stored a frame.
 type Policy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The channel name or prefix, up to 255 bytes. May be empty only if prefix is true.

@@ -685,8 +685,8 @@ export const SubscribeResponseSchema: GenMessage<SubscribeResponse> = /*@__PURE_
  */
 export type Subscribed = Message<"fanfare.v1.Subscribed"> & {
   /**
-   * The stream's newest position; 0-0 if it does not exist. For a closed stream, this is
-   * the last position before the close.
+   * The stream's newest position; 0-0 if it does not exist or has carried only ephemeral
+   * frames. For a closed stream, this is the last position before the close.
    *
    * @generated from field: fanfare.v1.Position head = 1;
    */
@@ -1691,7 +1691,7 @@ export const SealStreamResponseSchema: GenMessage<SealStreamResponse> = /*@__PUR
  * Each limit comes from the most specific policy that sets it: first the exact channel,
  * then prefixes from longest to shortest. The empty prefix matches all channels. The
  * built-in defaults are a backlog of 1,000 frames, no age limit, and a stream retention
- * of 7 days.
+ * of 7 days, or 1 hour for an unsealed stream that never stored a frame.
  *
  * @generated from message fanfare.v1.Policy
  */
