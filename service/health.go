@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -366,11 +367,11 @@ func (r *Readiness) HTTPStatus() int {
 type healthz struct {
 	Readiness
 	// Warnings is empty, not null, if there are none.
-	Warnings []healthzWarning `json:"warnings"`
-	Bus      healthzBus       `json:"channel"`
-	Store    healthzStore     `json:"store"`
-	Hub      healthzHub       `json:"hub"`
-	Work     work.Stats       `json:"work"`
+	Warnings []Warning    `json:"warnings"`
+	Bus      healthzBus   `json:"channel"`
+	Store    healthzStore `json:"store"`
+	Hub      healthzHub   `json:"hub"`
+	Work     work.Stats   `json:"work"`
 	// Published counts the durable and ephemeral frames published through this server
 	// since it started.
 	Published uint64    `json:"published"`
@@ -381,10 +382,10 @@ type healthz struct {
 	Now time.Time `json:"now"`
 }
 
-// healthzWarning is a condition that breaks publishing but does not affect readiness. The
-// condition affects all replicas, so reporting not ready would not help publishers and
-// would leave subscribers with no replica to use.
-type healthzWarning struct {
+// Warning is a problem that /healthz reports but that does not affect readiness. Such problems
+// usually affect all replicas, so reporting not ready would not help, and would leave
+// subscribers with no replica to use.
+type Warning struct {
 	Reason string `json:"reason"`
 	// Message states the impact and the remedy.
 	Message string `json:"message"`
@@ -416,20 +417,61 @@ type publishFailure struct {
 	at     time.Time
 }
 
-func (s *Server) healthzWarnings() []healthzWarning {
-	warnings := []healthzWarning{}
+func (s *Server) healthzWarnings() []Warning {
+	warnings := LoopWarnings(s.cfg.Loops)
 	switch usage := s.cfg.NotificationQueueUsage(); {
 	case usage >= queueFullThreshold:
-		return append(warnings, healthzWarning{"NOTIFICATION_QUEUE_FULL", "every publish fails because the PostgreSQL notification queue is full; " + queueRemedy})
+		return append(warnings, Warning{"NOTIFICATION_QUEUE_FULL", "every publish fails because the PostgreSQL notification queue is full; " + queueRemedy})
 	case usage >= queueFillingThreshold:
-		warnings = append(warnings, healthzWarning{"NOTIFICATION_QUEUE_FILLING",
+		warnings = append(warnings, Warning{"NOTIFICATION_QUEUE_FILLING",
 			fmt.Sprintf("the PostgreSQL notification queue is %.0f%% full, and every publish will fail at 100%%; %s", 100*usage, queueRemedy)})
 	}
 	if f := s.lastPublishFailure.Load(); f != nil && time.Since(f.at) < publishFailureTTL {
-		warnings = append(warnings, healthzWarning{strings.TrimPrefix(f.reason.String(), "ERROR_REASON_"),
+		warnings = append(warnings, Warning{strings.TrimPrefix(f.reason.String(), "ERROR_REASON_"),
 			fmt.Sprintf("the latest publish failed %s ago because %s", time.Since(f.at).Round(time.Second), publishFailureAdvice[f.reason])})
 	}
 	return warnings
+}
+
+// LoopWarnings returns a warning for each stalled loop. The result is never nil.
+func LoopWarnings(loops *backlog.Loops) []Warning {
+	warnings := []Warning{}
+	for _, loop := range loops.Status() {
+		if loop.Stalled >= backlog.StallThreshold {
+			warnings = append(warnings, Warning{"LOOP_STALLED", fmt.Sprintf("the background loop %q has not succeeded for %s (%s); see the log",
+				loop.Name, loop.Stalled.Round(time.Second), describeLoopError(loop.Err))})
+		}
+	}
+	return warnings
+}
+
+// describeLoopError describes a loop's last error with fixed texts and codes only, because
+// /healthz needs no token and the error may quote stream names or the driver.
+func describeLoopError(err error) string {
+	if err == nil {
+		return "an attempt is still running"
+	}
+	text := "unexpected failure"
+	if public, ok := errors.AsType[backlog.PublicError](err); ok {
+		text = string(public)
+	} else if rpc, ok := status.FromError(err); ok {
+		text = "gRPC status " + rpc.Code().String()
+	} else {
+		for _, known := range []error{
+			backlog.ErrDiskFull, backlog.ErrNotificationQueueFull, backlog.ErrReadOnly, backlog.ErrOriginMismatch,
+			backlog.ErrBatchOutOfOrder, context.DeadlineExceeded, backlog.ErrOutcomeUnknown, backlog.ErrUnavailable,
+		} {
+			if errors.Is(err, known) {
+				text = known.Error()
+				break
+			}
+		}
+	}
+	var database interface{ SQLState() string }
+	if errors.As(err, &database) {
+		text += ", SQLSTATE " + database.SQLState()
+	}
+	return "last error: " + text
 }
 
 // healthzBus is the state of the bus, the hub's source of announcements. Its JSON key,

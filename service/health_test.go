@@ -17,7 +17,9 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -211,6 +213,40 @@ func TestHealthz_Format(t *testing.T) {
 `
 		require.Equal(t, want, serveHTTP(t, s, http.MethodGet, "/healthz").Body.String())
 	})
+}
+
+type sqlStateError struct{ error }
+
+func (sqlStateError) SQLState() string { return "53300" }
+
+func TestHealthz_WarnsAboutStalledLoops(t *testing.T) {
+	t.Parallel()
+	secret := errors.New("secret")
+	for want, err := range map[string]error{
+		"an attempt is still running":                   nil,
+		"last error: unexpected failure":                secret,
+		"last error: store unavailable, SQLSTATE 53300": errors.Join(backlog.ErrUnavailable, sqlStateError{secret}),
+		"last error: gRPC status PermissionDenied":      status.Error(codes.PermissionDenied, "secret"),
+		"last error: public":                            errors.Join(secret, backlog.PublicError("public")),
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			loops := new(backlog.Loops)
+			s := configuredServer(nil, Config{Loops: loops})
+			makeReady(s, time.Now())
+			loop := loops.Add("janitor")
+			loop.Begin()
+			loop.End(err)
+			loop.Begin()
+			time.Sleep(backlog.StallThreshold - time.Second)
+			_, document := readHealthz(t, s)
+			require.Empty(t, document.Warnings)
+
+			time.Sleep(time.Second)
+			code, document := readHealthz(t, s)
+			require.Equal(t, http.StatusOK, code)
+			require.Equal(t, []Warning{{"LOOP_STALLED", `the background loop "janitor" has not succeeded for 1m0s (` + want + "); see the log"}}, document.Warnings)
+		})
+	}
 }
 
 func TestHealthz_ReportsOutagesAndRecovery(t *testing.T) {

@@ -92,7 +92,11 @@ type Config struct {
 	// NotificationQueueUsage returns the used fraction of PostgreSQL's notification queue,
 	// from 0 to 1, for /healthz. It must not block. Default: always 0.
 	NotificationQueueUsage func() float64
-	// Presence configures the holder of the server's members. Its Logger is replaced by Logger.
+	// Loops tracks the process's background loops. /healthz warns about those that are stalled.
+	// Nil disables these warnings.
+	Loops *backlog.Loops
+	// Presence configures the holder of the server's members. Its Logger and Loops are replaced
+	// by those above.
 	Presence presence.Config
 	// Announcements returns the number of announcements received since startup, for any stream,
 	// for /healthz. It must not block. Nil means that the number is not reported.
@@ -139,7 +143,7 @@ type Config struct {
 
 func (c Config) withDefaults() Config {
 	c.Logger = cmp.Or(c.Logger, slog.Default())
-	c.Presence.Logger = c.Logger
+	c.Presence.Logger, c.Presence.Loops = c.Logger, c.Loops
 	c.Quotas = cmp.Or(c.Quotas, limits.NewQuotas(limits.Quota{}))
 	c.Rejections = cmp.Or(c.Rejections, limits.NewRecorder(c.Logger))
 	c.Budgets = cmp.Or(c.Budgets, limits.NewBudgets(c.Rejections))

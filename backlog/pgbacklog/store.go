@@ -27,6 +27,7 @@ type Store struct {
 	notifyChannel string
 	maxFrameBytes int
 	sql           statements
+	loops         backlog.Loops
 
 	publishPool *pgxpool.Pool // for the committer, tasks, the janitor, Ping and Notify
 	loadPool    *pgxpool.Pool // for Load and metadata reads
@@ -204,6 +205,9 @@ func (s *Store) NotifyChannel() string { return s.notifyChannel }
 
 // MaxFrameBytes returns the payload limit from Config, or else from the schema.
 func (s *Store) MaxFrameBytes() int { return s.maxFrameBytes }
+
+// Loops returns the tracker of the store's background loops.
+func (s *Store) Loops() *backlog.Loops { return &s.loops }
 
 // PoolStats returns the statistics of the connection pools "publish", "load" and "page".
 func (s *Store) PoolStats() map[string]*pgxpool.Stat {

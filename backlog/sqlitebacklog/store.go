@@ -20,6 +20,7 @@ import (
 
 // Store implements backlog.Store and backlog.TaskStore on SQLite. Create one with [Open].
 type Store struct {
+	loops  backlog.Loops
 	cfg    Config
 	logger *slog.Logger
 	// path is the resolved database path. It is empty for an in-memory database.
@@ -57,6 +58,9 @@ type Store struct {
 }
 
 var _ backlog.Store = (*Store)(nil)
+
+// Loops returns the tracker of the store's background loops.
+func (s *Store) Loops() *backlog.Loops { return &s.loops }
 
 // MaxFrameBytes returns the effective payload size limit in bytes.
 func (s *Store) MaxFrameBytes() int { return s.maxFrameBytes }

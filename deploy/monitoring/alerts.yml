@@ -50,6 +50,14 @@ groups:
           summary: The LISTEN connection keeps reconnecting.
           runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfarelistenerflapping
 
+      - alert: FanfareLoopStalled
+        expr: fanfare_loop_stalled_seconds >= 60 unless ignoring (loop) fanfare_store_up == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The background loop {{ $labels.loop }} has work but has not succeeded for over a minute.
+          runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfareloopstalled
+
       - alert: FanfareNotificationQueueFilling
         expr: max by (job) (fanfare_notification_queue_usage_ratio) > 0.1
         for: 1m

@@ -18,6 +18,10 @@ tests:
       - {series: 'fanfare_listener_up{job="fanfare-good",instance="3"}', values: 1+0x30}
       - {series: 'fanfare_listener_reconnects_total{job="fanfare-bad",instance="4"}', values: 0+1x30}
       - {series: 'fanfare_listener_reconnects_total{job="fanfare-good",instance="4"}', values: 9+0x30}
+      # Instance 2 adds no second alert, because its store is down.
+      - {series: 'fanfare_loop_stalled_seconds{job="fanfare-bad",instance="2",loop="janitor"}', values: 0+60x30}
+      - {series: 'fanfare_loop_stalled_seconds{job="fanfare-bad",instance="4",loop="janitor"}', values: 0+60x30}
+      - {series: 'fanfare_loop_stalled_seconds{job="fanfare-good",instance="4",loop="janitor"}', values: 30+0x30}
       - {series: 'fanfare_notification_queue_usage_ratio{job="fanfare-bad",instance="5"}', values: 0.2+0x30}
       - {series: 'fanfare_notification_queue_usage_ratio{job="fanfare-good",instance="5"}', values: 0.01+0x30}
       - {series: 'fanfare_errors_total{job="fanfare-bad",instance="6",reason="DISK_FULL"}', values: 0+1x30}
@@ -60,6 +64,7 @@ tests:
           - {labels: '{alertname="FanfareStoreDown",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareListenerDown",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareListenerFlapping",job="fanfare-bad"}', value: 1}
+          - {labels: '{alertname="FanfareLoopStalled",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareNotificationQueueFilling",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareServerErrors",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfarePublishSlow",job="fanfare-bad"}', value: 1}

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service"
@@ -105,10 +106,11 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	e := &edge{cfg: cfg, conn: conn, gateway: newGateway(lis, cfg.Gateway, cfg.Logger), startedAt: now, changedAt: now}
 	client := clientlib.New(conn, clientlib.WithTokenSource(cfg.Token), clientlib.WithSession(), clientlib.WithLogger(cfg.Logger))
 	lifecycle.OnStop(func() { _ = client.Close() })
-	cfg.Presence.Logger = cfg.Logger
+	cfg.Presence.Logger, cfg.Presence.Loops = cfg.Logger, &e.loops
 	holder := presence.New(presence.RemoteStore{Conn: conn, Token: cfg.Token}, cfg.Presence)
 	lifecycle.Start("presence", holder.Run)
 	registry.AddPresence(holder)
+	registry.AddLoops(&e.loops)
 	e.gateway.AttachEdge(client, holder, e.healthHandler())
 	registry.AddReadiness(func() bool { return len(e.readiness().Reasons) == 0 })
 	registry.AddEventStreams(e.gateway.Stats)
@@ -153,6 +155,7 @@ type edge struct {
 	conn      *grpc.ClientConn
 	gateway   *gateway.Gateway
 	startedAt time.Time
+	loops     backlog.Loops
 
 	mu        sync.Mutex // guards the fields below
 	state     edgeState
@@ -283,7 +286,8 @@ func (e *edge) checkToken(ctx context.Context) (problem string, err error) {
 // edgeHealth is the body of an edge's /healthz response.
 type edgeHealth struct {
 	service.Readiness
-	Events struct {
+	Warnings []service.Warning `json:"warnings"`
+	Events   struct {
 		Connections int `json:"connections"`
 		Streams     int `json:"streams"`
 	} `json:"events"`
@@ -318,6 +322,7 @@ func (e *edge) healthHandler() http.Handler {
 	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) {
 		body := edgeHealth{
 			Readiness: e.readiness(),
+			Warnings:  service.LoopWarnings(&e.loops),
 			Version:   e.cfg.Version,
 			Started:   e.startedAt.UTC().Truncate(time.Millisecond),
 			Now:       time.Now().UTC().Truncate(time.Millisecond),

@@ -18,6 +18,7 @@ import (
 	"github.com/prometheus/common/expfmt"
 	"golang.org/x/sync/singleflight"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 	"github.com/fanfare-io/fanfare/service/internal/presence"
@@ -85,6 +86,15 @@ func (r *Registry) render(compress bool) ([]byte, error) {
 // AddReadiness exports the result of ready, which must not block.
 func (r *Registry) AddReadiness(ready func() bool) {
 	r.add(func(s sampleWriter) { s.boolGauge("fanfare_ready", "1 if /healthz reports ready.", ready()) })
+}
+
+// AddLoops exports the state of the process's background loops.
+func (r *Registry) AddLoops(loops *backlog.Loops) {
+	r.add(func(s sampleWriter) {
+		for _, loop := range loops.Status() {
+			s.gauge("fanfare_loop_stalled_seconds", "Time for which a background loop has had work without succeeding.", loop.Stalled.Seconds(), "loop", loop.Name)
+		}
+	})
 }
 
 // AddRejections exports the number of rejections that recorder has counted for each

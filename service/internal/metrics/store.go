@@ -16,6 +16,7 @@ import (
 // InstrumentStore exports the store's statistics, and wraps its backend to measure
 // publishes and tasks. Call it once, before [replica.Start].
 func (m *Server) InstrumentStore(store *replica.Store) {
+	m.AddLoops(store.Loops())
 	if backend, ok := store.Backend.(*pgbacklog.Store); ok {
 		m.add(func(s sampleWriter) {
 			s.writePoolStats(backend)

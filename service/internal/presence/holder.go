@@ -50,6 +50,8 @@ type Config struct {
 	RenewInterval time.Duration
 	// Logger defaults to slog.Default().
 	Logger *slog.Logger
+	// Loops, if not nil, tracks the holder as "presence".
+	Loops *backlog.Loops
 }
 
 // Stats holds a holder's metrics.
@@ -68,6 +70,7 @@ type Holder struct {
 	cfg     Config
 	wakeup  chan struct{}
 	sampler logsample.Sampler
+	loop    *backlog.Loop
 
 	// Only Run uses these two. sequence is the number of the last batch that was applied.
 	id, sequence uint64
@@ -103,7 +106,7 @@ type member struct {
 func New(store backlog.PresenceStore, cfg Config) *Holder {
 	cfg.Grace, cfg.RenewInterval = cmp.Or(cfg.Grace, DefaultGrace), cmp.Or(cfg.RenewInterval, 10*time.Second)
 	cfg.Logger = cmp.Or(cfg.Logger, slog.Default())
-	h := &Holder{store: store, cfg: cfg, wakeup: make(chan struct{}, 1), members: map[memberKey]*member{}}
+	h := &Holder{store: store, cfg: cfg, loop: cfg.Loops.Add("presence"), wakeup: make(chan struct{}, 1), members: map[memberKey]*member{}}
 	h.takeNewID()
 	return h
 }
@@ -185,7 +188,9 @@ func (h *Holder) flush(ctx context.Context) error {
 	for more := h.Stats().Members > 0; more; {
 		batch, sent := h.nextBatch()
 		reportCtx, cancel := context.WithTimeout(ctx, reportTimeout)
+		h.loop.Begin()
 		rejected, err := h.store.ReportPresence(reportCtx, batch)
+		h.loop.End(err)
 		cancel()
 		switch {
 		case err == nil:

@@ -42,7 +42,7 @@ type Config struct {
 	// Hub configures the hub. [Start] always enables Hub.StatusNotices, and copies the
 	// polling settings from the store.
 	Hub hub.Config
-	// Service configures the gRPC service. [Start] copies MaxFrameBytes and BusKind from
+	// Service configures the gRPC service. [Start] copies MaxFrameBytes, BusKind and Loops from
 	// the store. It also disables ephemeral frames if the store polls instead of using LISTEN,
 	// and creates Revocations if there is a Verifier.
 	Service service.Config
@@ -69,6 +69,7 @@ func Start(store *Store, cfg Config) *Replica {
 	logger := cmp.Or(cfg.Logger, slog.Default())
 	cfg.Hub.Logger, cfg.Service.Logger = logger, logger
 	cfg.Work.Logger, cfg.Work.Listen = logger, store.listenForTasks
+	cfg.Service.Loops = store.Loops()
 	cfg.Hub.StatusNotices = true
 	cfg.Service.MaxFrameBytes, cfg.Service.BusKind = store.MaxFrameBytes(), store.busKind
 	if cfg.Service.Verifier != nil && cfg.Service.Revocations == nil {

@@ -18,6 +18,8 @@ type Backend interface {
 	backlog.TaskStore
 	// Run does the backend's background work until ctx is canceled.
 	Run(ctx context.Context) error
+	// Loops returns the tracker of the backend's loops. The replica adds its other loops to it.
+	Loops() *backlog.Loops
 	// MaxFrameBytes returns the maximum payload size.
 	MaxFrameBytes() int
 	// RetentionLag returns how long the oldest pending cleanup of a stream has been due.
