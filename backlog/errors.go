@@ -25,6 +25,9 @@ var (
 	// ErrDiskFull means the store is out of disk space. Reads still work, and publishing
 	// recovers once space is freed.
 	ErrDiskFull = errors.New("store disk is full; nothing was stored")
+	// ErrRejected means the database refused a write's content, for example because of a
+	// constraint that was added to Fanfare's tables. Repeating the write will not help.
+	ErrRejected = errors.New("database rejected the write")
 	// ErrTooManyPolicies means the store already has MaxPolicies policies.
 	ErrTooManyPolicies = fmt.Errorf("policy limit reached (%d policies); remove one first", MaxPolicies)
 	// ErrPartlyDuplicate means only some frames of a batch have an idempotency key that

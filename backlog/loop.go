@@ -1,6 +1,8 @@
 package backlog
 
 import (
+	"context"
+	"log/slog"
 	"slices"
 	"strings"
 	"sync"
@@ -61,6 +63,23 @@ func (s *Loops) Status() []LoopStatus {
 	return all
 }
 
+// Run logs each stalled loop once a minute, with the full text of its last error, until ctx
+// ends. It then returns nil.
+func (s *Loops) Run(ctx context.Context, logger *slog.Logger) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(StallThreshold):
+		}
+		for _, loop := range s.Status() {
+			if loop.Stalled >= StallThreshold {
+				logger.Warn("background loop is stalled", "loop", loop.Name, "duration", loop.Stalled.Round(time.Second), "error", loop.Err)
+			}
+		}
+	}
+}
+
 // Loop records the attempts of a background loop. Call Begin before each attempt and End after
 // it. Attempts may overlap, and the success of any one counts as progress.
 //
@@ -96,6 +115,14 @@ func (l *Loop) End(err error) {
 	if err == nil {
 		l.since = l.ended
 	}
+}
+
+// Cancel replaces End for an attempt that neither succeeded nor failed, because its work was
+// withdrawn.
+func (l *Loop) Cancel() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.running--
 }
 
 func (l *Loop) idleLocked() bool {

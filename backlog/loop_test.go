@@ -1,6 +1,9 @@
 package backlog
 
 import (
+	"context"
+	"log/slog"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -31,6 +34,7 @@ func TestLoops_Status(t *testing.T) {
 		{"recovers", func(l, _ *Loop) { failFor(l, time.Hour); attempt(l, nil) }, 0, nil},
 		{"fails once", func(l, _ *Loop) { failFor(l, 0); time.Sleep(StallThreshold) }, 0, ErrDiskFull},
 		{"fails, then has no work", func(l, _ *Loop) { failFor(l, time.Hour); time.Sleep(2 * StallThreshold) }, 0, nil},
+		{"canceled attempt is no success", func(l, _ *Loop) { failFor(l, time.Hour); l.Begin(); l.Cancel() }, time.Hour, ErrDiskFull},
 		{"always busy", func(l, _ *Loop) { l.Begin(); time.Sleep(time.Hour); l.Begin(); l.End(nil) }, 0, nil},
 		{"shares its name", func(l, sameName *Loop) { failFor(sameName, time.Hour); attempt(l, nil) }, time.Hour, ErrDiskFull},
 	} {
@@ -43,4 +47,22 @@ func TestLoops_Status(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestLoops_LogsStalledLoops(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var loops Loops
+		loops.Add("idle")
+		stalled := loops.Add("stalled")
+		stalled.Begin()
+		stalled.End(ErrDiskFull)
+		stalled.Begin()
+		ctx, cancel := context.WithTimeout(t.Context(), 2*StallThreshold+time.Second)
+		defer cancel()
+		var log strings.Builder
+		require.NoError(t, loops.Run(ctx, slog.New(slog.NewTextHandler(&log, nil))))
+		require.Equal(t, 2, strings.Count(log.String(), ErrDiskFull.Error()))
+		require.NotContains(t, log.String(), "idle")
+	})
 }

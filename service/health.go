@@ -459,7 +459,7 @@ func describeLoopError(err error) string {
 	} else {
 		for _, known := range []error{
 			backlog.ErrDiskFull, backlog.ErrNotificationQueueFull, backlog.ErrReadOnly, backlog.ErrOriginMismatch,
-			backlog.ErrBatchOutOfOrder, context.DeadlineExceeded, backlog.ErrOutcomeUnknown, backlog.ErrUnavailable,
+			backlog.ErrRejected, backlog.ErrBatchOutOfOrder, context.DeadlineExceeded, backlog.ErrOutcomeUnknown, backlog.ErrUnavailable,
 		} {
 			if errors.Is(err, known) {
 				text = known.Error()

@@ -160,7 +160,7 @@ func classifyRollback(pgErr *pgconn.PgError, err error) (txOutcome, error) {
 		// option violation (44), program limit (54), PL/pgSQL error (P0) and Fanfare's own
 		// errors (FN). Internal errors (XX) are included because a corrupt page may affect only
 		// one stream, and writes to other streams should still succeed.
-		return txDataError, fmt.Errorf("database rejected the write: %w", err)
+		return txDataError, fmt.Errorf("%w: %w", backlog.ErrRejected, err)
 	}
 	return txFailed, unavailable(err)
 }

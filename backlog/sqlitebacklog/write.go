@@ -164,6 +164,9 @@ func mapWriteError(op string, err error) error {
 	case sqlite3.SQLITE_FULL:
 		return fmt.Errorf("%w: %s: %w", backlog.ErrDiskFull, op, err)
 	}
+	if isDataError(err) {
+		err = fmt.Errorf("%w: %w", backlog.ErrRejected, err)
+	}
 	return fmt.Errorf("%w: %s: %w", backlog.ErrUnavailable, op, err)
 }
 
