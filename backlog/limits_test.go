@@ -1,12 +1,15 @@
 package backlog
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // Each row tests one validation rule, with a value that is barely valid and a similar
@@ -25,11 +28,7 @@ func TestPublication_Validate(t *testing.T) {
 		field                string
 		setValid, setInvalid func(p *Publication)
 	}{
-		{"channel", func(p *Publication) { p.Stream.Channel = strings.Repeat("c", 255) }, func(p *Publication) { p.Stream.Channel = strings.Repeat("c", 256) }},
 		{"channel", func(p *Publication) { p.Stream.Channel = " " }, func(p *Publication) { p.Stream.Channel = "" }},
-		{"channel", func(p *Publication) { p.Stream.Channel = "\u00a0\u2028" }, func(p *Publication) { p.Stream.Channel = "a\u0085" }},
-		{"channel", func(p *Publication) { p.Stream = StreamName{"fanfare", "fanfare.x"} }, func(p *Publication) { p.Stream.Channel = "fanfare." }},
-		{"scope", func(p *Publication) { p.Stream.Scope = strings.Repeat("é", 127) }, func(p *Publication) { p.Stream.Scope = strings.Repeat("é", 128) }},
 		{"scope", func(p *Publication) { p.Stream.Scope = "\ufffd" }, func(p *Publication) { p.Stream.Scope = "\xff" }},
 		{"content_type", func(p *Publication) { p.ContentType = strings.Repeat("t", 255) }, func(p *Publication) { p.ContentType = strings.Repeat("t", 256) }},
 		{"event_type", func(p *Publication) { p.EventType = "fanfare" }, func(p *Publication) { p.EventType = "fanfare." }},
@@ -56,6 +55,20 @@ func TestPublication_Validate(t *testing.T) {
 		p = newPublication()
 		c.setInvalid(p)
 		requireLimitError(t, p.Validate(maxPayloadBytes), c.field)
+	}
+}
+
+func TestStreamName_Validate(t *testing.T) {
+	invalidField := func(err error) string {
+		if invalid, ok := errors.AsType[*LimitError](err); ok {
+			return invalid.Field
+		}
+		return ""
+	}
+	for _, c := range testenv.StreamNames(t) {
+		name := StreamName{c.Channel, c.Scope}
+		assert.Equal(t, c.Write, invalidField(name.ValidateUnreserved()), "write %q", c)
+		assert.Equal(t, c.Read, invalidField(name.ValidateReadable()), "read %q", c)
 	}
 }
 

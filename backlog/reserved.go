@@ -26,7 +26,7 @@ func (n StreamName) Presence() StreamName {
 func (n StreamName) ValidateReadable() error {
 	switch n.Channel {
 	case FeedChannel:
-		if n.Scope == "" || IsReserved(strings.TrimPrefix(n.Scope, PresencePrefix)) {
+		if source := strings.TrimPrefix(n.Scope, PresencePrefix); source == "" || IsReserved(source) {
 			return &LimitError{"scope", "must be the name of the channel whose feed to read"}
 		}
 		return n.Validate()

@@ -534,3 +534,18 @@ func TestSQL_KeyHashFormat(t *testing.T) {
 	pgtest.Exec(t, conn, `select fanfare.publish('c', 'é', '', idempotency_key => 'key')`)
 	require.Equal(t, "26fa6ad464d4bd2276af55ca86893fff", pgtest.Query[string](t, conn, "select encode(uuid_send(key_hash), 'hex') from fanfare.idempotency_keys"))
 }
+
+func TestSQL_StreamNames(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	for _, call := range []string{"publish($1, $2, '')", "send($1, $2, '')", "head($1, $2)", "close_stream($1, $2)"} {
+		for _, c := range testenv.StreamNames(t) {
+			_, err := conn.Exec(t.Context(), "select fanfare."+call, c.Channel, c.Scope)
+			if c.Write == "" {
+				require.NoError(t, err, "%s %q", call, c)
+			} else {
+				require.ErrorContains(t, err, "fanfare: "+c.Write+" ", "%s %q", call, c)
+			}
+		}
+	}
+}

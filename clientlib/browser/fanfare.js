@@ -1822,6 +1822,9 @@ function findInvalidField({ stream, join = '', member = '' }) {
   if (channel.startsWith('fanfare.') && !isFeed) {
     return invalidField('channel', 'must not begin with "fanfare.", which is reserved');
   }
+  if (isFeed && (scope === '' || scope.startsWith('fanfare.'))) {
+    return invalidField('scope', 'must be the name of the channel whose feed to read');
+  }
   for (const [field, text] of Object.entries({ channel, scope, member, join })) {
     const [limit, forbidden] = field === 'join' ? [maxInfoBytes, /[\0\p{Cs}]/u] : [maxNameBytes, /[\p{Cc}\p{Cs}]/u];
     const { length } = new TextEncoder().encode(text);

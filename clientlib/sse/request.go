@@ -2,6 +2,7 @@ package sse
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"maps"
 	"net/http"
@@ -9,23 +10,13 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"unicode"
-	"unicode/utf8"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
 // basePath is the handler's base path. The caller must strip any prefix.
 const basePath = "/v1/events"
-
-// maxNameBytes is the maximum length of a channel or scope.
-const maxNameBytes = 255
-
-// The reserved channels that browsers may read.
-const (
-	feedChannel    = "fanfare.feed"
-	presencePrefix = "fanfare.presence."
-)
 
 // fieldError describes an invalid request field.
 type fieldError struct{ field, message string }
@@ -243,32 +234,17 @@ func checkStreams(streams []clientlib.Stream, allowRepeats bool) []error {
 	return errs
 }
 
+// checkStream applies the server's rules, except that browsers may not read the revocations.
 func checkStream(s clientlib.Stream) error {
-	if s.Channel == "" {
-		return badField("channel", "is empty; it must be 1 to %d bytes", maxNameBytes)
+	name := backlog.StreamName(s)
+	err := name.ValidateReadable()
+	if name.Channel == backlog.RevocationChannel {
+		err = name.ValidateUnreserved()
 	}
-	// presencePrefix does not count towards the limits, also where a feed's scope names a channel.
-	channel, scope := strings.TrimPrefix(s.Channel, presencePrefix), s.Scope
-	if s.Channel == feedChannel {
-		scope = strings.TrimPrefix(scope, presencePrefix)
-	} else if strings.HasPrefix(channel, "fanfare.") {
-		return badField("channel", `must not begin with "fanfare.", which is reserved`)
+	if invalid, ok := errors.AsType[*backlog.LimitError](err); ok {
+		return &fieldError{invalid.Field, invalid.Error()}
 	}
-	return cmp.Or(checkName("channel", channel), checkName("scope", scope))
-}
-
-func checkName(field, name string) error {
-	if len(name) > maxNameBytes {
-		return badField(field, "is too long: %d bytes; the limit is %d", len(name), maxNameBytes)
-	}
-	if !utf8.ValidString(name) {
-		return badField(field, "is not valid UTF-8")
-	}
-	if i := strings.IndexFunc(name, unicode.IsControl); i >= 0 {
-		r, _ := utf8.DecodeRuneInString(name[i:])
-		return badField(field, "contains the control character U+%04X", r)
-	}
-	return nil
+	return err
 }
 
 func wantsPerStream(query url.Values) (bool, error) {
@@ -288,7 +264,7 @@ func wantsJSON(query url.Values, streams []clientlib.Stream, perStream bool) (bo
 		return true, nil
 	case text == "":
 		// The plain format has no headers, so it would hide the source of a feed's frames.
-		return perStream || len(streams) > 1 || streams[0].Channel == feedChannel, nil
+		return perStream || len(streams) > 1 || streams[0].Channel == backlog.FeedChannel, nil
 	case text == "plain" && len(streams) == 1 && !perStream:
 		return false, nil
 	default:

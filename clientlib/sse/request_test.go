@@ -2,26 +2,22 @@ package sse_test
 
 import (
 	"net/http"
-	"strings"
+	"net/url"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/clientlib/sse"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func TestRequest_Invalid(t *testing.T) {
 	h := sse.New(nil, sse.Config{MaxStreams: 2})
-	tooLongName := strings.Repeat("x", 256)
 	for _, c := range []struct {
 		target, lastEventID, wantField, wantInMessage string
 	}{
-		{"/v1/events", "", "channel", "channel is empty"},
-		{"/v1/events?channel=" + tooLongName, "", "channel", "256 bytes; the limit is 255"},
-		{"/v1/events?channel=a&scope=" + tooLongName, "", "scope", "256 bytes; the limit is 255"},
-		{"/v1/events?channel=fanfare.x", "", "channel", "reserved"},
-		{"/v1/events?channel=a%0Ab", "", "channel", "control character U+000A"},
-		{"/v1/events?channel=a%C2%85b", "", "channel", "control character U+0085"},
+		{"/v1/events", "", "channel", "must not be empty"},
+		{"/v1/events?channel=fanfare.revocations", "", "channel", "reserved"},
 		{"/v1/events?channel=%FF", "", "channel", "UTF-8"},
 		{"/v1/events?channel=a&channel=b", "", "channel", "cannot be repeated"},
 		{"/v1/events/orders", "", "path", "CHANNEL/SCOPE"},
@@ -66,6 +62,18 @@ func TestRequest_Invalid(t *testing.T) {
 	}
 	require.Positive(t, h.Stats().Rejected)
 	require.Equal(t, h.Stats().Requests, h.Stats().Rejected)
+}
+
+func TestRequest_StreamNames(t *testing.T) {
+	h := sse.New(nil, sse.Config{})
+	for _, c := range testenv.StreamNames(t) {
+		var field string
+		w := recordResponse(h, http.MethodGet, "/v1/events?"+url.Values{"channel": {c.Channel}, "scope": {c.Scope}}.Encode())
+		if w.Code != http.StatusOK {
+			field = decodeError(t, w).Field
+		}
+		require.Equal(t, c.Read, field, "%q", c)
+	}
 }
 
 func TestRequest_AcceptsConfiguredParameters(t *testing.T) {

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
@@ -113,20 +114,20 @@ func (i *Identity) Expired(now time.Time) bool {
 // Allows reports whether the action is permitted on a stream. channel and scope are
 // ignored for Admin and Edge. It does not check expiry.
 func (i *Identity) Allows(a Action, channel, scope string) bool {
-	source, isPresence := strings.CutPrefix(channel, presencePrefix)
+	source, isPresence := strings.CutPrefix(channel, backlog.PresencePrefix)
 	switch {
 	case i == nil:
 		return false
 	case a == Admin:
 		return i.permissions.Admin
-	case a == Edge, a == Subscribe && channel == revocationChannel:
+	case a == Edge, a == Subscribe && channel == backlog.RevocationChannel:
 		return i.permissions.Edge
 	case a == Subscribe && isPresence:
 		return i.permissions.Edge || i.Allows(Presence, source, scope)
 	case a == Ephemeral && i.Allows(Publish, channel, scope):
 		return true
 	}
-	needsExactGrant := isReserved(channel) && !i.trusted
+	needsExactGrant := backlog.IsReserved(channel) && !i.trusted
 	for _, p := range i.patternsFor(a) {
 		if matches(p.Channel, channel, p.exactChannel || needsExactGrant) && matches(p.Scope, scope, p.exactScope) {
 			return true
@@ -180,14 +181,6 @@ func (i *Identity) patternsFor(a Action) []Permission {
 		return nil
 	}
 }
-
-// These constants and isReserved repeat definitions from backlog, which this package may not import.
-const (
-	revocationChannel = "fanfare.revocations"
-	presencePrefix    = "fanfare.presence."
-)
-
-func isReserved(channel string) bool { return strings.HasPrefix(channel, "fanfare.") }
 
 func matches(pattern, name string, exact bool) bool {
 	if prefix, ok := strings.CutSuffix(pattern, "*"); ok && !exact {

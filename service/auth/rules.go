@@ -8,6 +8,8 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/fanfare-io/fanfare/backlog"
 )
 
 // maxExpansions limits the number of permissions generated from one channel and scope pair
@@ -179,7 +181,7 @@ func (r *Rule) expand(template Permission, payload []byte) ([]Permission, error)
 	var granted []Permission
 	for _, values := range combinations {
 		channel := substitute(template.Channel, values)
-		if isReserved(channel) && !isReserved(template.Channel) {
+		if backlog.IsReserved(channel) && !backlog.IsReserved(template.Channel) {
 			continue // a claim such as a user name must not be able to select a reserved channel
 		}
 		granted = append(granted, Permission{

@@ -72,7 +72,13 @@ var importBans = []struct {
 	{
 		reason:    "client libraries must not link drivers or server code",
 		packages:  "./clientlib/... ./gen/...",
-		forbidden: drivers + "./service/... ./listener ./backlog/...",
+		forbidden: drivers + stores + "./service/... ./listener",
+	},
+	{
+		reason:    "only the SSE handler, which is itself a server, shares the server's validation",
+		packages:  "./clientlib/... ./gen/...",
+		except:    "./clientlib/sse",
+		forbidden: "./backlog/...",
 	},
 	{
 		reason:    "applications opt in to OpenTelemetry",
@@ -88,7 +94,7 @@ var importBans = []struct {
 	{
 		reason:    "token verification and limits are independent of the transport and the store",
 		packages:  "./service/auth ./service/internal/limits",
-		forbidden: grpcAndProto + drivers + "./backlog/... ./clientlib/...",
+		forbidden: grpcAndProto + drivers + stores + "./clientlib/...",
 	},
 	{
 		reason:    "the listener is independent of the service and the stores",

@@ -1,5 +1,6 @@
 import assert from 'node:assert/strict';
 import { getEventListeners } from 'node:events';
+import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
 
 import { Client, Frame } from '../fanfare.js';
@@ -34,9 +35,9 @@ test('encodes names and joins, and keeps the path prefix of the server', async (
 test('an invalid, forbidden or excess subscription does not affect the others', async () => {
   const { env, server, errors, subscribe } = setup();
   server.refusals.set('secret', 'PERMISSION_DENIED');
-  const good = [subscribe('fanfare.feed', { join: '', member: 'ann' }), subscribe(`fanfare.presence.${'x'.repeat(255)}`)];
+  const good = [subscribe('room', { join: '', member: 'ann' }), subscribe(`fanfare.presence.${'x'.repeat(255)}`)];
   const forbidden = subscribe('secret');
-  const invalid = [[''], ['fanfare.x'], ['é'.repeat(128)], ['a\n'], ['\ud800'], ['a', { join: 'x'.repeat(1025) }], ['a', { join: '', member: 'bo' }]].map((args) => subscribe(...args));
+  const invalid = [[''], ['\ud800'], ['a', { join: 'x'.repeat(1025) }], ['a', { join: '', member: 'bo' }]].map((args) => subscribe(...args));
   good.push(...Array.from({ length: 47 }, (_, i) => subscribe(`c${i}`)));
   const excess = subscribe('excess');
   good.push(subscribe('c0'));
@@ -46,6 +47,17 @@ test('an invalid, forbidden or excess subscription does not affect the others', 
   assert.deepEqual(excess.takeEvents(), ['connecting', 'ended', 'error LIMIT_REACHED']);
   good.forEach((subscription) => assert.deepEqual(subscription.takeEvents(), [...started, 'caught up']));
   assert.deepEqual([errors, env.requests.length], [[], 1]);
+});
+
+test('validates stream names as the server does', async () => {
+  const names = JSON.parse(readFileSync(new URL('../../../backlog/testdata/stream_names.json', import.meta.url)));
+  for (const { channel, scope, read } of names) {
+    const { env, client } = setup();
+    let field = '';
+    client.subscribe({ channel, scope }, { onerror: (error) => (field = error.field) });
+    await env.advance(100);
+    assert.deepEqual([field, env.requests.length], [read, read ? 0 : 1], JSON.stringify({ channel, scope }));
+  }
 });
 
 test('retries an unavailable stream with backoff', async () => {

@@ -4,6 +4,7 @@ package testenv
 
 import (
 	"bytes"
+	"encoding/json"
 	"fmt"
 	"log/slog"
 	"os"
@@ -103,6 +104,21 @@ func Root(t testing.TB) string {
 	file, err := goModPath()
 	require.NoError(t, err)
 	return filepath.Dir(strings.TrimSpace(string(file)))
+}
+
+// StreamName is a row of backlog/testdata/stream_names.json, which the Go, SQL and JavaScript
+// validators must all agree with. Write and Read name the field that makes the stream invalid
+// for publishers and for subscribers. They are empty if the stream is valid.
+type StreamName struct{ Channel, Scope, Write, Read string }
+
+// StreamNames returns the shared table of test names.
+func StreamNames(t testing.TB) (names []StreamName) {
+	t.Helper()
+	data, err := os.ReadFile(filepath.Join(Root(t), "backlog", "testdata", "stream_names.json"))
+	require.NoError(t, err)
+	require.NoError(t, json.Unmarshal(data, &names))
+	require.NotEmpty(t, names)
+	return names
 }
 
 // builds maps a package directory to a func() error that builds it once.
