@@ -77,6 +77,11 @@ func (s *Server) ReportPresence(ctx context.Context, req *fanfarev1.ReportPresen
 		batch.Changes = append(batch.Changes, backlog.PresenceChange{Stream: stream, Member: m, Left: c.GetLeft()})
 	}
 	rejected, err := s.store.ReportPresence(ctx, batch)
+	if errors.Is(err, backlog.ErrRejected) { // INVALID_ARGUMENT tells the edge not to repeat the batch
+		invalid := toRPCError(&backlog.LimitError{Field: "changes", Message: "has an entry that the database rejected"})
+		invalid.cause = err
+		return nil, invalid
+	}
 	if err != nil {
 		return nil, toRPCError(err).withMessageIfReason(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN, "outcome unknown; repeat the request")
 	}

@@ -359,7 +359,7 @@ func (c *conn) writePending(ctx context.Context) bool {
 		case c.expired():
 			return c.sendReconnect(reasonTokenExpired)
 		case joinErr != nil:
-			return c.sendReconnect(reasonLimitReached) // only a full stream ends a confirmed join
+			return c.sendReconnect(reasonLimitReached) // a full stream or, rarely, a rejection that the next request reports
 		case !c.writeErrorEvents(), !c.heartbeatIfDue():
 			return false
 		}

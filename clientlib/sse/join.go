@@ -40,8 +40,8 @@ type Presence interface {
 
 // Membership is the result of [Presence.Join].
 type Membership interface {
-	// Status reports whether the join is confirmed, which the response waits for. An error at
-	// any time tells the client to reconnect later.
+	// Status reports whether the join is confirmed, which the response waits for. An error
+	// after the response has started tells the client to reconnect later.
 	Status() (confirmed bool, err error)
 	// Leave is called once, when the connection ends or, with per_stream=true, the stream does.
 	Leave()
@@ -127,9 +127,12 @@ func (c *conn) joined() (all bool, err error) {
 	return all, nil
 }
 
-// respondToJoinError tells a client whose response has not started to reconnect later.
+// respondToJoinError answers a client whose response has not started. Unless the join is invalid,
+// the client is told to reconnect later.
 func (c *conn) respondToJoinError(err error) {
-	if e, ok := errors.AsType[*clientlib.Error](err); ok && e.Reason == reasonLimitReached {
+	if invalid := asInvalidField(err); invalid != nil {
+		c.handler.writeError(c.writer, http.StatusBadRequest, *invalid)
+	} else if e, ok := errors.AsType[*clientlib.Error](err); ok && e.Reason == reasonLimitReached {
 		c.respondWithReconnectMessage(reasonLimitReached, e.Message)
 	} else {
 		c.respondWithReconnect(reasonUnavailable)

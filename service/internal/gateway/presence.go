@@ -100,6 +100,8 @@ type membership struct{ *presence.Membership }
 func (m membership) Status() (confirmed bool, err error) {
 	if confirmed, err = m.Membership.Status(); errors.Is(err, presence.ErrStreamFull) {
 		err = &clientlib.Error{Reason: clientlib.ReasonLimitReached, Message: err.Error()}
+	} else if errors.Is(err, presence.ErrJoinRejected) {
+		err = &clientlib.Error{Reason: clientlib.ReasonInvalidField, Field: "join", Message: err.Error()}
 	}
 	return confirmed, err
 }

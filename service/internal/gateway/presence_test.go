@@ -1,8 +1,11 @@
 package gateway
 
 import (
+	"database/sql"
+	"errors"
 	"fmt"
 	"net/http"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -11,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/sqlitebacklog"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 	"github.com/fanfare-io/fanfare/service/internal/presence"
@@ -43,12 +47,33 @@ func TestPresence_ReplicaAndEdge(t *testing.T) {
 		"channel=c&member=ann&join.1=":                           "join",
 		"channel=c&member=ann&join.00=":                          "join",
 		"channel=c&member=ann&join=" + strings.Repeat("x", 1025): "join",
+		"channel=fanfare.presence.&scope=1&join=x&member=bob":    "channel",
 		"channel=fanfare.feed&scope=c&member=ann&join=":          "join",
 	} {
 		problem := get(t, edge+eventsPath+"?"+query).requireJSONError(t, http.StatusBadRequest, "invalid_argument", "INVALID_FIELD")
 		require.Equal(t, field, problem.Field, query)
 	}
 	get(t, edge+presencePath).requireJSONError(t, http.StatusBadRequest, "invalid_argument", "INVALID_FIELD")
+}
+
+func TestPresence_JoinThatTheDatabaseRejects(t *testing.T) {
+	t.Parallel()
+	path := filepath.Join(t.TempDir(), "fanfare.db")
+	store, err := sqlitebacklog.Open(t.Context(), sqlitebacklog.Config{Path: path})
+	require.NoError(t, err)
+	store.Close()
+	db, err := sql.Open("sqlite", path)
+	require.NoError(t, err)
+	_, err = db.Exec(`create trigger broken before insert on members when new.member = 'bad' begin select raise(abort, 'no'); end`)
+	require.NoError(t, errors.Join(err, db.Close()))
+
+	f := newFixtureWithDB(t, path, Config{})
+	for _, url := range []string{f.url, f.startEdge(t, Config{})} {
+		const join = "/v1/events/chat/lobby?join=&member="
+		require.Equal(t, "join", get(t, url+join+"bad").requireJSONError(t, http.StatusBadRequest, "invalid_argument", "INVALID_FIELD").Field)
+		openEventStream(t, http1Client, url+join+"ann")
+		get(t, url+presencePath+"?channel=chat&scope=lobby").requireMembers(t, "[map[info: name:ann]]")
+	}
 }
 
 func TestPresence_FullStream(t *testing.T) {

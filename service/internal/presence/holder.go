@@ -8,6 +8,9 @@
 // There is one recovery rule. If the store does not expect a batch's number, the holder takes a
 // new ID and reports all members again, and the old ID expires. That covers lost commits,
 // unknown outcomes and long pauses.
+//
+// If the store rejects a batch's content, the holder halves the batch until the rejected change
+// is alone, and then drops that member.
 package presence
 
 import (
@@ -40,6 +43,9 @@ const (
 // ErrStreamFull rejects a join. It also ends a membership if the holder's lease ran out and
 // other members filled the stream in the meantime.
 var ErrStreamFull = fmt.Errorf("stream is full: the limit is %d members", backlog.MaxMembers)
+
+// ErrJoinRejected ends a membership whose change the store has rejected for good.
+var ErrJoinRejected error = &backlog.LimitError{Field: "join", Message: "was rejected by the store; see the server log"}
 
 // Config configures a [Holder]. Zero values select the defaults.
 type Config struct {
@@ -97,6 +103,8 @@ type member struct {
 	queued  *list.Element // nil if the member is not in Holder.queue
 	// sent is true if the store may have the member. left is true after the grace period.
 	sent, left bool
+	// stored is true if a batch with the member was applied under the current ID.
+	stored bool
 	// graceAccount is charged one subscription while the member has no connection.
 	graceAccount *limits.Account
 	graceTimer   *time.Timer
@@ -185,21 +193,30 @@ type sentChange struct {
 // flush sends batches until the queue is empty, but at least one if there are members.
 func (h *Holder) flush(ctx context.Context) error {
 	recovered := false // prevents a busy loop if the store rejects the new ID too
+	limit := backlog.MaxPresenceChanges
 	for more := h.Stats().Members > 0; more; {
-		batch, sent := h.nextBatch()
+		batch, sent := h.nextBatch(limit)
 		reportCtx, cancel := context.WithTimeout(ctx, reportTimeout)
 		h.loop.Begin()
 		rejected, err := h.store.ReportPresence(reportCtx, batch)
 		h.loop.End(err)
 		cancel()
+		_, invalid := errors.AsType[*backlog.LimitError](err)
+		permanent := invalid || errors.Is(err, backlog.ErrRejected)
 		switch {
 		case err == nil:
 			h.sequence++
+			limit = min(2*limit, backlog.MaxPresenceChanges)
 			more = h.onApplied(sent, rejected)
+		case permanent && len(sent) > 1:
+			limit = len(sent) / 2
+		case permanent && len(sent) == 1:
+			m := sent[0].member
+			h.sampler.Log(ctx, h.cfg.Logger, slog.LevelWarn, "store rejected a presence change; dropping the member", "channel", m.stream.Channel, "scope", m.stream.Scope, "error", err)
+			h.onRejected(m)
 		case errors.Is(err, backlog.ErrBatchOutOfOrder) && !recovered:
 			recovered = true
 			h.cfg.Logger.Info("presence batch is out of order; reporting all members again")
-			h.takeNewID()
 			h.onOutOfOrder()
 		default:
 			// The next batch has the same number. If this one was applied after all, the store
@@ -211,9 +228,9 @@ func (h *Holder) flush(ctx context.Context) error {
 	return nil
 }
 
-// nextBatch returns the oldest changes. Their members stay in the queue until the batch has
+// nextBatch returns up to limit of the oldest changes. Their members stay in the queue until the batch has
 // been applied.
-func (h *Holder) nextBatch() (batch backlog.PresenceBatch, sent []sentChange) {
+func (h *Holder) nextBatch(limit int) (batch backlog.PresenceBatch, sent []sentChange) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	select {
@@ -221,7 +238,7 @@ func (h *Holder) nextBatch() (batch backlog.PresenceBatch, sent []sentChange) {
 	default:
 	}
 	batch = backlog.PresenceBatch{Holder: h.id, Sequence: h.sequence + 1}
-	for e := h.queue.Front(); e != nil && len(sent) < backlog.MaxPresenceChanges; e = e.Next() {
+	for e := h.queue.Front(); e != nil && len(sent) < limit; e = e.Next() {
 		m := e.Value.(*member)
 		m.sent = true
 		sent = append(sent, sentChange{m, m.version})
@@ -237,6 +254,7 @@ func (h *Holder) onApplied(sent []sentChange, rejected []int) bool {
 	h.stats.Applied++
 	for i, change := range sent {
 		m := change.member
+		m.stored = true
 		_, full := slices.BinarySearch(rejected, i)
 		for c := range m.connections {
 			if full {
@@ -264,8 +282,29 @@ func (h *Holder) onOutOfOrder() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.stats.OutOfOrder++
+	h.startOverLocked()
+}
+
+// startOverLocked takes a new ID and queues all members again.
+func (h *Holder) startOverLocked() {
+	h.takeNewID()
 	for _, m := range h.members {
+		m.stored = false
 		h.enqueueLocked(m)
+	}
+}
+
+// onRejected drops a member whose change the store has rejected, and ends its memberships.
+func (h *Holder) onRejected(m *member) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.stats.Failed++
+	for c := range m.connections {
+		c.setStatusLocked(ErrJoinRejected)
+	}
+	h.removeLocked(m)
+	if m.stored { // the store would keep the member for as long as this ID is renewed
+		h.startOverLocked()
 	}
 }
 

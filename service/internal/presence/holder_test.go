@@ -32,12 +32,19 @@ type fixture struct {
 	latency          time.Duration
 	// down fails batches before they are applied, and loseResponse fails the next one afterwards.
 	down, loseResponse, full bool
+	// rejects, if it returns an error for a change, fails the change's batch.
+	rejects func(backlog.PresenceChange) error
 }
 
 func (f *fixture) ReportPresence(_ context.Context, batch backlog.PresenceBatch) (rejected []int, err error) {
 	time.Sleep(f.latency)
 	f.mu.Lock()
 	defer f.mu.Unlock()
+	for _, c := range batch.Changes {
+		if f.rejects != nil && f.rejects(c) != nil {
+			return nil, f.rejects(c)
+		}
+	}
 	switch {
 	case f.down:
 		return nil, backlog.ErrUnavailable
@@ -218,6 +225,34 @@ func TestHolder_FullStreamEndsMembershipsOfReturningHolder(t *testing.T) {
 		f.requireMembersAfter(time.Minute, "ann")
 		requireStatus(t, again, true, nil)
 	})
+}
+
+func TestHolder_RejectedChangeFailsAlone(t *testing.T) {
+	for _, rejection := range []error{&backlog.LimitError{Field: "changes[0].channel"}, backlog.ErrRejected} {
+		t.Run(rejection.Error(), func(t *testing.T) {
+			runTest(t, func(t *testing.T, f *fixture) {
+				f.latency = time.Millisecond
+				f.rejects = func(c backlog.PresenceChange) error {
+					if c.Member.Info == "bad" || c.Left && c.Member.Name == "bo" {
+						return rejection
+					}
+					return nil
+				}
+				ann, bad, bo, cy := f.join("ann", ""), f.join("bad", "bad"), f.join("bo", ""), f.join("cy", "")
+				f.requireMembersAfter(time.Minute, "ann", "bo", "cy")
+				requireStatus(t, bad, false, ErrJoinRejected)
+				requireStatus(t, cy, true, nil)
+
+				// The store must not keep a member whose update or removal it has rejected.
+				update := f.join("cy", "bad")
+				f.requireMembersAfter(time.Minute, "ann", "bo")
+				requireStatus(t, update, false, ErrJoinRejected)
+				bo.Leave()
+				f.requireMembersAfter(time.Minute, "ann")
+				requireStatus(t, ann, true, nil)
+			})
+		})
+	}
 }
 
 func TestHolder_DrainRemovesNobody(t *testing.T) {

@@ -94,8 +94,8 @@ func (c *Membership) SetWake(wake func()) {
 }
 
 // Status reports whether the store has confirmed the join. An error is final, and the caller
-// must end the subscription. It wraps [backlog.ErrUnavailable] or is [ErrStreamFull], which can
-// also follow a confirmation.
+// must end the subscription. It wraps [backlog.ErrUnavailable] or is [ErrStreamFull] or
+// [ErrJoinRejected], which can also follow a confirmation.
 func (c *Membership) Status() (confirmed bool, err error) {
 	if c == nil {
 		return true, nil

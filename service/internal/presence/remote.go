@@ -43,8 +43,11 @@ func (s RemoteStore) ReportPresence(ctx context.Context, batch backlog.PresenceB
 		})
 	}
 	response, err := fanfarev1.NewFanfareServiceClient(s.Conn).ReportPresence(ctx, request)
-	if status.Code(err) == codes.Aborted {
+	switch status.Code(err) {
+	case codes.Aborted:
 		return nil, backlog.ErrBatchOutOfOrder
+	case codes.InvalidArgument:
+		return nil, fmt.Errorf("%w: %w", backlog.ErrRejected, err)
 	}
 	for _, i := range response.GetRejected() {
 		rejected = append(rejected, int(i))
