@@ -50,6 +50,8 @@ type committerConfig struct {
 	// OnGroupCommit, if not nil, is called with the size of each batch that is committed
 	// from the shared queue.
 	OnGroupCommit func(frames int)
+	// Loops, if not nil, tracks the shared queue as "committer" and all lanes as "lanes".
+	Loops *backlog.Loops
 }
 
 func (c committerConfig) withDefaults() committerConfig {
@@ -94,9 +96,10 @@ func (c *committerConfig) queueShare(n int) commitqueue.Size {
 //   - Retried items return to the front of their queue.
 //   - The queues have at most one transaction in flight per stream.
 type committer struct {
-	cfg    committerConfig
-	pool   *pgxpool.Pool
-	logger *slog.Logger
+	cfg                  committerConfig
+	pool                 *pgxpool.Pool
+	logger               *slog.Logger
+	sharedLoop, laneLoop *backlog.Loop
 	// runTx is runPublish, except in tests.
 	runTx txFunc
 	// Schema-qualified statements.
@@ -153,6 +156,8 @@ func newCommitter(pool *pgxpool.Pool, cfg committerConfig, logger *slog.Logger) 
 		cfg:            cfg,
 		pool:           pool,
 		logger:         logger,
+		sharedLoop:     cfg.Loops.Add("committer"),
+		laneLoop:       cfg.Loops.Add("lanes"),
 		publishSQL:     "select status::text[], " + publishColumns + schema + publishCall,
 		publishOneSQL:  "select status::text, " + publishColumns + schema + publishOneCall,
 		closeSQL:       "select outcome, epoch, sequence from " + schema + closeCall,
@@ -254,10 +259,12 @@ func (c *committer) runBatches(ctx context.Context) {
 func (c *committer) commitBatch(ctx context.Context) time.Duration {
 	var batch []*item
 	start := time.Now()
+	c.sharedLoop.Begin()
 	results, err := c.runTx(ctx, modeBatch, func() (_ []*item, lockTimeout time.Duration) {
 		batch, lockTimeout = c.dequeueBatch()
 		return batch, lockTimeout
 	})
+	endAttempt(c.sharedLoop, len(batch), err)
 	outcome, err := classifyTxError(err)
 	c.logOutcome(outcome, len(batch), err)
 	if outcome == txCommitted && len(batch) > 0 && c.cfg.OnGroupCommit != nil {
@@ -328,6 +335,18 @@ func (c *committer) dequeueBatch() ([]*item, time.Duration) {
 	c.mu.Unlock()
 	completed.Deliver()
 	return batch, 0
+}
+
+// endAttempt reports a transaction with n items to its loop.
+func endAttempt(loop *backlog.Loop, n int, err error) {
+	switch outcome, err := classifyTxError(err); {
+	case outcome == txCommitted && n == 0: // the items were canceled or ran out of time
+		loop.Cancel()
+	case outcome == txCommitted, outcome == txDataError: // a rejected item fails alone
+		loop.End(nil)
+	default:
+		loop.End(err)
+	}
 }
 
 // logOutcome logs rejected frames and the start and end of an outage. n is the number of

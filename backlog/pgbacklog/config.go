@@ -52,6 +52,9 @@ type Config struct {
 	// must not block.
 	OnGroupCommit func(frames int)
 
+	// loops is set by Open.
+	loops *backlog.Loops
+
 	// Backlog, if not nil, sets the number of replayable frames in the schema's default
 	// policy. The value is stored in the database and affects all replicas and SQL
 	// publishers. Nil keeps the stored value.
@@ -228,6 +231,7 @@ func (c Config) committerConfig() committerConfig {
 		BatchConns:      c.BatchConns,
 		ConnectTimeout:  c.ConnectTimeout,
 		OnGroupCommit:   c.OnGroupCommit,
+		Loops:           c.loops,
 	}
 }
 

@@ -2,6 +2,7 @@ package pgbacklog
 
 import (
 	"context"
+	"errors"
 	"regexp"
 	"slices"
 	"testing"
@@ -94,20 +95,44 @@ func TestFeed_DisablingIsOrderedWithCopies(t *testing.T) {
 	require.Equal(t, []string{"third epoch"}, got)
 }
 
-func TestFeed_CopyIsRetriedInsteadOfBecomingDeadLetter(t *testing.T) {
+func TestFeed_RejectedCopyHoldsBackOnlyItsFeed(t *testing.T) {
 	t.Parallel()
 	fx := newFeedFixture(t)
-	pgtest.Exec(t, fx.conn, `select fanfare.publish('c', 'a', 'x');
-		alter table fanfare.channel_frames add constraint broken check (headers is null)`)
-	_, err := fx.sequencer.round(t.Context())
-	require.True(t, hasCode(err, "XX000"), "%v", err)
-	stats, err := fx.OutboxStats(t.Context())
-	require.NoError(t, err)
-	require.Equal(t, backlog.OutboxStats{Pending: 1, Lag: stats.Lag, FeedPending: 1, FeedLag: stats.FeedLag}, stats)
+	pgtest.Exec(t, fx.conn, `select fanfare.set_policy('other', feed_backlog => 100);
+		select fanfare.publish('c', 'a', p) from unnest('{before,bad,after}'::text[]) p;
+		alter table fanfare.channel_frames add constraint broken check (headers is null or payload <> 'bad')`)
+	fx.runUntil(sequencerWaiting)
+	pgtest.Exec(t, fx.conn, "select fanfare.publish('other', '', '')")
+	fx.send(fx.conn, "b", "sent")
+	fx.runUntilStored("b", "sent")
+	fx.runUntil(sequencerWaiting)
+	require.Equal(t, sequencerWaiting, fx.runRound(), "the rejected copy must not be retried at once")
+	stats := fx.stats()
+	require.Equal(t, backlog.OutboxStats{Pending: 3, Lag: stats.Lag, FeedPending: 3, FeedLag: stats.FeedLag}, stats)
 	require.Positive(t, stats.FeedLag)
+
+	fx.withSequencer(t)
+	testenv.Eventually(t, "the feed's error", func() bool { return errors.Is(fx.loopError("feed"), backlog.ErrRejected) })
 	pgtest.Exec(t, fx.conn, "alter table fanfare.channel_frames drop constraint broken")
+	testenv.Eventually(t, "the feed to recover", func() bool { return fx.stats().Pending == 0 && fx.loopError("feed") == nil })
+	fx.stop()
+
+	// Later copies take the ordinary path again.
+	fx.testStore = openStoreOn(t, Config{URL: fx.url})
+	fx.sequencer.store = fx.Store
+	pgtest.Exec(t, fx.conn, "select fanfare.publish('c', 'a', 'later')")
 	_, got := fx.drainFeed()
-	require.Equal(t, []string{"x"}, got)
+	require.Equal(t, []string{"before", "bad", "after", "sent", "later"}, got)
+}
+
+func TestFeed_RejectedCloseHoldsBackOnlyItsFeed(t *testing.T) {
+	t.Parallel()
+	fx := newFeedFixture(t)
+	pgtest.Exec(t, fx.conn, `select fanfare.publish('c', 'a', 'x'); select fanfare.reset_policy('c')`)
+	pgtest.Exec(t, fx.conn, "alter table fanfare.streams add constraint broken check (not closed)")
+	fx.send(fx.conn, "b", "sent")
+	fx.runUntilStored("b", "sent")
+	require.EqualValues(t, 1, fx.stats().FeedPending)
 }
 
 func TestFeed_CopyKeepsByPointerAndReservedHeaders(t *testing.T) {

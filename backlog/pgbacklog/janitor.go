@@ -23,8 +23,18 @@ const (
 	rescanBatch       = 250
 )
 
+const (
+	// janitorTxTimeout limits one transaction, including the wait for a connection.
+	janitorTxTimeout = 30 * time.Second
+	// janitorBeginSQL uses READ COMMITTED, so that a concurrently updated row is rechecked instead
+	// of causing a serialization failure. The lock timeout skips a step whose table is locked. The
+	// idle timeout frees the janitor lock for other replicas if this one loses its connection.
+	janitorBeginSQL = "begin isolation level read committed read write; set local lock_timeout = '500ms'; " +
+		"set local idle_in_transaction_session_timeout = '30s'; " + plannerSettingsSQL
+)
+
 type janitorStatements struct {
-	lock, keys, lateCommits, retired, rescan, streams, lag, tasks, deadLetters string
+	lock, keys, lateCommits, retired, rescan, streams, postpone, lag, tasks, deadLetters string
 }
 
 // janitorLockSQL allows one janitor per schema at a time.
@@ -85,6 +95,12 @@ const (
 	sweepStreamsSQL = `select resume_at, more from fanfare._clean_streams($1::int, $2::timestamptz)`
 )
 
+// postponeStreamSQL moves the first stream that is due at or after $1 behind the other due streams.
+const postponeStreamSQL = `
+update fanfare.streams set cleanup_at = now()
+ where ctid = (select s.ctid from fanfare.streams s where s.cleanup_at between $1::timestamptz and now()
+                order by s.cleanup_at limit 1 for update skip locked)`
+
 // retentionLagSQL ignores streams that are being published to. Such a stream can be locked
 // whenever the janitor reaches it, and its publishers trim it instead.
 const retentionLagSQL = `
@@ -133,17 +149,22 @@ delete from fanfare.dead_letters
 // never waits for a row lock. Frames are kept for at least the grace period
 // (settings.grace), so that running subscriptions can finish reading them.
 type janitor struct {
-	pool     *pgxpool.Pool
-	sql      janitorStatements
-	schema   string
-	interval time.Duration
-	logger   *slog.Logger
+	pool      *pgxpool.Pool
+	sql       janitorStatements
+	schema    string
+	interval  time.Duration
+	txTimeout time.Duration
+	logger    *slog.Logger
+	loop      *backlog.Loop
 	// unfinished is set when a step of a sweep runs out of time; see repeatInTx.
 	unfinished atomic.Bool
 }
 
 func newJanitor(pool *pgxpool.Pool, sql statements, cfg Config) *janitor {
-	return &janitor{pool: pool, sql: sql.janitor, schema: cfg.Schema, interval: cfg.JanitorInterval, logger: cfg.Logger}
+	return &janitor{
+		pool: pool, sql: sql.janitor, schema: cfg.Schema, interval: cfg.JanitorInterval, txTimeout: janitorTxTimeout,
+		logger: cfg.Logger, loop: cfg.loops.Add("janitor"),
+	}
 }
 
 // run sweeps until ctx ends and then returns nil. A failed sweep is logged and retried.
@@ -184,8 +205,10 @@ func sleep(ctx context.Context, d time.Duration) bool {
 var errJanitorLockHeld = errors.New("another replica holds the janitor lock")
 
 // sweep performs pending cleanup in small transactions. It returns early if another replica
-// is sweeping.
-func (j *janitor) sweep(ctx context.Context) error {
+// is sweeping. A failed step does not skip the others.
+func (j *janitor) sweep(ctx context.Context) (failures error) {
+	j.loop.Begin()
+	defer func() { j.loop.End(failures) }()
 	for _, step := range []struct {
 		label string
 		do    func(context.Context) error
@@ -200,18 +223,18 @@ func (j *janitor) sweep(ctx context.Context) error {
 	} {
 		err := step.do(ctx)
 		if errors.Is(err, errJanitorLockHeld) {
-			return nil
+			break
 		}
 		if err != nil {
-			return fmt.Errorf("%s: %w", step.label, err)
+			failures = errors.Join(failures, fmt.Errorf("%s: %w", step.label, err))
 		}
 	}
-	return nil
+	return failures
 }
 
 func (j *janitor) sweepKeys(ctx context.Context) error {
 	var from time.Time
-	return j.repeatInTx(ctx, func(tx pgx.Tx) (bool, error) {
+	return j.repeatInTx(ctx, func(ctx context.Context, tx pgx.Tx) (bool, error) {
 		var deleted int
 		err := tx.QueryRow(ctx, j.sql.keys, sweepDeleteBatch, from).Scan(&deleted, &from)
 		return deleted == sweepDeleteBatch, err
@@ -219,7 +242,7 @@ func (j *janitor) sweepKeys(ctx context.Context) error {
 }
 
 func (j *janitor) deleteInBatches(ctx context.Context, sql string, args ...any) error {
-	return j.repeatInTx(ctx, func(tx pgx.Tx) (bool, error) {
+	return j.repeatInTx(ctx, func(ctx context.Context, tx pgx.Tx) (bool, error) {
 		tag, err := tx.Exec(ctx, sql, append([]any{sweepDeleteBatch}, args...)...)
 		return tag.RowsAffected() == sweepDeleteBatch, err
 	})
@@ -235,7 +258,7 @@ func (j *janitor) sweepTasks(ctx context.Context) error {
 }
 
 func (j *janitor) sweepRetired(ctx context.Context) error {
-	return j.repeatInTx(ctx, func(tx pgx.Tx) (bool, error) {
+	return j.repeatInTx(ctx, func(ctx context.Context, tx pgx.Tx) (bool, error) {
 		var processed int
 		err := tx.QueryRow(ctx, j.sql.retired, sweepRetiredBatch).Scan(&processed)
 		return processed > 0, err
@@ -243,30 +266,41 @@ func (j *janitor) sweepRetired(ctx context.Context) error {
 }
 
 func (j *janitor) rescanStreams(ctx context.Context) error {
-	return j.repeatInTx(ctx, func(tx pgx.Tx) (more bool, err error) {
+	return j.repeatInTx(ctx, func(ctx context.Context, tx pgx.Tx) (more bool, err error) {
 		err = tx.QueryRow(ctx, j.sql.rescan, rescanBatch).Scan(&more)
 		return more, err
 	})
 }
 
-func (j *janitor) sweepStreams(ctx context.Context) error {
+// sweepStreams cleans up the streams that are due. If the database rejects a batch, it continues
+// one stream at a time and postpones the rejected stream, which would otherwise always come first.
+func (j *janitor) sweepStreams(ctx context.Context) (err error) {
 	var resumeAt time.Time
-	return j.repeatInTx(ctx, func(tx pgx.Tx) (more bool, err error) {
-		err = tx.QueryRow(ctx, j.sql.streams, sweepStreamBatch, resumeAt).Scan(&resumeAt, &more)
-		return more, err
+	for _, limit := range []int{sweepStreamBatch, 1} {
+		resumeAt = time.Time{}
+		err = j.repeatInTx(ctx, func(ctx context.Context, tx pgx.Tx) (more bool, err error) {
+			err = tx.QueryRow(ctx, j.sql.streams, limit, resumeAt).Scan(&resumeAt, &more)
+			return more, err
+		})
+		if outcome, _ := classifyTxError(err); outcome != txDataError {
+			return err
+		}
+	}
+	postponeErr := j.repeatInTx(ctx, func(ctx context.Context, tx pgx.Tx) (bool, error) {
+		_, err := tx.Exec(ctx, j.sql.postpone, resumeAt)
+		return false, err
 	})
+	return errors.Join(err, postponeErr)
 }
 
 // repeatInTx calls fn until it returns false, each time in a new transaction under the
 // janitor lock. It stops after j.interval, so that one kind of cleanup cannot starve the
 // others. The next sweep then starts without a pause.
-func (j *janitor) repeatInTx(ctx context.Context, fn func(pgx.Tx) (more bool, err error)) error {
-	// Under READ COMMITTED a concurrently updated row is rechecked instead of causing a
-	// serialization failure.
-	options := pgx.TxOptions{BeginQuery: "begin isolation level read committed read write; " + plannerSettingsSQL}
+func (j *janitor) repeatInTx(ctx context.Context, fn func(context.Context, pgx.Tx) (more bool, err error)) error {
 	start := time.Now()
 	for more := true; more; {
-		err := pgx.BeginTxFunc(ctx, j.pool, options, func(tx pgx.Tx) error {
+		ctx, cancel := context.WithTimeout(ctx, j.txTimeout)
+		err := pgx.BeginTxFunc(ctx, j.pool, pgx.TxOptions{BeginQuery: janitorBeginSQL}, func(tx pgx.Tx) error {
 			var acquired bool
 			err := tx.QueryRow(ctx, j.sql.lock, j.schema).Scan(&acquired)
 			if err != nil {
@@ -275,9 +309,10 @@ func (j *janitor) repeatInTx(ctx context.Context, fn func(pgx.Tx) (more bool, er
 			if !acquired {
 				return errJanitorLockHeld
 			}
-			more, err = fn(tx)
+			more, err = fn(ctx, tx)
 			return err
 		})
+		cancel()
 		if err != nil {
 			return err
 		}

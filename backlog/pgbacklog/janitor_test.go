@@ -146,6 +146,42 @@ func TestJanitor_LimitsTimePerStep(t *testing.T) {
 	require.True(t, j.unfinished.Load())
 }
 
+func TestJanitor_FailedStepDoesNotSkipOthers(t *testing.T) {
+	t.Parallel()
+	const slowDelete = `create function slow() returns trigger language plpgsql as 'begin perform pg_sleep(600); end';
+		create trigger slow before delete on fanfare.idempotency_keys execute function slow()`
+	for name, fault := range map[string]string{
+		"error":  "alter table fanfare.idempotency_keys rename to missing",
+		"locked": "begin; lock table fanfare.idempotency_keys",
+		"hangs":  slowDelete,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := openStore(t)
+			s.fillStreams(t, "c", 1, 1)
+			pgtest.Exec(t, pgtest.Dial(t, s.url), fault)
+			j := newJanitor(s.publishPool, s.sql, s.cfg)
+			j.txTimeout = 2 * time.Second
+			testenv.Eventually(t, "a later step to run", func() bool {
+				require.ErrorContains(t, j.sweep(t.Context()), "remove idempotency keys")
+				return s.countRows(t, "streams where cleanup_at is null") == 1
+			})
+		})
+	}
+}
+
+func TestJanitor_RejectedStreamDoesNotBlockOthers(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	s.fillStreams(t, "c", 5, 1)
+	s.execute(t, `select fanfare.set_policy('c', backlog => 0); update fanfare.settings set grace = '0';
+		alter table fanfare.streams add constraint broken check (scope <> '2' or floor = 0)`)
+	for range 3 {
+		require.ErrorContains(t, s.janitor.sweep(t.Context()), "broken")
+	}
+	require.Equal(t, 1, s.countRows(t, "channel_frames"))
+}
+
 func TestJanitor_OnePerSchema(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)

@@ -148,10 +148,12 @@ func (c *committer) nextLane() *lane {
 func (c *committer) commitLane(ctx context.Context, l *lane) {
 	var batch []*item
 	start := time.Now()
+	c.laneLoop.Begin()
 	results, err := c.runTx(ctx, modeLane, func() (items []*item, lockTimeout time.Duration) {
 		batch, lockTimeout = c.dequeueWithDeadlines(&l.queue)
 		return batch, lockTimeout
 	})
+	endAttempt(c.laneLoop, len(batch), err)
 	outcome, err := classifyTxError(err)
 	c.logOutcome(outcome, len(batch), err)
 

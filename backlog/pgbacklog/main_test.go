@@ -293,6 +293,16 @@ func (s *testStore) sweepWithoutGrace(t *testing.T) {
 	s.execute(t, `update fanfare.settings set grace = default`)
 }
 
+// loopError returns the last error of a background loop.
+func (s *testStore) loopError(name string) error {
+	for _, loop := range s.Loops().Status() {
+		if loop.Name == name {
+			return loop.Err
+		}
+	}
+	return nil
+}
+
 // backdate makes a stream, its frames and its idempotency keys older by d.
 func (s *testStore) backdate(t *testing.T, stream backlog.StreamName, d time.Duration) {
 	t.Helper()

@@ -46,6 +46,8 @@ const (
 	flushInterval = 100 * time.Millisecond
 	flushTimeout  = 5 * time.Second
 	maxFlushes    = 32
+	// rejectedFeedDelay is the time between flushes of a feed whose next copy the database rejects.
+	rejectedFeedDelay = time.Second
 )
 
 // States that the SQL function _sequence returns.
@@ -84,13 +86,16 @@ func (s *Store) OutboxNotifyChannel() string { return s.notifyChannel + "_send" 
 func (s *Store) RunSequencer(ctx context.Context, cfg SequencerConfig) error {
 	setDefault(&cfg.PollInterval, DefaultOutboxPollInterval)
 	q := sequencer{store: s, cfg: cfg}
-	flusher := outboxFlusher{store: s, slots: make(slots, maxFlushes)}
+	loop := s.loops.Add("sequencer")
+	flusher := outboxFlusher{store: s, slots: make(slots, maxFlushes), feedLoop: s.loops.Add("feed")}
 	defer flusher.wg.Wait()
 	feeds := &s.committer.feeds
 	feeds.setEnabled(true)
 	defer feeds.setEnabled(false)
 	for ctx.Err() == nil {
+		loop.Begin()
 		state, err := q.round(ctx)
+		loop.End(err)
 		if ctx.Err() != nil {
 			break
 		}
@@ -200,9 +205,11 @@ func (q *sequencer) logFailure(err error) {
 }
 
 // outboxFlusher publishes the outbox rows of streams that the sequencer keeps skipping
-// because other transactions have locked them.
+// because other transactions have locked them. It also retries the feeds that the sequencer skips
+// because the database rejected a copy.
 type outboxFlusher struct {
 	store     *Store
+	feedLoop  *backlog.Loop // tracks only those retries
 	checkedAt time.Time
 	skipped   map[string]int64 // the cursor's locked streams at checkedAt, as "CHANNEL\tSCOPE"
 
@@ -214,7 +221,7 @@ type outboxFlusher struct {
 // flushSkipped starts a flush for each stream that is locked according to cursor, and was
 // already locked at the previous check.
 func (f *outboxFlusher) flushSkipped(ctx context.Context, cursor string) {
-	var current struct{ Locked map[string]int64 }
+	var current struct{ Locked, Rejected map[string]int64 }
 	// The cursor is empty until a round has succeeded.
 	if time.Since(f.checkedAt) < flushInterval || json.Unmarshal([]byte(cursor), &current) != nil {
 		return
@@ -230,11 +237,19 @@ func (f *outboxFlusher) flushSkipped(ctx context.Context, cursor string) {
 		}
 		f.slots <- struct{}{}
 		f.wg.Go(func() {
+			defer f.running.Delete(key)
 			channel, scope, _ := strings.Cut(key, "\t")
-			// A failed flush needs no handling, because its rows stay in the outbox.
-			_ = f.flush(ctx, backlog.StreamName{Channel: channel, Scope: scope})
-			f.running.Delete(key)
+			_, rejected := current.Rejected[key]
+			if rejected {
+				f.feedLoop.Begin()
+			}
+			// After a failure, the rows stay in the outbox.
+			err := f.flush(ctx, backlog.StreamName{Channel: channel, Scope: scope})
 			<-f.slots
+			if rejected {
+				f.feedLoop.End(err)
+				sleep(ctx, rejectedFeedDelay)
+			}
 		})
 	}
 }

@@ -3,6 +3,7 @@ package pgbacklog
 import (
 	"context"
 	"errors"
+	"fmt"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -75,7 +76,12 @@ func (s *Store) probePresence(ctx context.Context) (p holderexpiry.Probe, err er
 }
 
 func (s *Store) expireHolder(ctx context.Context, p holderexpiry.Probe) error {
-	return s.runPresence(ctx, []any{nil}, expireHolderSQL, p.Origin, p.Time, backlog.MaxPresenceChanges)
+	var found *bool
+	err := s.runPresence(ctx, []any{&found}, expireHolderSQL, p.Origin, p.Time, backlog.MaxPresenceChanges)
+	if err == nil && found == nil {
+		return fmt.Errorf("%w: some expired members remain; see the PostgreSQL log", backlog.ErrRejected)
+	}
+	return err
 }
 
 // Presence implements backlog.PresenceStore.

@@ -171,3 +171,25 @@ func BenchmarkPresenceChurn(b *testing.B) {
 		})
 	}
 }
+
+func TestPresence_RejectedRoomDoesNotBlockExpiry(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	first, second := testHolder{store: s, id: 1}, testHolder{store: s, id: 2}
+	first.report(t, backlog.MaxMembers-1, 2, false) // rooms 0 and 1
+	second.report(t, 0, 1, false)
+	s.execute(t, `update fanfare.holders set expires = now() - interval '1 hour' / id;
+		alter table fanfare.streams add constraint broken check (scope <> '1' or head < 2)`)
+	expire := func() error {
+		probe, err := s.probePresence(t.Context())
+		require.NoError(t, err)
+		return s.expireHolder(t.Context(), probe)
+	}
+	require.ErrorIs(t, expire(), backlog.ErrRejected)
+	require.NoError(t, expire())
+	require.Zero(t, s.memberCount(t))
+
+	s.execute(t, `alter table fanfare.streams drop constraint broken`)
+	require.NoError(t, expire())
+	require.Zero(t, s.countRows(t, "members")+s.countRows(t, "holders"))
+}

@@ -70,6 +70,7 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 		s.Close()
 		return nil, classifyStartupError(err)
 	}
+	cfg.loops = &s.loops
 	s.committer = newCommitter(s.publishPool, cfg.committerConfig(), s.logger)
 	s.janitor = newJanitor(s.publishPool, s.sql, cfg)
 	s.tasks = newTaskQueues(s)
@@ -231,7 +232,7 @@ func (s *Store) Run(ctx context.Context) error {
 	g.Go(func() error { return s.committer.run(ctx) })
 	g.Go(func() error { return s.janitor.run(ctx) })
 	g.Go(func() error {
-		holderexpiry.Run(ctx, holderexpiry.Config{Lease: s.cfg.PresenceLease, Probe: s.probePresence, Expire: s.expireHolder, Logger: s.logger})
+		holderexpiry.Run(ctx, holderexpiry.Config{Lease: s.cfg.PresenceLease, Probe: s.probePresence, Expire: s.expireHolder, Logger: s.logger, Loops: &s.loops})
 		return nil
 	})
 	g.Go(func() error {
@@ -254,7 +255,8 @@ func (s *Store) Close() {
 	}
 }
 
-// Ping implements backlog.Store.
+// Ping implements backlog.Store. It also keeps one connection of the load pool open, so that a
+// ready replica can start subscriptions even if the database has no free connections.
 func (s *Store) Ping(ctx context.Context) error {
 	var recovery, readOnly bool
 	var origin uint64
@@ -268,6 +270,11 @@ func (s *Store) Ping(ctx context.Context) error {
 	if recovery || readOnly {
 		s.resetPools()
 		return unavailable(backlog.ErrReadOnly)
+	}
+	if load := s.loadPool.Stat(); load.IdleConns() == load.TotalConns() { // never wait behind a load
+		if err := s.loadPool.Ping(ctx); err != nil {
+			return readError(ctx, "ping the load pool", err)
+		}
 	}
 	return s.checkOriginMatchesListener(origin)
 }
@@ -467,6 +474,7 @@ func newStatements(schema string) statements {
 			retired:     qualified(sweepRetiredSQL),
 			rescan:      qualified(rescanSQL),
 			streams:     qualified(sweepStreamsSQL),
+			postpone:    qualified(postponeStreamSQL),
 			lag:         qualified(retentionLagSQL),
 			tasks:       qualified(sweepTasksSQL),
 			deadLetters: qualified(sweepDeadLettersSQL),

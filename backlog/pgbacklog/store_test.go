@@ -559,3 +559,42 @@ func TestStore_Conformance(t *testing.T) {
 	}
 	backlogtest.RunFeeds(t, func(t *testing.T) backlog.Store { return open(t).(*testStore).withSequencer(t) }, feedHooks)
 }
+
+// A replica pings its store every second, so it has a connection for its first subscriber.
+func TestPing_KeepsLoadConnection(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	other := pgtest.Dial(t, s.url)
+	require.NoError(t, s.Ping(t.Context()))
+	pgtest.Exec(t, pgtest.Dial(t, newMigratedDatabase(t)),
+		"alter database "+pgtest.Query[string](t, other, "select quote_ident(current_database())")+" allow_connections false")
+	_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: testStream}})
+	require.NoError(t, err)
+
+	s.loadPool.Reset()
+	require.ErrorIs(t, s.Ping(t.Context()), backlog.ErrUnavailable)
+}
+
+func TestLoops_ReportFailures(t *testing.T) {
+	t.Parallel()
+	s := openStore(t).withSequencer(t)
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	await := func(loop string) {
+		testenv.Eventually(t, "an error of the loop "+loop, func() bool { return s.loopError(loop) != nil })
+	}
+	lockStreams(t, pgtest.Dial(t, s.url), "locked")
+	submit(ctx, s.Store, publication("locked", "x"))
+	await("lanes")
+	require.NoError(t, s.loopError("committer"))
+
+	s.execute(t, "alter schema fanfare rename to missing")
+	submit(ctx, s.Store, publication("a", "x"))
+	await("committer")
+	_, err := s.Enqueue(ctx, backlog.NewTask{Group: backlog.GroupName{Channel: "c", Group: "g"}})
+	require.Error(t, err)
+	await("task_queue")
+	require.Error(t, s.janitor.sweep(ctx))
+	await("janitor")
+	await("sequencer")
+}

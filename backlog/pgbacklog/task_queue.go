@@ -264,7 +264,7 @@ func (s *Store) notifyGroup(group backlog.GroupName) {
 }
 
 func (s *Store) runTaskNotifier(ctx context.Context) {
-	lastAttemptFailed := false
+	loop, lastAttemptFailed := s.loops.Add("task_notifier"), false
 	for sleep(ctx, minNotifyInterval) {
 		select {
 		case <-ctx.Done():
@@ -278,7 +278,9 @@ func (s *Store) runTaskNotifier(ctx context.Context) {
 		if len(groups) == 0 {
 			continue
 		}
+		loop.Begin()
 		err := s.runTaskStatement(ctx, notifyGroupsSQL, []any{s.TaskNotifyChannel(), groups}, pgx.Rows.Err)
+		loop.End(err)
 		// Log only the first failure of an outage.
 		if err != nil && !lastAttemptFailed && ctx.Err() == nil {
 			s.logger.Warn("failed to send task notification; other replicas will find the tasks by polling", "error", err)
@@ -306,11 +308,12 @@ type taskBatcher[In, Out any] struct {
 	queue   *commitqueue.Queue[*taskRequest[In, Out]]
 	acquire func(context.Context) (*pgxpool.Conn, error)
 	commit  commitFunc[In, Out]
+	loop    *backlog.Loop
 }
 
 func newTaskBatcher[In, Out any](s *Store, commit commitFunc[In, Out]) *taskBatcher[In, Out] {
 	limit := commitqueue.Size{Count: s.cfg.MaxQueuedFrames, Bytes: s.cfg.MaxQueuedBytes}
-	return &taskBatcher[In, Out]{commitqueue.New[*taskRequest[In, Out]](limit), s.committer.acquire, commit}
+	return &taskBatcher[In, Out]{commitqueue.New[*taskRequest[In, Out]](limit), s.committer.acquire, commit, s.loops.Add("task_queue")}
 }
 
 // do queues a write and waits for its result.
@@ -333,34 +336,37 @@ func (b *taskBatcher[In, Out]) run(ctx context.Context, interval time.Duration) 
 		time.Sleep(time.Until(next))
 		// Acquire the connection before taking the batch. A write that is canceled during
 		// the wait is then still queued, so its caller knows that it was not applied.
+		b.loop.Begin()
 		conn, err := b.acquire(ctx)
 		batch := b.queue.Take(commitqueue.Size{Count: maxTaskBatch, Bytes: backlog.MaxBatchBytes})
 		defer b.queue.Finish(batch)
 		if len(batch) > 1 && len(batch) < maxTaskBatch {
 			next = time.Now().Add(interval)
 		}
+		defer func() { endAttempt(b.loop, len(batch), err) }()
 		if err != nil {
 			b.setError(batch, taskError(err))
 			return
 		}
 		defer conn.Release()
 		if len(batch) > 0 {
-			b.commitOrSplit(context.WithoutCancel(ctx), conn, batch)
+			err = b.commitOrSplit(context.WithoutCancel(ctx), conn, batch)
 		}
 	})
 }
 
 // commitOrSplit commits a batch. If the database rejects the data, it retries each half
-// separately, so that only the invalid write fails.
-func (b *taskBatcher[In, Out]) commitOrSplit(ctx context.Context, conn *pgxpool.Conn, batch []*taskRequest[In, Out]) {
+// separately, so that only the invalid write fails. It returns the first transaction's error.
+func (b *taskBatcher[In, Out]) commitOrSplit(ctx context.Context, conn *pgxpool.Conn, batch []*taskRequest[In, Out]) error {
 	err := b.commit(ctx, conn, batch)
 	if outcome, _ := classifyTxError(err); outcome == txDataError && len(batch) > 1 {
 		b.setError(batch, nil)
-		b.commitOrSplit(ctx, conn, batch[:len(batch)/2])
-		b.commitOrSplit(ctx, conn, batch[len(batch)/2:])
+		_ = b.commitOrSplit(ctx, conn, batch[:len(batch)/2])
+		_ = b.commitOrSplit(ctx, conn, batch[len(batch)/2:])
 	} else if err != nil {
 		b.setError(batch, taskError(err))
 	}
+	return err
 }
 
 func (*taskBatcher[In, Out]) setError(batch []*taskRequest[In, Out], err error) {

@@ -246,7 +246,7 @@ func BenchmarkSweepKeys(b *testing.B) {
 		sweepDuration := make(chan time.Duration, 1)
 		go func() {
 			start := time.Now()
-			assert.NoError(b, (&janitor{store: s}).sweepKeys(b.Context()))
+			assert.NoError(b, (&janitor{store: s, loop: new(backlog.Loop)}).sweepKeys(b.Context()))
 			sweepDuration <- time.Since(start)
 		}()
 		var next atomic.Int64

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
 )
 
@@ -44,7 +45,8 @@ func (s *Store) runCommitter(ctx context.Context) error {
 	c := s.committer
 	var queues sync.WaitGroup
 	for _, q := range []*commitqueue.Queue[*item]{c.queue, c.claimUpdates} {
-		queues.Go(func() { q.Run(ctx, func() { c.commitNext(ctx, q) }) })
+		loop := s.loops.Add("committer")
+		queues.Go(func() { q.Run(ctx, func() { c.commitNext(ctx, q, loop) }) })
 	}
 	queues.Wait()
 	return nil
@@ -52,37 +54,43 @@ func (s *Store) runCommitter(ctx context.Context) error {
 
 // commitNext commits one transaction. It dequeues only after acquiring the write
 // connection, so items can still be added or canceled during that wait.
-func (c *committer) commitNext(ctx context.Context, q *commitqueue.Queue[*item]) {
+func (c *committer) commitNext(ctx context.Context, q *commitqueue.Queue[*item], loop *backlog.Loop) {
+	loop.Begin()
 	conn, err := c.store.writer.Conn(ctx)
 	if ctx.Err() != nil {
 		q.Stop()
 	}
 	items := q.Take(commitqueue.Size{Count: c.store.cfg.MaxBatchFrames, Bytes: c.store.cfg.MaxBatchBytes}) // empty if stopped
 	if err != nil {
+		loop.End(err)
 		c.fail(q, items, mapAcquireError(ctx, err))
 		return
 	}
 	defer conn.Close()
 	if len(items) == 0 {
+		loop.Cancel()
 		return
 	}
-	c.commit(ctx, conn, q, items)
+	err = c.commit(ctx, conn, q, items)
 	c.store.checkpoint(context.WithoutCancel(ctx), conn)
+	if errors.Is(err, backlog.ErrRejected) { // a rejected item fails alone
+		err = nil
+	}
+	loop.End(err)
 }
 
 // commit writes items in one transaction and reports their results. If one item may have
 // caused a failure, it bisects the batch so that the others still succeed.
-func (c *committer) commit(ctx context.Context, conn *sql.Conn, q *commitqueue.Queue[*item], items []*item) {
+func (c *committer) commit(ctx context.Context, conn *sql.Conn, q *commitqueue.Queue[*item], items []*item) error {
 	err := c.write(context.WithoutCancel(ctx), conn, items)
 	if isDataError(err) && len(items) > 1 {
 		half := len(items) / 2
-		c.commit(ctx, conn, q, items[:half])
-		c.commit(ctx, conn, q, items[half:])
-		return
+		return errors.Join(c.commit(ctx, conn, q, items[:half]), c.commit(ctx, conn, q, items[half:]))
 	}
 	if err != nil {
-		c.fail(q, items, mapWriteError("publish", err))
-		return
+		err = mapWriteError("publish", err)
+		c.fail(q, items, err)
+		return err
 	}
 	// Duplicates and most ephemeral frames write nothing and succeed even on a full
 	// disk, so they do not indicate recovery.
@@ -95,6 +103,7 @@ func (c *committer) commit(ctx context.Context, conn *sql.Conn, q *commitqueue.Q
 	c.store.bus.announce(ctx, c.tx.announcements)
 	c.reportCommit(items)
 	q.Finish(items)
+	return nil
 }
 
 func (c *committer) reportCommit(items []*item) {

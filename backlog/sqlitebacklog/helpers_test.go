@@ -165,7 +165,7 @@ func query[T any](t *testing.T, s *runningStore, statement string, args ...any) 
 // sweep runs one janitor pass, without sleeping between batches.
 func (s *runningStore) sweep(t *testing.T) {
 	t.Helper()
-	j := &janitor{store: s.Store, sleep: func(ctx context.Context, _ time.Duration) bool { return ctx.Err() == nil }}
+	j := &janitor{store: s.Store, loop: new(backlog.Loop), sleep: func(ctx context.Context, _ time.Duration) bool { return ctx.Err() == nil }}
 	for _, step := range sweepSteps {
 		require.NoError(t, step.run(j, t.Context()), step.name)
 	}

@@ -5,6 +5,8 @@ import (
 	"database/sql"
 	"math"
 	"time"
+
+	"github.com/fanfare-io/fanfare/backlog"
 )
 
 // A janitor transaction blocks publishers, so these batch sizes keep each transaction
@@ -22,6 +24,8 @@ var sweepBudget = trimBudget{frames: 256, bytes: 8 << 20}
 // Each step of the janitor sleeps between batches, so that it works for at most
 // 1/throttleFactor of the time. The deletion of idempotency keys is not throttled.
 const throttleFactor = 2
+
+const janitorWaitTimeout = 30 * time.Second
 
 const (
 	// sweepKeysSQL deletes the oldest expired keys, using the idempotency_keys_expires
@@ -53,16 +57,19 @@ const (
 // them. Busy streams are also trimmed on publish.
 type janitor struct {
 	store *Store
+	loop  *backlog.Loop
 	// sleep is replaced in tests.
 	sleep func(ctx context.Context, d time.Duration) bool
 }
 
 // runJanitor runs step periodically until ctx ends, then returns nil.
 func (s *Store) runJanitor(ctx context.Context, step sweepStep) error {
-	j := &janitor{store: s, sleep: sleep}
+	j := &janitor{store: s, loop: s.loops.Add("janitor"), sleep: sleep}
 	previousFailed := false
 	for j.sleep(ctx, s.cfg.JanitorInterval) {
+		j.loop.Begin()
 		err := step.run(j, ctx)
+		j.loop.End(err)
 		if ctx.Err() != nil {
 			return nil
 		}
@@ -109,7 +116,7 @@ var sweepSteps = []sweepStep{
 func (j *janitor) runBatches(ctx context.Context, fn func(context.Context, *sql.Conn) (more bool, err error)) error {
 	for more := true; more; {
 		var start time.Time // excludes the wait for the write connection
-		err := j.store.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) (err error) {
+		err := j.write(ctx, func(ctx context.Context, conn *sql.Conn) (err error) {
 			start = time.Now()
 			more, err = fn(ctx, conn)
 			return err
@@ -122,6 +129,17 @@ func (j *janitor) runBatches(ctx context.Context, fn func(context.Context, *sql.
 		}
 	}
 	return nil
+}
+
+// write runs one transaction. Each counts as an attempt, so that a long step is not reported as
+// stalled. Only the wait for the connection has a timeout; see withWriteTx.
+func (j *janitor) write(ctx context.Context, fn func(context.Context, *sql.Conn) error) error {
+	ctx, cancel := context.WithTimeout(ctx, janitorWaitTimeout)
+	defer cancel()
+	j.loop.Begin()
+	err := j.store.withWriteTx(ctx, fn)
+	j.loop.End(err)
+	return err
 }
 
 // graceCutoff returns a time in Unix microseconds. Anything older is past the grace period.
@@ -138,7 +156,7 @@ func (j *janitor) graceCutoff(ctx context.Context, conn *sql.Conn) (int64, error
 func (j *janitor) sweepKeys(ctx context.Context) error {
 	j.store.keysAdded.Store(0)
 	for more := true; more; {
-		err := j.store.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) error {
+		err := j.write(ctx, func(ctx context.Context, conn *sql.Conn) error {
 			limit := minKeyBatchSize + 2*j.store.keysAdded.Swap(0)
 			result, err := conn.ExecContext(ctx, sweepKeysSQL, j.store.clock.cutoff(0), limit)
 			if err != nil {

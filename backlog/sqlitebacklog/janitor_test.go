@@ -186,7 +186,7 @@ func TestJanitor_Throttles(t *testing.T) {
 	s := openRunning(t, fileConfig(t))
 	var delays []time.Duration
 	ctx, cancel := context.WithCancel(t.Context())
-	j := &janitor{store: s.Store, sleep: func(ctx context.Context, d time.Duration) bool {
+	j := &janitor{store: s.Store, loop: new(backlog.Loop), sleep: func(ctx context.Context, d time.Duration) bool {
 		delays = append(delays, d)
 		if len(delays) == 5 {
 			cancel()
@@ -296,4 +296,21 @@ func TestJanitor_RechecksBeforeRemoving(t *testing.T) {
 	publish(used)
 	s.sweep(t)
 	require.Equal(t, "used", query[string](t, s, "select group_concat(scope) from streams"))
+}
+
+func TestLoops_ReportFailures(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, Config{Path: MemoryPath, JanitorInterval: time.Millisecond})
+	s.execute(t, "alter table idempotency_keys rename to missing")
+	testenv.Eventually(t, "both loops to stall", func() bool {
+		_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: backlog.StreamName{Channel: "c"}, IdempotencyKey: "k"})
+		require.Error(t, err)
+		var failing []string
+		for _, loop := range s.Loops().Status() {
+			if loop.Err != nil {
+				failing = append(failing, loop.Name)
+			}
+		}
+		return strings.Join(failing, " ") == "committer janitor"
+	})
 }

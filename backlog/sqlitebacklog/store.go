@@ -84,7 +84,7 @@ func (s *Store) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.runCommitter(ctx) })
 	g.Go(func() error {
-		holderexpiry.Run(ctx, holderexpiry.Config{Lease: s.cfg.PresenceLease, Probe: s.probePresence, Expire: s.expireHolder, Logger: s.logger})
+		holderexpiry.Run(ctx, holderexpiry.Config{Lease: s.cfg.PresenceLease, Probe: s.probePresence, Expire: s.expireHolder, Logger: s.logger, Loops: &s.loops})
 		return nil
 	})
 	for _, step := range sweepSteps {

@@ -7,8 +7,11 @@ package holderexpiry
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"time"
+
+	"github.com/fanfare-io/fanfare/backlog"
 )
 
 // Probe is the result of a check of the database.
@@ -21,7 +24,7 @@ type Probe struct {
 	Overdue bool
 }
 
-// Config configures Run. All fields are required.
+// Config configures Run. All fields but Loops are required.
 type Config struct {
 	Lease time.Duration
 	// Probe must wait for the same locks and queues as a renewal does.
@@ -29,9 +32,10 @@ type Config struct {
 	// Expire removes up to backlog.MaxPresenceChanges members of a holder whose lease ended
 	// before the probe's time, and the holder along with its last member. It must do nothing
 	// if the origin has changed. It must not use the current time, because an outage can
-	// delay the call.
+	// delay the call. After backlog.ErrRejected, the next call should try another holder.
 	Expire func(context.Context, Probe) error
 	Logger *slog.Logger
+	Loops  *backlog.Loops
 }
 
 // Run removes expired holders until ctx ends. With the default lease it probes every 5 s, and
@@ -41,15 +45,17 @@ func Run(ctx context.Context, cfg Config) {
 	w := watcher{Config: cfg, maxPause: cfg.Lease / 3}
 	timer := time.NewTimer(interval)
 	defer timer.Stop()
-	failing := false
+	loop, failing := cfg.Loops.Add("presence_expiry"), false
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-timer.C:
 		}
+		loop.Begin()
 		more, err := w.step(ctx)
-		if err != nil {
+		loop.End(err)
+		if err != nil && !errors.Is(err, backlog.ErrRejected) { // a rejection does not break the contact
 			w.last = Probe{}
 			// Log only the first failure of an outage.
 			if !failing && ctx.Err() == nil {

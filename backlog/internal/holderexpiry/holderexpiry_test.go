@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/assert"
+
+	"github.com/fanfare-io/fanfare/backlog"
 )
 
 // A holder is overdue from the start, and takes three calls to remove. The first probe is at
@@ -25,6 +27,7 @@ func TestRun_WaitsForFullLeaseOfContact(t *testing.T) {
 	}{
 		"no fault":    {func(*database) error { return nil }, 50 * time.Second},
 		"error":       {func(*database) error { return errors.New("unavailable") }, 70 * time.Second},
+		"rejection":   {func(*database) error { return backlog.ErrRejected }, 50 * time.Second},
 		"failover":    {func(db *database) error { db.origin++; return nil }, 65 * time.Second},
 		"clock step":  {func(db *database) error { db.clockStep = time.Hour; return nil }, 65 * time.Second},
 		"short stall": {func(*database) error { time.Sleep(5 * time.Second); return nil }, 50 * time.Second},

@@ -208,14 +208,16 @@ end $$;
 -- batch to finish, so the limit is the same as for a batch of those publishes.
 create or replace function _outbox_batch_rows() returns int language sql immutable as $$ select 512 $$;
 
--- Moves an outbox row to dead_letters. For a feed's copy it raises an error instead, so that
--- the row is retried: the feed's readers could not tell that a frame was missing.
+-- Moves an outbox row to dead_letters. For a feed's row it raises FN100 instead, with the feed's
+-- scope as DETAIL, so that the row stays: the feed's readers could not tell that it was missing.
 create or replace function _dead_letter(p_id bigint, p_reason text) returns void
 language plpgsql volatile as $$
+declare
+  v_feed text := (select scope from outbox where id = p_id and channel = 'fanfare.feed');
 begin
-  if exists (select from outbox where id = p_id and channel = 'fanfare.feed') then
-    raise exception using errcode = 'XX000',
-      message = format('fanfare: cannot append outbox row %s to its feed: %s', p_id, p_reason);
+  if v_feed is not null then
+    raise exception using errcode = 'FN100', detail = v_feed,
+      message = format('fanfare: cannot append outbox row %s to the feed of %s: %s', p_id, v_feed, p_reason);
   end if;
   with o as (delete from outbox where id = p_id returning *)
   insert into dead_letters (created, rejected, reason, by_pointer, seal, channel, scope, content_type,
@@ -259,21 +261,24 @@ begin
     -- A feed's close is handled on its own, after the rows before it.
     if b.feed_close = b.id[1] then
       last_id := b.feed_close;
-      perform _close_feed(last_id, b.scope[1], p_lock_timeout_ms);
-      return;
+      b.id := b.id[1 : 1];
     elsif b.feed_close is not null then
       p_ids := b.id[1 : array_position(b.id, b.feed_close) - 1];
       continue;
-    end if;
-    if b.feeds is not null then
+    elsif b.feeds is not null then
       continue when _discard_late_copies(b.id, b.feeds);
     end if;
     begin
+      if b.feed_close is not null then
+        perform _close_feed(last_id, b.scope[1], p_lock_timeout_ms);
+        return;
+      end if;
       v_status := (_publish(p_mode, p_lock_timeout_ms,
         b.channel, b.scope, b.payload, b.content_type, b.event_type, b.headers,
         p_seal => b.seal, p_by_pointer => b.by_pointer, p_from_outbox => true)).status;
       exit;
-    exception when data_exception or integrity_constraint_violation or raise_exception then
+    exception when data_exception or integrity_constraint_violation or plpgsql_error
+                or cardinality_violation or with_check_option_violation or program_limit_exceeded then
       if cardinality(b.id) = 1 then
         perform _dead_letter(last_id, format('%s (SQLSTATE %s)', sqlerrm, sqlstate));
         return;
@@ -432,6 +437,9 @@ end $$;
 --   - Its ID is at least cursor.next.
 --   - Its transaction is not visible in cursor.snapshot.
 --   - Its ID is at least its stream's entry in cursor.locked.
+--
+-- A feed whose next row was rejected is skipped like a locked stream, until its row in
+-- cursor.rejected is gone. The caller retries it with _flush_stream, which reports the error.
 create or replace function _sequence(inout cursor jsonb, p_notify_ms bigint, p_lock_timeout_ms int,
   p_wait boolean default false, out state text)
 language plpgsql volatile security definer set search_path from current
@@ -444,6 +452,8 @@ declare
   v_poll_rounds int; -- how many more rounds to poll before requesting notifications
   v_scan        record;
   v_result      record;
+  v_rejected    jsonb;
+  v_feed        text;
   v_ignored     text;
 begin
   state := 'idle';
@@ -459,13 +469,16 @@ begin
     cursor := '{"next": 0, "locked": {}}'; -- IDs can repeat after a restore or failover
   end if;
   v_next := cursor->'next';
+  v_rejected := coalesce(cursor->'rejected', '{}');
   if cursor->'locked' <> '{}' then
     -- Move the scan back to the rows of streams that are no longer locked. To bound the
     -- cost, only 16 random streams are tested. That is enough, because moving back also
     -- retries every stream whose first remaining row comes later.
     select least(v_next, min(l.value::bigint)) into v_next
       from (select * from jsonb_each(cursor->'locked') order by random() limit 16) l
-     where _first_locked_stream(array[split_part(l.key, E'\t', 1)], array[split_part(l.key, E'\t', 2)]) = 0;
+     where case when jsonb_exists(v_rejected, l.key)
+           then not exists (select from outbox where id = (v_rejected->>l.key)::bigint)
+           else _first_locked_stream(array[split_part(l.key, E'\t', 1)], array[split_part(l.key, E'\t', 2)]) = 0 end;
   end if;
 
   v_may_idle := case when p_notify_ms = 0 then true when _wake_requested() then _sender_lock_is_free() else false end;
@@ -478,8 +491,19 @@ begin
   v_poll_rounds := greatest((cursor->'busy')::int - 1,
                             least(coalesce(ceil((v_next - 1 - v_scan.ids[1]) / 4.0), 0), 20));
   if v_poll_rounds > 0 then state := 'busy'; end if;
+  if v_rejected <> '{}' then
+    v_rejected := v_rejected - array(select jsonb_object_keys(v_rejected) except select jsonb_object_keys(v_scan.locked));
+  end if;
   if v_scan.ids <> '{}' then
-    v_result := _publish_outbox(v_scan.ids, 'batch', p_lock_timeout_ms);
+    begin
+      v_result := _publish_outbox(v_scan.ids, 'batch', p_lock_timeout_ms);
+    exception when sqlstate 'FN100' then -- nothing was published, so the next round repeats this batch without the feed
+      get stacked diagnostics v_feed = pg_exception_detail;
+      v_feed := E'fanfare.feed\t' || v_feed;
+      v_rejected := v_rejected || jsonb_build_object(v_feed, (select min(id + 0) from outbox
+                                   where id = any (v_scan.ids) and channel || E'\t' || scope = v_feed));
+      select v_scan.ids[1] - 1 as last_id, jsonb_build_object(v_feed, v_scan.ids[1] - 1) as locked into v_result;
+    end;
     v_scan.locked := v_scan.locked || coalesce(v_result.locked, '{}');
     if cardinality(v_scan.ids) = _outbox_batch_rows() or v_result.last_id < v_scan.ids[cardinality(v_scan.ids)] then
       state := 'more';
@@ -490,5 +514,5 @@ begin
   if p_notify_ms > 0 then v_ignored := _request_wake(state = 'idle', p_notify_ms); end if;
   if state = 'idle' and (not v_may_idle or v_scan.locked <> '{}') then state := 'waiting'; end if;
   cursor := jsonb_build_object('origin', v_origin, 'next', v_next, 'snapshot', v_scan.snapshot,
-                               'locked', v_scan.locked, 'busy', v_poll_rounds);
+                               'locked', v_scan.locked, 'rejected', v_rejected, 'busy', v_poll_rounds);
 end $$;

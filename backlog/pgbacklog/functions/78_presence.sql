@@ -138,8 +138,24 @@ begin
   overdue := exists (select from holders h where h.expires < probed);
 end $$;
 
+-- Removes a holder's members. Returns false, and changes nothing, if the database rejects that.
+create or replace function _try_remove_members(p_holder bigint, p_channel text[], p_scope text[], p_member text[],
+  p_lock_timeout_ms int) returns boolean
+language plpgsql volatile as $$
+begin
+  perform _change_members(p_holder, p_channel, p_scope, p_member, null, p_lock_timeout_ms);
+  return true;
+exception when data_exception or integrity_constraint_violation or plpgsql_error
+            or cardinality_violation or with_check_option_violation or program_limit_exceeded then
+  raise warning 'fanfare: cannot remove expired members: %', sqlerrm;
+  return false;
+end $$;
+
 -- Removes up to p_limit members of one holder whose lease ended before p_cutoff, and the holder
 -- once it has none left. Does nothing if the origin has changed. Returns whether it found a holder.
+--
+-- If the database rejects the removals from a stream, those members stay, the holder moves behind
+-- the other expired holders, and the result is null.
 create or replace function _expire_holder(p_origin bigint, p_cutoff timestamptz, p_limit int, p_lock_timeout_ms int)
 returns boolean
 language plpgsql volatile security definer set search_path from current
@@ -147,17 +163,27 @@ language plpgsql volatile security definer set search_path from current
 declare
   v_holder bigint;
   v        record;
+  v_room   record;
+  v_result boolean := true;
 begin
   if _lock_presence(p_lock_timeout_ms) <> p_origin then return false; end if;
   select h.id into v_holder from holders h where h.expires < p_cutoff order by h.expires limit 1;
   if not found then return false; end if;
   select array_agg(m.channel) as channel, array_agg(m.scope) as scope, array_agg(m.member) as member, count(*) into v
     from (select * from members m where m.holder = v_holder and m.holder > 0 limit p_limit) m;
-  perform _change_members(v_holder, v.channel, v.scope, v.member, null, p_lock_timeout_ms);
-  if v.count < p_limit then
+  if not _try_remove_members(v_holder, v.channel, v.scope, v.member, p_lock_timeout_ms) then
+    for v_room in select array_agg(u.channel) as channel, array_agg(u.scope) as scope, array_agg(u.member) as member
+                    from unnest(v.channel, v.scope, v.member) u(channel, scope, member) group by u.channel, u.scope loop
+      if not _try_remove_members(v_holder, v_room.channel, v_room.scope, v_room.member, p_lock_timeout_ms) then
+        v_result := null;
+      end if;
+    end loop;
+  end if;
+  if v.count < p_limit and v_result then
     delete from holders h where h.id = v_holder;
   else
-    update holders h set sequence = null where h.id = v_holder;
+    update holders h set sequence = null, expires = case when v_result then h.expires else p_cutoff end
+     where h.id = v_holder;
   end if;
-  return true;
+  return v_result;
 end $$;
