@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
@@ -97,6 +98,9 @@ type Config struct {
 	// Rejections are logged at WARN, or at DEBUG for expired credentials. URLs and headers
 	// are never logged, because they may hold credentials. Nil disables logging.
 	Logger *slog.Logger
+	// Loops lets Fanfare's own servers report relays that cannot subscribe. Applications should
+	// leave it nil, because its type is not part of the supported API.
+	Loops *backlog.Loops
 }
 
 // Grant is the result of a successful [Config.Authorize].

@@ -17,11 +17,15 @@ import (
 
 	"github.com/rs/cors"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
 // Handler serves event streams. Create one with [New]. It is safe for concurrent use.
 type Handler struct {
+	// relayLoop has one attempt for each relay that is waiting for its upstream subscription.
+	relayLoop *backlog.Loop
+
 	client *clientlib.Client
 	config Config
 	cors   http.Handler
@@ -83,6 +87,7 @@ func New(client *clientlib.Client, config Config) *Handler {
 		relays: map[clientlib.Stream]*relay{}, retired: map[*relay]struct{}{},
 		conns: map[*conn]struct{}{}, cancels: map[uint64]context.CancelFunc{},
 	}
+	h.relayLoop = config.Loops.Add("sse_relay")
 	h.budget.limit = h.config.MaxReplayBytes
 	h.replaySlots = make(chan struct{}, h.config.MaxReplays)
 	h.cors = withCORS(h.config.AllowedOrigins, http.HandlerFunc(h.serveRequest))

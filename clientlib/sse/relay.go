@@ -95,8 +95,11 @@ type relay struct {
 func (r *relay) run(ctx context.Context) {
 	s := r.handler.client.Subscribe(ctx, r.stream, clientlib.Last(relayPreloadFrames), clientlib.WithReadAhead(relayReadAhead))
 	defer func() { _ = s.Close() }()
+	r.handler.relayLoop.Begin()
+	waitingSince := time.Now()
 	for {
 		e, err := s.Next(ctx)
+		waitingSince = r.trackWait(ctx, waitingSince, e, err)
 		if err != nil {
 			r.end(ctx, err)
 			return
@@ -110,6 +113,30 @@ func (r *relay) run(ctx context.Context) {
 			return
 		}
 	}
+}
+
+// trackWait reports a result of Subscription.Next to relayLoop. It takes and returns the time
+// since which the relay has been waiting to be subscribed, which is zero if it is not waiting.
+func (r *relay) trackWait(ctx context.Context, since time.Time, event clientlib.Event, err error) time.Time {
+	loop := r.handler.relayLoop
+	switch interrupted, _ := event.(*clientlib.Interrupted); {
+	case interrupted != nil:
+		if since.IsZero() {
+			since = time.Now()
+			loop.Begin()
+		}
+		loop.End(interrupted.Err)
+		loop.Begin()
+		return since
+	case since.IsZero():
+	case err == nil || ctx.Err() == nil: // subscribed, or refused with an error that the clients receive
+		loop.End(nil)
+	case time.Since(since) < r.handler.config.SubscribeTimeout/2: // the clients left early
+		loop.Cancel()
+	default:
+		loop.End(context.DeadlineExceeded)
+	}
+	return time.Time{}
 }
 
 func (r *relay) sealedLocked() bool { return r.closedEvent != nil && r.closedEvent.kind == kindSealed }

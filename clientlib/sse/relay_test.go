@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
@@ -43,6 +44,33 @@ func TestRelay_SharesOneSubscription(t *testing.T) {
 		require.Equal(t, clients, stats.Connections)
 		require.EqualValues(t, clients, stats.Requests)
 		require.EqualValues(t, 2*clients, stats.Frames)
+	})
+}
+
+func TestRelay_ReportsStalledUpstream(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var loops backlog.Loops
+		f, u := newFakeFixture(t, sse.Config{Loops: &loops})
+		stalledAfter := func(d time.Duration) time.Duration {
+			time.Sleep(d)
+			return loops.Status()[0].Stalled
+		}
+		u.holdSubscribes(true)
+		for range 5 { // each request times out, and its relay stops
+			f.get(streamPath)
+			time.Sleep(5 * time.Second)
+		}
+		require.GreaterOrEqual(t, stalledAfter(0), backlog.StallThreshold)
+
+		u.holdSubscribes(false)
+		f.openCaughtUp(streamPath)
+		require.Zero(t, stalledAfter(time.Second))
+		u.holdSubscribes(true)
+		u.interrupt()
+		require.Equal(t, 20*time.Second, stalledAfter(20*time.Second))
+		require.Error(t, loops.Status()[0].Err)
+		u.holdSubscribes(false)
+		require.Zero(t, stalledAfter(time.Second))
 	})
 }
 

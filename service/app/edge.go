@@ -103,7 +103,9 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	}
 	registry.AddRevocations(cfg.Gateway.Revocations)
 	now := time.Now()
-	e := &edge{cfg: cfg, conn: conn, gateway: newGateway(lis, cfg.Gateway, cfg.Logger), startedAt: now, changedAt: now}
+	e := &edge{cfg: cfg, conn: conn, startedAt: now, changedAt: now}
+	cfg.Gateway.Loops = &e.loops
+	e.gateway = newGateway(lis, cfg.Gateway, cfg.Logger)
 	client := clientlib.New(conn, clientlib.WithTokenSource(cfg.Token), clientlib.WithSession(), clientlib.WithLogger(cfg.Logger))
 	lifecycle.OnStop(func() { _ = client.Close() })
 	cfg.Presence.Logger, cfg.Presence.Loops = cfg.Logger, &e.loops
@@ -111,6 +113,7 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	lifecycle.Start("presence", holder.Run)
 	registry.AddPresence(holder)
 	registry.AddLoops(&e.loops)
+	lifecycle.Start("loops", func(ctx context.Context) error { return e.loops.Run(ctx, cfg.Logger) })
 	e.gateway.AttachEdge(client, holder, e.healthHandler())
 	registry.AddReadiness(func() bool { return len(e.readiness().Reasons) == 0 })
 	registry.AddEventStreams(e.gateway.Stats)

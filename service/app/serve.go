@@ -195,6 +195,7 @@ func (s *server) start(ctx context.Context) error {
 			Service:       s.replica.Server,
 			Serve:         s.replica.Serve,
 			MaxFrameBytes: store.MaxFrameBytes(),
+			Loops:         store.Loops(),
 			// Leave half of the subscriptions to gRPC clients.
 			MaxRelays: max(1, s.cfg.Service.MaxSubscriptions/2),
 		})

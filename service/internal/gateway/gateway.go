@@ -93,6 +93,8 @@ type Config struct {
 	// Revocations applies to tokens and signed URLs on an edge. AttachServer replaces it with the
 	// server's. Nil revokes nothing.
 	Revocations *auth.Revocations
+	// Loops, if not nil, tracks the SSE relays. AttachServer replaces it with the backend's.
+	Loops *backlog.Loops
 	// Quotas limits the usage of each identity. Pass the same value to the gRPC service, so
 	// that HTTP and gRPC calls count against the same quotas. Nil disables quotas.
 	Quotas *limits.Quotas
@@ -377,11 +379,14 @@ type Backend struct {
 	// shared by all browsers that watch the same stream. Zero means the default of
 	// [sse.Config].
 	MaxRelays int
+	// Loops is the server's tracker of background loops, or nil.
+	Loops *backlog.Loops
 }
 
 // AttachServer starts serving event streams, RPCs and the console from backend.
 func (g *Gateway) AttachServer(backend Backend) error {
 	g.config.Revocations = backend.Service.Revocations()
+	g.config.Loops = backend.Loops
 	g.inProcessListener = bufconn.Listen(inProcessBufferBytes)
 	dial := func(ctx context.Context) (net.Conn, error) {
 		conn, err := g.inProcessListener.DialContext(ctx)
@@ -462,7 +467,7 @@ func (g *Gateway) attach(client *clientlib.Client, holder *presence.Holder, maxR
 		return grant, err
 	}
 	config.MaxConnections = math.MaxInt // beginEventStream enforces the limit
-	config.MaxRelays = maxRelays
+	config.MaxRelays, config.Loops = maxRelays, g.config.Loops
 	config.OnMaxRelays = func(ctx context.Context, limit int) {
 		g.config.Rejections.Record(ctx, limitUpstreamSubscriptions, "value", limit)
 	}

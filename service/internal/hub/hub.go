@@ -83,6 +83,8 @@ type Config struct {
 	StatusNotices bool
 	// Logger receives warnings. Default: discard.
 	Logger *slog.Logger
+	// Loops, if not nil, tracks the store reads as "loader", "refresher" and "page_reader".
+	Loops *backlog.Loops
 }
 
 func (c *Config) setDefaults() {
@@ -164,6 +166,8 @@ type Hub struct {
 
 	counters counters
 
+	loaderLoop, refresherLoop, pageLoop *backlog.Loop
+
 	sampler logsample.Sampler
 }
 
@@ -195,6 +199,9 @@ func New(bus Bus, reader Reader, encode func(backlog.Frame) []byte, cfg Config) 
 		idleSignal:            make(chan struct{}, 1),
 		overLimitSignal:       make(chan struct{}, 1),
 		stopped:               make(chan struct{}),
+		loaderLoop:            cfg.Loops.Add("loader"),
+		refresherLoop:         cfg.Loops.Add("refresher"),
+		pageLoop:              cfg.Loops.Add("page_reader"),
 		sampler:               logsample.Sampler{Interval: logInterval},
 	}
 }

@@ -61,7 +61,9 @@ func (h *Hub) loadBatch(ctx context.Context, streams []*stream, size *batchSize)
 		return false
 	}
 	if err == nil {
+		h.loaderLoop.Begin()
 		err = h.loadAndApply(ctx, session, loads, size)
+		h.loaderLoop.End(err)
 	}
 	if err == nil {
 		return false
@@ -118,7 +120,9 @@ func (h *Hub) refreshBatch(ctx context.Context, streams []*stream, size *batchSi
 	}
 	if err == nil {
 		h.counters.refreshes.Add(1)
+		h.refresherLoop.Begin()
 		err = h.loadAndApply(ctx, session, loads, size)
+		h.refresherLoop.End(err)
 	}
 	if err != nil {
 		failedStreams := make([]*stream, len(loads))

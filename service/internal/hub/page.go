@@ -115,7 +115,10 @@ func (h *Hub) runPageReader(ctx context.Context) error {
 		if p == nil {
 			return nil
 		}
-		if err := h.readPage(ctx, p); err != nil {
+		h.pageLoop.Begin()
+		err := h.readPage(ctx, p)
+		h.pageLoop.End(err)
+		if err != nil {
 			h.warn(ctx, "page read failed", "channel", p.stream.name.Channel, "scope", p.stream.name.Scope, "error", err)
 			h.retryPage(p)
 			if !sleep(ctx, retry.NextBackOff()) {

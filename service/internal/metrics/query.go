@@ -25,6 +25,7 @@ type Query struct {
 	read       func(context.Context) (collector, error)
 	logger     *slog.Logger
 	logSampler logsample.Sampler
+	loop       *backlog.Loop
 	scraped    chan struct{}
 	latest     atomic.Pointer[collector] // nil unless the latest query succeeded
 }
@@ -66,7 +67,7 @@ func (r *Registry) AddOutbox(store *pgbacklog.Store, logger *slog.Logger) *Query
 }
 
 func (r *Registry) addQuery(logger *slog.Logger, read func(context.Context) (collector, error)) *Query {
-	q := &Query{read: read, logger: logger, scraped: make(chan struct{}, 1)}
+	q := &Query{read: read, logger: logger, loop: r.loops.Add("metrics"), scraped: make(chan struct{}, 1)}
 	r.add(q.collect)
 	return q
 }
@@ -75,6 +76,10 @@ func (q *Query) collect(s sampleWriter) {
 	if latest := q.latest.Load(); latest != nil {
 		latest.Collect(s)
 	}
+	q.schedule()
+}
+
+func (q *Query) schedule() {
 	select {
 	case q.scraped <- struct{}{}:
 	default:
@@ -101,10 +106,13 @@ func (q *Query) Run(ctx context.Context) error {
 func (q *Query) query(ctx context.Context) *collector {
 	queryCtx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
+	q.loop.Begin()
 	result, err := q.read(queryCtx)
+	q.loop.End(err)
 	if err == nil {
 		return &result
 	}
+	q.schedule() // otherwise the loop would count as idle between infrequent scrapes
 	if ctx.Err() == nil {
 		q.logSampler.Log(ctx, q.logger, slog.LevelWarn, "failed to read metrics from the store", "error", err)
 	}

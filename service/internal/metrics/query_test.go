@@ -34,6 +34,7 @@ func (s *hangingStore) TaskSummary(ctx context.Context) (backlog.TaskSummary, er
 func TestTaskSummary_QueriesStoreInBackground(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		registry, store := NewRegistry("server", ""), new(hangingStore)
+		registry.AddLoops(new(backlog.Loops))
 		summary := registry.AddTaskSummary(store, slog.New(slog.DiscardHandler))
 		go func() { assert.NoError(t, summary.Run(t.Context())) }()
 		scrape := func() string {
@@ -52,5 +53,8 @@ func TestTaskSummary_QueriesStoreInBackground(t *testing.T) {
 		assert.Contains(t, scrape(), "fanfare_task_oldest_due_age_seconds 60\n", "the previous result must be reported while a query hangs")
 		time.Sleep(queryTimeout)
 		assert.NotContains(t, scrape(), "fanfare_task_", "the metrics must disappear after a query fails")
+
+		time.Sleep(time.Hour)
+		assert.Regexp(t, `fanfare_loop_stalled_seconds{loop="metrics"} 36\d\d\n`, scrape(), "a failure must be reported even if scrapes are rare")
 	})
 }

@@ -29,6 +29,7 @@ import (
 type Registry struct {
 	registry *prometheus.Registry
 	scrapes  singleflight.Group
+	loops    *backlog.Loops // set by AddLoops
 }
 
 // NewRegistry returns a Registry with Go runtime and process metrics. role is "server" or
@@ -88,8 +89,10 @@ func (r *Registry) AddReadiness(ready func() bool) {
 	r.add(func(s sampleWriter) { s.boolGauge("fanfare_ready", "1 if /healthz reports ready.", ready()) })
 }
 
-// AddLoops exports the state of the process's background loops.
+// AddLoops exports the state of the process's background loops. Each [Query] that is added
+// afterwards becomes one of them.
 func (r *Registry) AddLoops(loops *backlog.Loops) {
+	r.loops = loops
 	r.add(func(s sampleWriter) {
 		for _, loop := range loops.Status() {
 			s.gauge("fanfare_loop_stalled_seconds", "Time for which a background loop has had work without succeeding.", loop.Stalled.Seconds(), "loop", loop.Name)

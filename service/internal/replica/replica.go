@@ -69,7 +69,8 @@ func Start(store *Store, cfg Config) *Replica {
 	logger := cmp.Or(cfg.Logger, slog.Default())
 	cfg.Hub.Logger, cfg.Service.Logger = logger, logger
 	cfg.Work.Logger, cfg.Work.Listen = logger, store.listenForTasks
-	cfg.Service.Loops = store.Loops()
+	loops := store.Loops()
+	cfg.Hub.Loops, cfg.Work.Loops, cfg.Service.Loops = loops, loops, loops
 	cfg.Hub.StatusNotices = true
 	cfg.Service.MaxFrameBytes, cfg.Service.BusKind = store.MaxFrameBytes(), store.busKind
 	if cfg.Service.Verifier != nil && cfg.Service.Revocations == nil {
@@ -110,6 +111,7 @@ func Start(store *Store, cfg Config) *Replica {
 	r.lifecycle.Start("bus", func(ctx context.Context) error { return store.Bus.Run(ctx, r.Hub) })
 	r.lifecycle.OnStop(r.Tasks.Close)
 	r.lifecycle.Start("presence", r.Server.Presence().Run)
+	r.lifecycle.Start("loops", func(ctx context.Context) error { return loops.Run(ctx, logger) })
 	r.lifecycle.Start("health", r.Server.Run)
 	if cfg.Service.Revocations != nil {
 		r.lifecycle.Start("revocations", r.Server.FollowRevocations)

@@ -55,6 +55,8 @@ type Config struct {
 	Listen func(wake func(group string)) (stop func(), err error)
 	// Logger defaults to slog.Default().
 	Logger *slog.Logger
+	// Loops, if not nil, tracks the claim queries as "dispatcher".
+	Loops *backlog.Loops
 }
 
 // Dispatcher wraps a TaskStore and lets workers subscribe to tasks. When a write makes a task
@@ -63,6 +65,7 @@ type Dispatcher struct {
 	backlog.TaskStore
 	cfg  Config
 	logs logsample.Sampler
+	loop *backlog.Loop
 
 	// ctx is used for the store calls that claim and release tasks. Closing a subscription does
 	// not cancel ctx, because a canceled claim query may still commit. Its tasks would then be
@@ -88,7 +91,7 @@ type Dispatcher struct {
 func New(store backlog.TaskStore, cfg Config) *Dispatcher {
 	cfg.PollInterval = cmp.Or(cfg.PollInterval, DefaultPollInterval)
 	cfg.Logger = cmp.Or(cfg.Logger, slog.Default())
-	d := &Dispatcher{TaskStore: store, cfg: cfg, groups: map[string]map[string]*group{}}
+	d := &Dispatcher{TaskStore: store, cfg: cfg, loop: cfg.Loops.Add("dispatcher"), groups: map[string]map[string]*group{}}
 	d.ctx, d.cancel = context.WithCancel(context.Background())
 	return d
 }

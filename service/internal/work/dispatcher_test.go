@@ -352,3 +352,16 @@ func TestSubscription_CountsAsCallUntilItsWorkIsDone(t *testing.T) {
 		require.EqualValues(t, 20, fx.store.due.Load())
 	})
 }
+
+func TestDispatcher_HangingClaimTimesOutAndIsReported(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		fx, loops := &fixture{t: t, store: &fakeStore{latency: time.Hour}}, new(backlog.Loops)
+		fx.Dispatcher = New(fx.store, Config{Loops: loops})
+		t.Cleanup(fx.Close)
+		s := fx.subscribe(1)
+		time.Sleep(2 * time.Minute)
+		_, err := s.Next()
+		require.ErrorIs(t, err, backlog.ErrUnavailable)
+		require.Equal(t, 2*time.Minute, loops.Status()[0].Stalled)
+	})
+}

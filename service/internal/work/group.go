@@ -2,6 +2,8 @@ package work
 
 import (
 	"container/list"
+	"context"
+	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -14,6 +16,9 @@ const (
 	// claimRetryDelay is the wait after a failed claim query. Notifications of new tasks do
 	// not shorten the wait.
 	claimRetryDelay = time.Second
+	// claimTimeout includes the wait behind other groups' queries. It is long because a
+	// canceled query may still lease tasks, which no worker then receives.
+	claimTimeout = 45 * time.Second
 	// A task that is due within maxTimerDelay gets a timer. Tasks that are due later are
 	// found by polling. Due times are rounded up to a multiple of timerResolution, and
 	// equal times share a timer, so a group has at most about 2,400 timers.
@@ -142,7 +147,15 @@ func (g *group) claim(limit int, lease time.Duration, account *limits.Account) (
 	default:
 	}
 	d := g.dispatcher
-	claims, more, err := d.ClaimTasks(d.ctx, g.name, limit, lease)
+	ctx, cancel := context.WithTimeout(d.ctx, claimTimeout)
+	defer cancel()
+	d.loop.Begin()
+	claims, more, err := d.ClaimTasks(ctx, g.name, limit, lease)
+	d.loop.End(err)
+	if err != nil && ctx.Err() == context.DeadlineExceeded {
+		// Do not wrap DeadlineExceeded: workers would mistake it for their own deadline.
+		err = fmt.Errorf("%w: claim timed out after %s", backlog.ErrUnavailable, claimTimeout)
+	}
 	d.claimQueries.Add(1)
 	d.claimed.Add(uint64(len(claims)))
 	d.release(g.distribute(claims, lease), account)

@@ -46,19 +46,21 @@ func TestMetrics_CountActivity(t *testing.T) {
 			s.mustRun("task enqueue private-channel g")
 			body := awaitMetrics(t, s.url(),
 				"fanfare_ready 1", "fanfare_published_frames_total 3", "fanfare_publish_duration_seconds_count 3",
-				`fanfare_loop_stalled_seconds{loop="presence"} 0`,
 				"fanfare_delivered_frames_total 3", `fanfare_gaps_total{reason="EPOCH_CHANGED"} 1`,
 				`fanfare_errors_total{reason="INVALID_FIELD"} 1`, `fanfare_errors_total{reason="TASK_NOT_FOUND"} 1`,
 				`grpc_server_handled_total{grpc_code="NotFound",grpc_method="CancelTask",grpc_service="fanfare.v1.TaskService",grpc_type="unary"} 1`,
 				`grpc_server_started_total{grpc_method="Subscribe",grpc_service="fanfare.v1.FanfareService",grpc_type="server_stream"} 1`,
 				`fanfare_task_events_total{event="enqueued"} 1`, "fanfare_task_last_dead_timestamp_seconds 0")
+			for _, loop := range strings.Fields("committer dispatcher janitor loader metrics page_reader presence presence_expiry refresher sse_relay") {
+				require.Contains(t, body, `fanfare_loop_stalled_seconds{loop="`+loop+`"}`)
+			}
 			require.NotContains(t, body, "private-channel", "metrics must not reveal channel names")
 			// This metric counts frames that were committed in batches. A frame whose stream is
 			// locked at that moment is committed separately, so the exact sum varies.
 			require.Regexp(t, `\nfanfare_commit_batch_frames_sum [1-9]`, body)
 
 			edge := s.start(edgeOnFreePort)
-			awaitMetrics(t, edge.url(), "fanfare_ready 1", "fanfare_sse_connections 0", `fanfare_loop_stalled_seconds{loop="presence"} 0`)
+			awaitMetrics(t, edge.url(), "fanfare_ready 1", "fanfare_sse_connections 0", `fanfare_loop_stalled_seconds{loop="presence"} 0`, `fanfare_loop_stalled_seconds{loop="sse_relay"} 0`)
 			openEvents(t, edge.url()+"/v1/events/c/s?join=&member=ann").await("^event: fanfare.subscribed")
 			awaitMetrics(t, edge.url(), "fanfare_presence_members 1")
 		})

@@ -35,9 +35,10 @@ export function healthChecks(h: Health): Check[] {
   }
   for (const { reason, message } of h.warnings) {
     const atRisk = reason === 'NOTIFICATION_QUEUE_FILLING';
+    const failure = reason === 'LOOP_STALLED' ? 'Background work: stalled' : 'Publishing: failing';
     checks.push({
       kind: atRisk ? 'warn' : 'bad',
-      title: atRisk ? 'Publishing: at risk' : 'Publishing: failing',
+      title: atRisk ? 'Publishing: at risk' : failure,
       advice: `${message.charAt(0).toUpperCase()}${message.slice(1)}.`,
     });
   }
