@@ -27,6 +27,7 @@ type Store struct {
 	notifyChannel string
 	maxFrameBytes int
 	sql           statements
+	loops         backlog.Loops
 
 	publishPool *pgxpool.Pool // for the committer, tasks, the janitor, Ping and Notify
 	loadPool    *pgxpool.Pool // for Load and metadata reads
@@ -69,6 +70,7 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 		s.Close()
 		return nil, classifyStartupError(err)
 	}
+	cfg.loops = &s.loops
 	s.committer = newCommitter(s.publishPool, cfg.committerConfig(), s.logger)
 	s.janitor = newJanitor(s.publishPool, s.sql, cfg)
 	s.tasks = newTaskQueues(s)
@@ -205,6 +207,9 @@ func (s *Store) NotifyChannel() string { return s.notifyChannel }
 // MaxFrameBytes returns the payload limit from Config, or else from the schema.
 func (s *Store) MaxFrameBytes() int { return s.maxFrameBytes }
 
+// Loops returns the tracker of the store's background loops.
+func (s *Store) Loops() *backlog.Loops { return &s.loops }
+
 // PoolStats returns the statistics of the connection pools "publish", "load" and "page".
 func (s *Store) PoolStats() map[string]*pgxpool.Stat {
 	return map[string]*pgxpool.Stat{"publish": s.publishPool.Stat(), "load": s.loadPool.Stat(), "page": s.pagePool.Stat()}
@@ -227,7 +232,7 @@ func (s *Store) Run(ctx context.Context) error {
 	g.Go(func() error { return s.committer.run(ctx) })
 	g.Go(func() error { return s.janitor.run(ctx) })
 	g.Go(func() error {
-		holderexpiry.Run(ctx, holderexpiry.Config{Lease: s.cfg.PresenceLease, Probe: s.probePresence, Expire: s.expireHolder, Logger: s.logger})
+		holderexpiry.Run(ctx, holderexpiry.Config{Lease: s.cfg.PresenceLease, Probe: s.probePresence, Expire: s.expireHolder, Logger: s.logger, Loops: &s.loops})
 		return nil
 	})
 	g.Go(func() error {
@@ -250,7 +255,8 @@ func (s *Store) Close() {
 	}
 }
 
-// Ping implements backlog.Store.
+// Ping implements backlog.Store. It also keeps one connection of the load pool open, so that a
+// ready replica can start subscriptions even if the database has no free connections.
 func (s *Store) Ping(ctx context.Context) error {
 	var recovery, readOnly bool
 	var origin uint64
@@ -264,6 +270,11 @@ func (s *Store) Ping(ctx context.Context) error {
 	if recovery || readOnly {
 		s.resetPools()
 		return unavailable(backlog.ErrReadOnly)
+	}
+	if load := s.loadPool.Stat(); load.IdleConns() == load.TotalConns() { // never wait behind a load
+		if err := s.loadPool.Ping(ctx); err != nil {
+			return readError(ctx, "ping the load pool", err)
+		}
 	}
 	return s.checkOriginMatchesListener(origin)
 }
@@ -463,6 +474,7 @@ func newStatements(schema string) statements {
 			retired:     qualified(sweepRetiredSQL),
 			rescan:      qualified(rescanSQL),
 			streams:     qualified(sweepStreamsSQL),
+			postpone:    qualified(postponeStreamSQL),
 			lag:         qualified(retentionLagSQL),
 			tasks:       qualified(sweepTasksSQL),
 			deadLetters: qualified(sweepDeadLettersSQL),

@@ -18,6 +18,7 @@ import (
 	"github.com/prometheus/common/expfmt"
 	"golang.org/x/sync/singleflight"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 	"github.com/fanfare-io/fanfare/service/internal/presence"
@@ -28,6 +29,7 @@ import (
 type Registry struct {
 	registry *prometheus.Registry
 	scrapes  singleflight.Group
+	loops    *backlog.Loops // set by AddLoops
 }
 
 // NewRegistry returns a Registry with Go runtime and process metrics. role is "server" or
@@ -85,6 +87,17 @@ func (r *Registry) render(compress bool) ([]byte, error) {
 // AddReadiness exports the result of ready, which must not block.
 func (r *Registry) AddReadiness(ready func() bool) {
 	r.add(func(s sampleWriter) { s.boolGauge("fanfare_ready", "1 if /healthz reports ready.", ready()) })
+}
+
+// AddLoops exports the state of the process's background loops. Each [Query] that is added
+// afterwards becomes one of them.
+func (r *Registry) AddLoops(loops *backlog.Loops) {
+	r.loops = loops
+	r.add(func(s sampleWriter) {
+		for _, loop := range loops.Status() {
+			s.gauge("fanfare_loop_stalled_seconds", "Time for which a background loop has had work without succeeding.", loop.Stalled.Seconds(), "loop", loop.Name)
+		}
+	})
 }
 
 // AddRejections exports the number of rejections that recorder has counted for each
