@@ -91,6 +91,7 @@ const (
 	codeInvalidCatalogName    = "3D000"
 	codeSerializationFailure  = "40001"
 	codeCompletionUnknown     = "40003"
+	codeDataCorrupted         = "XX001"
 	codeDeadlockDetected      = "40P01"
 	codeInsufficientPrivilege = "42501"
 	codeDuplicateStatement    = "42P05"

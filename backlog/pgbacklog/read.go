@@ -3,6 +3,7 @@ package pgbacklog
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
@@ -215,10 +216,42 @@ func (s *Store) Load(ctx context.Context, origin uint64, requests []backlog.Load
 		identity, result, err = collectLoad(rows, requests)
 		return identity, err
 	})
+	if isUnreadableRow(err) && len(requests) > 0 {
+		return s.loadAroundUnreadable(ctx, origin, requests, err)
+	}
 	if err != nil {
 		return backlog.LoadResult{}, err
 	}
 	return result, nil
+}
+
+// isUnreadableRow reports whether a read failed because a row is corrupt or cannot be decoded.
+func isUnreadableRow(err error) bool {
+	_, undecodable := errors.AsType[pgx.ScanArgError](err)
+	return undecodable || hasCode(err, codeDataCorrupted)
+}
+
+// loadAroundUnreadable splits a load that failed with cause, so that one bad row does not fail
+// the other streams. Its own stream is returned without frames, and ReadPage reports the error.
+func (s *Store) loadAroundUnreadable(ctx context.Context, origin uint64, requests []backlog.LoadRequest, cause error) (backlog.LoadResult, error) {
+	if len(requests) == 1 {
+		request := requests[0]
+		if request.MaxFrames <= 0 {
+			return backlog.LoadResult{}, cause
+		}
+		request.MaxFrames = 0
+		return s.Load(ctx, origin, []backlog.LoadRequest{request})
+	}
+	first, err := s.Load(ctx, origin, requests[:len(requests)/2])
+	if err != nil {
+		return first, err
+	}
+	second, err := s.Load(ctx, first.Origin, requests[len(requests)/2:])
+	if err != nil {
+		return second, err
+	}
+	first.Streams = append(first.Streams, second.Streams...)
+	return first, nil
 }
 
 func loadArguments(requests []backlog.LoadRequest) []any {

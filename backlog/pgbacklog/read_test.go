@@ -58,6 +58,26 @@ func TestRead_StaleStatements(t *testing.T) {
 	}
 }
 
+func TestLoad_UnreadableRowAffectsOnlyItsStream(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	var requests []backlog.LoadRequest
+	for _, scope := range []string{"a", "bad", "c"} {
+		p := publication(scope, scope)
+		mustPublish(t, s.Store, p)
+		requests = append(requests, backlog.LoadRequest{Stream: p.Stream, MaxFrames: 9, MaxBytes: 99})
+	}
+	s.execute(t, `update fanfare.channel_frames set headers = '[]' where payload = 'bad'`)
+	result, err := s.Load(t.Context(), 0, requests)
+	require.NoError(t, err)
+	for i, frames := range []int{1, 0, 1} {
+		require.EqualValues(t, 1, result.Streams[i].State.Head.Sequence)
+		require.Len(t, result.Streams[i].Frames, frames)
+	}
+	_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: requests[1].Stream, MaxFrames: 9, MaxBytes: 99})
+	require.ErrorIs(t, err, backlog.ErrUnavailable)
+}
+
 // A query plan that was cached while the tables were small must not use sequential scans,
 // which become slow once the tables grow.
 func TestRead_UsesPrimaryKey(t *testing.T) {
