@@ -151,7 +151,8 @@ func authorize(caller *auth.Identity, action auth.Action, stream backlog.StreamN
 const (
 	// maxEphemeralOnlyBytes limits the [backlog.Publication.Size] of a frame.
 	maxEphemeralOnlyBytes = 4 << 10
-	// ephemeralOnlyCost is the number of bytes that a frame counts toward the publish rate.
+	// ephemeralOnlyCost is the number of bytes that a frame counts toward the publish rate if
+	// the token lacks the publish permission on the frame's stream.
 	ephemeralOnlyCost = 16 << 10
 )
 

@@ -12,6 +12,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
 func (s *fakeStore) ReportPresence(context.Context, backlog.PresenceBatch) ([]int, error) {
@@ -70,5 +71,19 @@ func TestJoin_InSession(t *testing.T) {
 		s.authenticate(signToken(t, subscribeGrant("alice", "chat")))
 		require.Equal(t, "PERMISSION_DENIED", reasonName(s.requireEnded(1).GetReason()))
 		s.requireFrames(2, 0)
+	})
+}
+
+// The default burst of 8 MiB is enough for 64 joins.
+func TestJoin_CountsTowardPublishRate(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newTokenFixture(t, "chat").server
+		account, err := s.cfg.Quotas.Acquire(limits.Caller{ID: "alice"}, limits.QuotaSubscriptions)
+		require.NoError(t, err)
+		for i := range 65 {
+			_, err := s.join(chatLobby, &backlog.Member{Name: "alice"}, account)
+			require.Equal(t, i == 64, quotaError(err) != nil, "join %d: %v", i, err)
+		}
 	})
 }

@@ -19,8 +19,6 @@ import (
 type callQuota struct {
 	account *limits.Account
 	limit   limits.Limit
-	// minFrameBytes is the least that each frame counts toward the publish rate.
-	minFrameBytes int
 }
 
 type callQuotaKey struct{}
@@ -49,11 +47,7 @@ func (s *Server) acquireQuota(ctx context.Context, method string) (context.Conte
 	if account == nil {
 		return ctx, nil
 	}
-	quota := &callQuota{account: account, limit: limit}
-	if m.action == auth.Ephemeral && !auth.FromContext(ctx).AllowsAny(auth.Publish) {
-		quota.minFrameBytes = ephemeralOnlyCost
-	}
-	return context.WithValue(ctx, callQuotaKey{}, quota), nil
+	return context.WithValue(ctx, callQuotaKey{}, &callQuota{account: account, limit: limit}), nil
 }
 
 func releaseQuota(ctx context.Context) {
@@ -105,11 +99,23 @@ func (q *callQuota) waitToPublish(ctx context.Context, request proto.Message) (d
 	if q.account == nil {
 		return func() {}, nil
 	}
-	count := 1
-	if batch, ok := request.(*fanfarev1.PublishBatchRequest); ok {
-		count = len(batch.GetFrames())
+	count, size := 1, proto.Size(request)
+	var frames []*fanfarev1.FrameInput
+	switch r := request.(type) {
+	case *fanfarev1.FrameInput:
+		frames = append(frames, r)
+	case *fanfarev1.PublishRequest:
+		frames = append(frames, r.GetFrame())
+	case *fanfarev1.PublishBatchRequest:
+		count = len(r.GetFrames())
+		frames = r.GetFrames()[:min(count, backlog.MaxBatchFrames)] // a larger batch is rejected
 	}
-	return q.account.BeginPublish(ctx, count, max(proto.Size(request), min(count, backlog.MaxBatchFrames)*q.minFrameBytes))
+	for _, f := range frames {
+		if f.GetEphemeral() && !auth.FromContext(ctx).Allows(auth.Publish, f.GetChannel(), f.GetScope()) {
+			size += max(0, ephemeralOnlyCost-proto.Size(f))
+		}
+	}
+	return q.account.BeginPublish(ctx, count, size)
 }
 
 // quotaError converts a [*limits.Error] to an RPC error. It returns nil for other errors.

@@ -2,6 +2,7 @@ package service
 
 import (
 	"context"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -65,22 +66,36 @@ func TestAuth_EphemeralPermissionAndSender(t *testing.T) {
 // At the default rate of 8 MiB/s, 512 frames use up the burst and 512 more take a second.
 func TestQuota_EphemeralOnlyFramesCostMore(t *testing.T) {
 	t.Parallel()
-	all := []auth.Permission{{Channel: "*", Scope: "*"}}
-	for want, permissions := range map[time.Duration]auth.Permissions{0: {Publish: all}, time.Second: {Ephemeral: all}} {
-		synctest.Test(t, func(t *testing.T) {
-			s := &Server{cfg: Config{}.withDefaults()}
-			identity, err := testVerifier(t).Verify(t.Context(), signToken(t, auth.Grant{Lifetime: testLifetime, Permissions: permissions}))
-			require.NoError(t, err)
-			ctx, err := s.acquireQuota(auth.NewContext(context.Background(), identity), fanfarev1.FanfareService_PublishBatch_FullMethodName)
-			require.NoError(t, err)
-			defer releaseQuota(ctx)
-			start := time.Now()
-			for range 2 {
-				done, err := quotaFromContext(ctx).waitToPublish(ctx, &fanfarev1.PublishBatchRequest{Frames: make([]*fanfarev1.FrameInput, 512)})
+	chat, other := []auth.Permission{{Channel: "chat"}}, []auth.Permission{{Channel: "other"}}
+	frame := &fanfarev1.FrameInput{Channel: "chat", Ephemeral: true}
+	for _, c := range []struct {
+		permissions auth.Permissions
+		want        time.Duration
+	}{
+		{auth.Permissions{Ephemeral: chat, Publish: chat}, 0},
+		{auth.Permissions{Ephemeral: chat}, time.Second},
+		{auth.Permissions{Ephemeral: chat, Publish: other}, time.Second},
+	} {
+		for _, requests := range [][]proto.Message{
+			slices.Repeat([]proto.Message{&fanfarev1.PublishRequest{Frame: frame}}, 1024),
+			slices.Repeat([]proto.Message{&fanfarev1.PublishBatchRequest{Frames: slices.Repeat([]*fanfarev1.FrameInput{frame}, 512)}}, 2),
+			slices.Repeat([]proto.Message{frame}, 1024), // a pipeline
+		} {
+			synctest.Test(t, func(t *testing.T) {
+				s := &Server{cfg: Config{}.withDefaults()}
+				identity, err := testVerifier(t).Verify(t.Context(), signToken(t, auth.Grant{Lifetime: testLifetime, Permissions: c.permissions}))
 				require.NoError(t, err)
-				done()
-			}
-			require.Equal(t, want, time.Since(start).Round(time.Millisecond))
-		})
+				ctx, err := s.acquireQuota(auth.NewContext(context.Background(), identity), fanfarev1.FanfareService_PublishBatch_FullMethodName)
+				require.NoError(t, err)
+				defer releaseQuota(ctx)
+				start := time.Now()
+				for _, request := range requests {
+					done, err := quotaFromContext(ctx).waitToPublish(ctx, request)
+					require.NoError(t, err)
+					done()
+				}
+				assert.Equal(t, c.want, time.Since(start).Round(10*time.Millisecond), "%T with %+v", requests[0], c.permissions)
+			})
+		}
 	}
 }

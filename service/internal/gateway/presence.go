@@ -39,9 +39,11 @@ type joiner struct {
 	// identity is nil without token authentication, and for a signed URL, whose signature covers
 	// the joins and the member's name.
 	identity *auth.Identity
+	// joined is true once one of the request's joins has succeeded.
+	joined bool
 }
 
-func (j joiner) Authorize(join sse.Join) error {
+func (j *joiner) Authorize(join sse.Join) error {
 	_, err := resolveJoin(j.identity, join)
 	return err
 }
@@ -62,17 +64,21 @@ func resolveJoin(identity *auth.Identity, join sse.Join) (backlog.Member, error)
 	return member, nil
 }
 
-func (j joiner) Join(join sse.Join, wake func()) (sse.Membership, error) {
+func (j *joiner) Join(join sse.Join, wake func()) (sse.Membership, error) {
 	member, err := resolveJoin(j.identity, join)
 	if err != nil {
 		return nil, err
 	}
 	config := &j.gateway.config
-	m, err := j.gateway.presence.Join(backlog.StreamName(join.Stream), member, config.Quotas.Account(j.caller))
-	if err != nil {
+	holder, stream, account := j.gateway.presence, backlog.StreamName(join.Stream), config.Quotas.Account(j.caller)
+	var m *presence.Membership
+	if j.joined {
+		m = holder.JoinMore(stream, member, account)
+	} else if m, err = holder.Join(stream, member, account); err != nil {
 		transcode.RecordLimit(config.Rejections, j.request, j.caller, err)
 		return nil, &clientlib.Error{Reason: clientlib.ReasonLimitReached, Message: err.Error()}
 	}
+	j.joined = true
 	m.SetWake(wake)
 	return membership{m}, nil
 }

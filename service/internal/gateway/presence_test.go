@@ -111,6 +111,23 @@ func TestPresence_Credentials(t *testing.T) {
 	}
 }
 
+// At this rate, one join uses up the burst, and a page's joins take 50 seconds to repay.
+func TestPresence_JoinsCountTowardPublishRate(t *testing.T) {
+	t.Parallel()
+	auths := newAuthFixture(t)
+	verifier, err := auth.NewVerifier(t.Context(), auth.Config{Keys: []auth.Key{auths.key}})
+	require.NoError(t, err)
+	url := newFixture(t, Config{}).startEdge(t, Config{Verifier: verifier, Quotas: limits.NewQuotas(limits.Quota{PublishRate: 128 << 10})})
+	url += eventsPath + "?join="
+	for i := range 50 {
+		url += fmt.Sprint("&stream=c/", i)
+	}
+	all := []auth.Permission{{Channel: "*", Scope: "*"}}
+	token := withToken(auths.newToken(t, time.Hour, auth.Permissions{Subscribe: all, Presence: all}))
+	require.Equal(t, "fanfare.subscribed", openEventStream(t, http1Client, url, token).next().Type)
+	require.Contains(t, openEventStream(t, http1Client, url, token).next().Data, "LIMIT_REACHED")
+}
+
 func TestPresence_InvalidSubject(t *testing.T) {
 	t.Parallel()
 	f := newAuthFixture(t)

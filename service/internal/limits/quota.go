@@ -34,6 +34,9 @@ const (
 	// Every request counts as at least minPublishBytes toward the publish rate,
 	// because small frames cost the store more than their size suggests.
 	minPublishBytes = 256
+	// A join counts as joinBytes toward the publish rate. It can create a stream, and it stores
+	// a member and two presence changes, in which JSON escapes can enlarge the info sixfold.
+	joinBytes = 128 << 10
 	// The requests waiting in Account.BeginPublish may total minQueueCapacityBytes or
 	// Quota.PublishRate bytes, whichever is larger.
 	minQueueCapacityBytes = 64 << 20
@@ -276,13 +279,21 @@ func (a *Account) BeginPublish(ctx context.Context, count, size int) (done func(
 	return acquire(ctx, a.uncommittedBytes, int64(min(weight, bytesPerSecond)))
 }
 
-// TryPublish counts size bytes against the publish rate, or returns an [*Error] if the rate does
-// not allow them now.
-func (a *Account) TryPublish(size int) error {
-	if a == nil || a.rate.AllowN(time.Now(), min(max(size, minPublishBytes), a.rate.Burst())) {
+// TryJoin counts a join against the publish rate, or returns an [*Error] if the rate does not
+// allow it now.
+func (a *Account) TryJoin() error {
+	if a == nil || a.rate.AllowN(time.Now(), min(joinBytes, a.rate.Burst())) {
 		return nil
 	}
 	return &Error{Limit: QuotaPublishRate, Value: a.caller.Quota.PublishRate, Identity: a.caller.ID}
+}
+
+// ChargeJoin is like TryJoin, but never fails. Later requests wait or fail until the excess is
+// repaid.
+func (a *Account) ChargeJoin() {
+	if a != nil {
+		a.rate.ReserveN(time.Now(), min(joinBytes, a.rate.Burst()))
+	}
 }
 
 // BeginUpdate waits until the identity may queue another update of a claimed task. Call done

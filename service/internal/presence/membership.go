@@ -60,9 +60,21 @@ type Membership struct {
 // The join counts against account's publish rate, and the error is a *[limits.Error]. account
 // may be nil.
 func (h *Holder) Join(stream backlog.StreamName, joining backlog.Member, account *limits.Account) (*Membership, error) {
-	if err := account.TryPublish(len(joining.Name) + len(joining.Info)); err != nil {
+	if err := account.TryJoin(); err != nil {
 		return nil, err
 	}
+	return h.addConnection(stream, joining, account), nil
+}
+
+// JoinMore is like Join, for the further joins of a request whose first join has succeeded. They
+// count against the publish rate but may exceed it. Otherwise a request with more joins than one
+// burst allows would fail on every retry.
+func (h *Holder) JoinMore(stream backlog.StreamName, joining backlog.Member, account *limits.Account) *Membership {
+	account.ChargeJoin()
+	return h.addConnection(stream, joining, account)
+}
+
+func (h *Holder) addConnection(stream backlog.StreamName, joining backlog.Member, account *limits.Account) *Membership {
 	key := memberKey{Source(stream), joining.Name}
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -79,7 +91,7 @@ func (h *Holder) Join(stream backlog.StreamName, joining backlog.Member, account
 	// Report even an unchanged member. Another holder may have reported other info since, and
 	// the latest join must win.
 	h.enqueueLocked(m)
-	return c, nil
+	return c
 }
 
 // SetWake sets the function that is called when Status changes. wake must not block or call the
