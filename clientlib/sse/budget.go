@@ -15,57 +15,112 @@ const stallTimeout = time.Second
 // always enough, because other connections may reference the same memory.
 const evictionInterval = 50 * time.Millisecond
 
-// budget enforces Config.MaxReplayBytes. It counts two kinds of memory that the
-// per-stream event caches do not limit:
+// One identity may use 1/identityBytesDivisor of Config.MaxReplayBytes and 1/identityReadsDivisor
+// of Config.MaxReplays. The second share is smaller because a page's size is unknown until it has
+// been read, so every read in progress can exceed the first share by one page.
+const (
+	identityBytesDivisor = 2
+	identityReadsDivisor = 16
+)
+
+// budget enforces Config.MaxReplayBytes and Config.MaxReplays, or one identity's share of them.
+// It counts two kinds of memory that the per-stream event caches do not limit:
 //   - Pages of the backlog that were read for a replay.
 //   - Large cached events that are being written to a client. The write keeps the event in
 //     memory even if the cache drops it.
 type budget struct {
 	limit int
+	// readSlots is a semaphore that limits concurrent page reads.
+	readSlots chan struct{}
+	// parent is the handler's budget if this is an identity's share, and otherwise nil.
+	// Memory in a share also counts against the parent.
+	parent *budget
+	// conns is the number of connections that use a share. Handler.mu guards it.
+	conns     int
+	waitQueue waitQueue
 
-	mu    sync.Mutex // guards the fields below
+	mu    sync.Mutex // guards the fields below; locked before parent.mu
 	bytes int64
+	// held has an element for each *page and *entry in use.
+	held map[any]holding
 	// freed is closed when usage drops. It is nil if there are no waiters.
 	freed chan struct{}
 }
 
-func (b *budget) add(bytes int) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.addLocked(bytes)
+type holding struct{ refs, bytes int }
+
+func newBudget(limit, reads int, parent *budget) *budget {
+	return &budget{limit: max(limit, 1), readSlots: make(chan struct{}, max(reads, 1)), parent: parent, held: map[any]holding{}}
 }
 
-func (b *budget) addLocked(bytes int) {
-	b.bytes += int64(bytes)
-	if bytes < 0 && b.freed != nil {
+// acquire adds a reference to data, a *page or an *entry of the given size. Data counts only
+// once, however many references it has, so only the first reference can fail for lack of
+// capacity, and only if force is false. The result is the budget that is full, or nil on success.
+func (b *budget) acquire(data any, bytes int, force bool) (full *budget) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	held := b.held[data]
+	if !force && held.refs == 0 && b.bytes >= int64(b.limit) {
+		return b
+	}
+	if b.parent != nil && b.parent.acquire(data, bytes, force) != nil {
+		return b.parent
+	}
+	b.bytes += int64(bytes - held.bytes) // an entry grows each time it is encoded in a new format
+	b.held[data] = holding{held.refs + 1, bytes}
+	return nil
+}
+
+// release undoes one successful acquire.
+func (b *budget) release(data any) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.parent != nil {
+		b.parent.release(data)
+	}
+	held := b.held[data]
+	if held.refs--; held.refs > 0 {
+		b.held[data] = held
+		return
+	}
+	delete(b.held, data)
+	b.bytes -= int64(held.bytes)
+	if b.freed != nil {
 		close(b.freed)
 		b.freed = nil
 	}
 }
 
-// acquire adds a reference to the cached event e and reports whether it succeeded. An event
-// counts against the budget only once, however many references it has, so only the first
-// reference can fail for lack of capacity.
-func (b *budget) acquire(e *entry) bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if e.refs == 0 && b.bytes >= int64(b.limit) {
+// tryBeginRead takes a read slot if the budget allows a page read without waiting.
+func (b *budget) tryBeginRead() bool {
+	if b.used() >= int64(b.limit) {
 		return false
 	}
-	e.refs++
-	b.addLocked(e.size - e.chargedBytes) // e.size grows each time the event is encoded in a new format
-	e.chargedBytes = e.size
-	return true
+	select {
+	case b.readSlots <- struct{}{}:
+		return true
+	default:
+		return false
+	}
 }
 
-// release undoes one successful acquire.
-func (b *budget) release(e *entry) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if e.refs--; e.refs == 0 {
-		b.addLocked(-e.chargedBytes)
-		e.chargedBytes = 0
+func (b *budget) endRead() { <-b.readSlots }
+
+// beginRead waits until b allows a page read, and takes a read slot unless it fails.
+func (h *Handler) beginRead(ctx context.Context, b *budget) error {
+	h.replaysWaiting.Add(1)
+	select {
+	case b.readSlots <- struct{}{}:
+		h.replaysWaiting.Add(-1)
+	case <-ctx.Done():
+		h.replaysWaiting.Add(-1)
+		return context.Cause(ctx)
 	}
+	err := h.awaitCapacity(ctx, b)
+	if err != nil {
+		b.endRead()
+	}
+	return err
 }
 
 func (b *budget) used() int64 {
@@ -88,15 +143,15 @@ func (b *budget) waitChanIfFull() <-chan struct{} {
 	return b.freed
 }
 
-// awaitCapacity blocks until the budget has capacity. While waiting, it disconnects
+// awaitCapacity blocks until b has capacity. While waiting, it disconnects
 // stalled clients so that they cannot starve healthy clients.
-func (h *Handler) awaitCapacity(ctx context.Context) error {
+func (h *Handler) awaitCapacity(ctx context.Context, b *budget) error {
 	for {
-		freed := h.budget.waitChanIfFull()
+		freed := b.waitChanIfFull()
 		if freed == nil {
 			return nil
 		}
-		recheck := time.NewTimer(h.evictStalled(time.Now()))
+		recheck := time.NewTimer(h.evictStalled(b, time.Now()))
 		select {
 		case <-freed:
 		case <-recheck.C:
@@ -109,16 +164,16 @@ func (h *Handler) awaitCapacity(ctx context.Context) error {
 	}
 }
 
-// evictStalled finds the longest-running write whose data counts against the budget. If
+// evictStalled finds the longest-running write whose data counts against b. If
 // that write has taken longer than stallTimeout, evictStalled aborts it. The result is the
 // delay until the next check.
-func (h *Handler) evictStalled(now time.Time) (recheck time.Duration) {
+func (h *Handler) evictStalled(b *budget, now time.Time) (recheck time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	var oldest *conn
 	var oldestStart int64
 	for c := range h.conns {
-		if s := c.writingSince.Load(); s != 0 && (oldest == nil || s < oldestStart) {
+		if s := c.writingSince.Load(); s != 0 && (b == h.budget || b == c.budget) && (oldest == nil || s < oldestStart) {
 			oldest, oldestStart = c, s
 		}
 	}
@@ -136,50 +191,51 @@ func (h *Handler) evictStalled(now time.Time) (recheck time.Duration) {
 	return evictionInterval
 }
 
-// waitQueue is a FIFO of relays (shared upstream subscriptions) that have a large event to
-// send to their clients but must wait until the budget has capacity.
+// waitQueue is a FIFO of cursors that have a large event to send but must wait until a budget
+// has capacity.
 type waitQueue struct {
-	mu     sync.Mutex // guards the fields below and relay.queued
-	relays []*relay
-	// running is true while runWaitQueue is active.
-	running bool
+	mu      sync.Mutex // guards the fields below
+	cursors []*cursor
+	// queued holds the elements of cursors. It is nil unless runWaitQueue is active.
+	queued map[*cursor]bool
 }
 
-// wakeOnCapacity wakes r's clients once the budget has capacity.
-func (h *Handler) wakeOnCapacity(r *relay) {
-	q := &h.waitQueue
+// wakeOnCapacity wakes c once b has capacity.
+func (h *Handler) wakeOnCapacity(b *budget, c *cursor) {
+	q := &b.waitQueue
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if !r.queued {
-		r.queued = true
-		q.relays = append(q.relays, r)
+	if q.queued == nil {
+		q.queued = map[*cursor]bool{}
+		h.startTask(func(ctx context.Context) { h.runWaitQueue(ctx, b) })
 	}
-	if !q.running {
-		_, q.running = h.startTask(h.runWaitQueue)
+	if !q.queued[c] {
+		q.queued[c] = true
+		q.cursors = append(q.cursors, c)
 	}
 }
 
-func (h *Handler) runWaitQueue(ctx context.Context) {
-	for h.awaitCapacity(ctx) == nil {
-		r := h.waitQueue.next()
-		if r == nil {
+func (h *Handler) runWaitQueue(ctx context.Context, b *budget) {
+	for h.awaitCapacity(ctx, b) == nil {
+		c := b.waitQueue.next()
+		if c == nil {
 			return
 		}
-		r.wake()
+		c.wake()
 	}
 }
 
-// next dequeues a relay. If the queue is empty, next clears q.running and returns nil, and
-// runWaitQueue must then exit.
-func (q *waitQueue) next() *relay {
+// next dequeues a cursor. If the queue is empty, next returns nil, and runWaitQueue must then
+// exit.
+func (q *waitQueue) next() *cursor {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if len(q.relays) == 0 {
-		q.relays, q.running = nil, false
+	if len(q.cursors) == 0 {
+		q.cursors, q.queued = nil, nil
 		return nil
 	}
-	r := q.relays[0]
-	q.relays[0], q.relays = nil, q.relays[1:]
-	r.queued = false
-	return r
+	c := q.cursors[0]
+	q.cursors[0], q.cursors = nil, q.cursors[1:]
+	delete(q.queued, c)
+	return c
 }

@@ -2,6 +2,7 @@ package sse_test
 
 import (
 	"fmt"
+	"net/http"
 	"runtime"
 	"testing"
 	"testing/synctest"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -70,6 +72,50 @@ func TestBudget_BoundsRingEntriesOfStalledClients(t *testing.T) {
 		require.Equal(t, "1-2", healthyClient.next().id)
 		require.Equal(t, pages, f.Stats().Pages, "the healthy client must be served from the ring, without page reads")
 	})
+}
+
+// The stalled clients of one identity must not delay another identity, even at the same position.
+func TestBudget_IdentityShare(t *testing.T) {
+	const clients, size, limit = 32, 64 << 10, 1 << 20
+	for name, stall := range map[string]func(*fixture, *upstream){
+		"pages": func(f *fixture, _ *upstream) {
+			for i := range clients {
+				f.rawGet(fmt.Sprint(streamPath, "?user=greedy&after=1-", i), "HTTP/1.1")
+				synctest.Wait()
+			}
+		},
+		"cached events": func(f *fixture, server *upstream) {
+			for range clients {
+				f.openCaughtUp(streamPath + "?user=greedy&from=live")
+				server.publishPadded(1, size)
+				synctest.Wait()
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f, server := newFakeFixture(t, sse.Config{
+					MaxReplayBytes: limit, RelayBytes: 1, WriteTimeout: time.Hour, SubscribeTimeout: time.Hour, Parameters: []string{"user"},
+					Authorize: func(r *http.Request, _ []clientlib.Stream) (sse.Grant, error) {
+						return sse.Grant{Identity: r.URL.Query().Get("user")}, nil
+					},
+				})
+				server.publishPadded(clients+4, size)
+				stall(f, server)
+				require.Less(t, f.statsWhenIdle().ReplayBytes, int64(limit))
+
+				start := time.Now()
+				other := f.open(fmt.Sprint(streamPath, "?user=other&after=1-", clients-1))
+				require.Equal(t, fmt.Sprint("1-", clients), other.next().id)
+				require.Less(t, time.Since(start), time.Second, "the other identity must not wait for an eviction")
+				other.disconnect()
+
+				// The identity's own stalled clients make room for its healthy one.
+				require.Equal(t, "1-1", f.open(streamPath+"?user=greedy&after=1-0").next().id)
+				require.Positive(t, f.statsWhenIdle().Slow)
+			})
+		})
+	}
 }
 
 func TestBudget_ReleasedOnDisconnect(t *testing.T) {

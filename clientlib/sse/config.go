@@ -101,6 +101,9 @@ type Config struct {
 
 // Grant is the result of a successful [Config.Authorize].
 type Grant struct {
+	// Identity, if not empty, names the user or tenant. The connections of one identity may
+	// together use half of [Config.MaxReplayBytes] and a sixteenth of [Config.MaxReplays].
+	Identity string
 	// Expires is when the connection is closed. Zero means never.
 	Expires time.Time
 	// Watch, if not nil, is called before the event stream starts, and the returned stop

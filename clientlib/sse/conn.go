@@ -36,6 +36,8 @@ type conn struct {
 	handler *Handler
 	request streamRequest
 	grant   Grant
+	// budget is the share of the grant's identity, or else the handler's budget. addConn sets it.
+	budget  *budget
 	writer  http.ResponseWriter
 	control *http.ResponseController
 	// http2 is true for HTTP/2 and later, where an expired write deadline resets the
@@ -192,7 +194,7 @@ func (c *conn) attach(ctx context.Context) error {
 			continue
 		}
 		cursor := &cursor{
-			relay: r, wake: c.wake, index: i, format: encoding,
+			relay: r, budget: c.budget, wake: c.wake, index: i, format: encoding,
 			start: c.request.starts[i], requestNumber: requestNumber, resuming: c.request.resuming,
 		}
 		c.cursors = append(c.cursors, cursor)
@@ -463,7 +465,7 @@ func (c *conn) sendReconnect(reason string) bool {
 // writeBatch writes the events and their ids. It then releases the batch's memory, so
 // that the memory is not held if a later heartbeat write blocks.
 func (c *conn) writeBatch(b *batch) bool {
-	c.batchIsCharged = b.pinned != nil || len(b.finishedPages) > 0
+	c.batchIsCharged = len(b.held) > 0
 	b.buf = b.buf[:0]
 	frames := uint64(0)
 	for _, o := range b.events {
@@ -589,12 +591,10 @@ type batch struct {
 	events []outEvent
 	bytes  int
 	buf    []byte
-	// finishedPages holds the replay pages (chunks of the backlog) that end in this
-	// batch. They are released once the batch is written.
-	finishedPages []*page
-	// pinned is set if the batch includes a cached event that is larger than batchBytes.
-	// That event is charged to the budget until the batch is reset.
-	pinned *entry
+	// held lists the replay pages (chunks of the backlog) that end in this batch, and its
+	// cached event that is larger than batchBytes, if any. They count against budget until
+	// the batch is reset.
+	held   []any
 	budget *budget
 }
 
@@ -604,27 +604,15 @@ var batchPool = sync.Pool{New: func() any { return &batch{} }}
 func (b *batch) reset() {
 	clear(b.events)
 	b.events, b.bytes = b.events[:0], 0
-	for _, p := range b.finishedPages {
-		p.release()
+	for _, data := range b.held {
+		b.budget.release(data)
 	}
-	clear(b.finishedPages)
-	b.finishedPages = b.finishedPages[:0]
-	if b.pinned != nil {
-		b.budget.release(b.pinned)
-		b.pinned = nil
-	}
+	clear(b.held)
+	b.held, b.budget = b.held[:0], nil
 }
 
-// pin charges a large cached event to the budget, or returns false if the budget is
-// exhausted. A large event fills the batch on its own, so a batch never pins more than one
-// event.
-func (b *batch) pin(memory *budget, e *entry) bool {
-	if !memory.acquire(e) {
-		return false
-	}
-	b.pinned, b.budget = e, memory
-	return true
-}
+// hold takes over a reference to data in the connection's budget.
+func (b *batch) hold(memory *budget, data any) { b.held, b.budget = append(b.held, data), memory }
 
 // release returns the batch to the pool, so that idle connections hold no buffers.
 func (b *batch) release() {

@@ -24,6 +24,8 @@ var (
 // and never blocks.
 type cursor struct {
 	relay *relay
+	// budget is the connection's budget.
+	budget *budget
 	// wake wakes the connection. It is safe for concurrent use.
 	wake func()
 	// watcherIndex is this cursor's index in relay.watchers, guarded by relay.watchersMu.
@@ -205,7 +207,7 @@ func (c *cursor) close() {
 		c.pendingRead = nil
 	}
 	if c.page != nil {
-		c.page.release()
+		c.budget.release(c.page)
 		c.page = nil
 	}
 	if !c.started {
@@ -268,7 +270,8 @@ func (c *cursor) emitPage(b *batch) {
 		c.caughtUp = true
 		b.add(c, outNotice, encodeCaughtUp(c.relay.stream, c.position))
 	}
-	b.finishedPages, c.page = append(b.finishedPages, c.page), nil
+	b.hold(c.budget, c.page)
+	c.page = nil
 }
 
 // emit adds e to b. For ring entries the caller holds the relay's mutex.
@@ -321,9 +324,12 @@ func (c *cursor) emitRing(b *batch) bool {
 			c.nextIndex++
 			continue
 		}
-		if len(e.encoded[c.format]) > batchBytes && !b.pin(&r.handler.budget, e) {
-			r.handler.wakeOnCapacity(r)
-			return false
+		if len(e.encoded[c.format]) > batchBytes {
+			if full := c.budget.acquire(e, e.size, false); full != nil {
+				r.handler.wakeOnCapacity(full, c)
+				return false
+			}
+			b.hold(c.budget, e)
 		}
 		c.nextIndex++
 		c.emit(b, e)

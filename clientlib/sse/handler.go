@@ -27,9 +27,6 @@ type Handler struct {
 	cors   http.Handler
 	// logSamplers maps the keys passed to log to their *logSampler.
 	logSamplers sync.Map
-	// replaySlots is a semaphore that limits concurrent reads of replay pages (chunks of
-	// the backlog).
-	replaySlots chan struct{}
 	// tasks tracks the background goroutines that Close waits for.
 	tasks sync.WaitGroup
 
@@ -41,6 +38,8 @@ type Handler struct {
 	// retired holds the relays that have ended but whose event caches are still in use.
 	retired map[*relay]struct{}
 	conns   map[*conn]struct{}
+	// shares holds the budget of each Grant.Identity that has connections.
+	shares map[string]*budget
 	// cancels holds the cancel function of each running task, by task ID.
 	cancels    map[uint64]context.CancelFunc
 	lastTaskID uint64
@@ -53,8 +52,7 @@ type Handler struct {
 	drainStarted atomic.Bool
 	// closeDeadline is set by Close. All writes must finish by then.
 	closeDeadline atomic.Pointer[time.Time]
-	budget        budget
-	waitQueue     waitQueue
+	budget        *budget
 	counters
 }
 
@@ -81,10 +79,9 @@ func New(client *clientlib.Client, config Config) *Handler {
 	h := &Handler{
 		client: client, config: config.withDefaults(),
 		relays: map[clientlib.Stream]*relay{}, retired: map[*relay]struct{}{},
-		conns: map[*conn]struct{}{}, cancels: map[uint64]context.CancelFunc{},
+		conns: map[*conn]struct{}{}, shares: map[string]*budget{}, cancels: map[uint64]context.CancelFunc{},
 	}
-	h.budget.limit = h.config.MaxReplayBytes
-	h.replaySlots = make(chan struct{}, h.config.MaxReplays)
+	h.budget = newBudget(h.config.MaxReplayBytes, h.config.MaxReplays, nil)
 	h.cors = withCORS(h.config.AllowedOrigins, http.HandlerFunc(h.serveRequest))
 	return h
 }
@@ -165,7 +162,14 @@ func (h *Handler) addConn(c *conn) bool {
 	if h.isClosed() || len(h.conns) >= h.config.MaxConnections {
 		return false
 	}
-	h.conns[c] = struct{}{}
+	h.conns[c], c.budget = struct{}{}, h.budget
+	if id := c.grant.Identity; id != "" {
+		if h.shares[id] == nil {
+			h.shares[id] = newBudget(h.config.MaxReplayBytes/identityBytesDivisor, h.config.MaxReplays/identityReadsDivisor, h.budget)
+		}
+		c.budget = h.shares[id]
+	}
+	c.budget.conns++
 	return true
 }
 
@@ -173,6 +177,9 @@ func (h *Handler) removeConn(c *conn) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	delete(h.conns, c)
+	if c.budget.conns--; c.budget.conns == 0 {
+		delete(h.shares, c.grant.Identity)
+	}
 	h.signalDrainedLocked()
 }
 
@@ -524,7 +531,7 @@ func (h *Handler) Stats() Stats {
 	return Stats{
 		Connections: connections, Streams: streams,
 		RelayBytes: h.relayBytes.Load(), ReplayBytes: h.budget.used(),
-		Replays: len(h.replaySlots), ReplaysWaiting: int(h.replaysWaiting.Load()),
+		Replays: len(h.budget.readSlots), ReplaysWaiting: int(h.replaysWaiting.Load()),
 		Requests: h.requests.Load(), Rejected: h.rejected.Load(), ToldToReconnect: h.toldToReconnect.Load(),
 		Frames: h.frames.Load(), Bytes: h.bytes.Load(),
 		Pages: h.pages.Load(), FellBehind: h.fellBehind.Load(), Gaps: h.gaps.Load(), Slow: h.slow.Load(),

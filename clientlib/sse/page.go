@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"sync/atomic"
 	"time"
 
 	"github.com/fanfare-io/fanfare/clientlib"
@@ -42,26 +41,8 @@ type page struct {
 	// which the ring does not hold.
 	resumesInClosedStream bool
 
-	// bytes is the size of entries. It is charged to budget until refs drops to zero.
-	bytes  int
-	budget *budget
-	refs   atomic.Int32
-}
-
-// retain adds the page's size to the memory budget b. refs is the number of clients that
-// share the page. The size is subtracted again once each client has called release.
-func (p *page) retain(b *budget, refs int) {
-	p.budget = b
-	p.refs.Store(int32(refs))
-	if refs > 0 {
-		b.add(p.bytes)
-	}
-}
-
-func (p *page) release() {
-	if p.refs.Add(-1) == 0 {
-		p.budget.add(-p.bytes)
-	}
+	// bytes is the size of entries. It counts against the budget of each cursor that has the page.
+	bytes int
 }
 
 // pageRead is a pending or completed read of one page. Its result is shared by all waiting
@@ -71,6 +52,8 @@ type pageRead struct {
 	waiters map[*cursor]struct{}
 	cancel  context.CancelFunc
 	started bool
+	// shares lists the identities' budgets in which the read holds a slot, once per slot.
+	shares []*budget
 	// page and err are valid once done is true.
 	done bool
 	page *page
@@ -86,34 +69,56 @@ func newPageRead() *pageRead { return &pageRead{waiters: map[*cursor]struct{}{}}
 // stream state.
 type readQueue struct{ current, next *pageRead }
 
+// readKey identifies the cursors that may share page reads.
+type readKey struct {
+	from start
+	// throttled is nil unless the cursors belong to an identity that has used up its share of
+	// the budget. Their reads wait for that share, so other identities must not depend on them.
+	throttled *budget
+}
+
 // readPage requests the page at the given start and wakes c when the page is ready. It
 // returns false if the handler is closed.
 func (r *relay) readPage(c *cursor, from start) (*pageRead, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.reads == nil {
-		r.reads = map[start]*readQueue{}
+	key, hasShare := readKey{from: from}, c.budget.parent != nil
+	if hasShare && !c.budget.tryBeginRead() {
+		key.throttled = c.budget
 	}
-	queue := r.reads[from]
+	read := r.joinableReadLocked(key)
+	if read == nil {
+		return nil, false // the slot is not needed again
+	}
+	read.waiters[c] = struct{}{}
+	if hasShare && key.throttled == nil {
+		read.shares = append(read.shares, c.budget)
+	}
+	return read, true
+}
+
+// joinableReadLocked returns a read that has not started, or nil if the handler is closed.
+func (r *relay) joinableReadLocked(key readKey) *pageRead {
+	if r.reads == nil {
+		r.reads = map[readKey]*readQueue{}
+	}
+	queue := r.reads[key]
 	switch {
 	case queue == nil:
 		queue = &readQueue{current: newPageRead()}
-		if _, ok := r.handler.startTask(func(ctx context.Context) { r.readPages(ctx, from, queue) }); !ok {
-			return nil, false
+		if _, ok := r.handler.startTask(func(ctx context.Context) { r.readPages(ctx, key, queue) }); !ok {
+			return nil
 		}
-		r.reads[from] = queue
-		queue.current.waiters[c] = struct{}{}
-		return queue.current, true
+		r.reads[key] = queue
+		return queue.current
 	case !queue.current.started && len(queue.current.waiters) > 0:
 		// Join the current read. A read without waiters cannot be joined, because it was
 		// canceled or it failed before it started.
-		queue.current.waiters[c] = struct{}{}
-		return queue.current, true
+		return queue.current
 	case queue.next == nil:
 		queue.next = newPageRead()
 	}
-	queue.next.waiters[c] = struct{}{}
-	return queue.next, true
+	return queue.next
 }
 
 // abandonRead removes c from read. The read is canceled when its last waiter leaves.
@@ -122,7 +127,7 @@ func (r *relay) abandonRead(c *cursor, read *pageRead) {
 	defer r.mu.Unlock()
 	if read.done {
 		if read.page != nil {
-			read.page.release()
+			c.budget.release(read.page)
 		}
 		return
 	}
@@ -133,14 +138,14 @@ func (r *relay) abandonRead(c *cursor, read *pageRead) {
 }
 
 // readPages runs the reads in queue until it is empty.
-func (r *relay) readPages(ctx context.Context, from start, queue *readQueue) {
+func (r *relay) readPages(ctx context.Context, key readKey, queue *readQueue) {
 	for {
-		r.runCurrentRead(ctx, from, queue)
+		r.runCurrentRead(ctx, key, queue)
 		r.mu.Lock()
 		queue.current, queue.next = queue.next, nil
 		done := queue.current == nil
 		if done {
-			delete(r.reads, from)
+			delete(r.reads, key)
 		}
 		r.mu.Unlock()
 		if done {
@@ -149,7 +154,7 @@ func (r *relay) readPages(ctx context.Context, from start, queue *readQueue) {
 	}
 }
 
-func (r *relay) runCurrentRead(ctx context.Context, from start, queue *readQueue) {
+func (r *relay) runCurrentRead(ctx context.Context, key readKey, queue *readQueue) {
 	ctx, cancel := context.WithTimeoutCause(ctx, r.handler.config.SubscribeTimeout, errors.New("timed out reading a replay page"))
 	defer cancel()
 	r.mu.Lock()
@@ -159,13 +164,19 @@ func (r *relay) runCurrentRead(ctx context.Context, from start, queue *readQueue
 		cancel()
 	}
 	r.mu.Unlock()
-	p, err := r.readWithinLimits(ctx, from, read)
+	p, err := r.readWithinLimits(ctx, key, read)
 	r.mu.Lock()
 	read.done, read.page, read.err = true, p, err
 	waiters := read.waiters
 	read.waiters = nil
 	if p != nil {
-		p.retain(&r.handler.budget, len(waiters))
+		for c := range waiters {
+			c.budget.acquire(p, p.bytes, true)
+		}
+	}
+	// Free the slots only now, so that the next reads see this page's size.
+	for _, share := range read.shares {
+		share.endRead()
 	}
 	r.mu.Unlock()
 	for c := range waiters {
@@ -175,25 +186,25 @@ func (r *relay) runCurrentRead(ctx context.Context, from start, queue *readQueue
 
 // readWithinLimits reads a page once Config.MaxReplays and Config.MaxReplayBytes allow
 // it.
-func (r *relay) readWithinLimits(ctx context.Context, from start, read *pageRead) (*page, error) {
+func (r *relay) readWithinLimits(ctx context.Context, key readKey, read *pageRead) (*page, error) {
 	h := r.handler
-	h.replaysWaiting.Add(1)
-	select {
-	case h.replaySlots <- struct{}{}:
-		h.replaysWaiting.Add(-1)
-		defer func() { <-h.replaySlots }()
-	case <-ctx.Done():
-		h.replaysWaiting.Add(-1)
-		return nil, context.Cause(ctx)
+	if key.throttled != nil {
+		if err := h.beginRead(ctx, key.throttled); err != nil {
+			return nil, err
+		}
+		r.mu.Lock()
+		read.shares = append(read.shares, key.throttled)
+		r.mu.Unlock()
 	}
-	if err := h.awaitCapacity(ctx); err != nil {
+	if err := h.beginRead(ctx, h.budget); err != nil {
 		return nil, err
 	}
+	defer h.budget.endRead()
 	r.mu.Lock()
 	read.started = true
 	r.mu.Unlock()
 	h.pages.Add(1)
-	return r.subscribePage(ctx, from)
+	return r.subscribePage(ctx, key.from)
 }
 
 // subscribePage reads a page through a temporary subscription.

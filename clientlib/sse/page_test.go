@@ -12,13 +12,13 @@ import (
 // page during that time must get a new read instead of sharing the canceled read.
 func TestReadPage_DoesNotJoinCanceledRead(t *testing.T) {
 	h := New(nil, Config{MaxReplays: 1})
-	h.replaySlots <- struct{}{} // take the only slot, so that the read cannot start
+	h.budget.readSlots <- struct{}{} // take the only slot, so that the read cannot start
 	queue := &readQueue{current: newPageRead()}
-	r := &relay{handler: h, reads: map[start]*readQueue{{}: queue}}
-	r.runCurrentRead(t.Context(), start{}, queue) // cancels the read, because no subscriber is waiting for it
+	r := &relay{handler: h, reads: map[readKey]*readQueue{{}: queue}}
+	r.runCurrentRead(t.Context(), readKey{}, queue) // cancels the read, because no subscriber is waiting for it
 	require.ErrorIs(t, queue.current.err, context.Canceled)
 
-	read, ok := r.readPage(&cursor{}, start{})
+	read, ok := r.readPage(&cursor{budget: h.budget}, start{})
 	require.True(t, ok)
 	require.Same(t, queue.next, read)
 }

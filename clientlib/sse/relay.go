@@ -32,10 +32,6 @@ type relay struct {
 	refs   int
 	cancel context.CancelFunc
 
-	// queued is true while the relay is in the handler's waitQueue, waiting for memory. This
-	// field is guarded by the waitQueue's mutex.
-	queued bool
-
 	mu   sync.RWMutex // guards the fields below
 	ring ring
 	// formats records the formats that clients have requested.
@@ -67,8 +63,8 @@ type relay struct {
 	closedEvent *entry
 	// err is the error that ended the subscription, if it failed.
 	err error
-	// reads holds the running and queued backlog reads, keyed by their start point.
-	reads     map[start]*readQueue
+	// reads holds the running and queued backlog reads.
+	reads     map[readKey]*readQueue
 	updatedAt time.Time
 	// The handler numbers HTTP requests in order of arrival. A request is confirmed once the
 	// relay is known to have received every frame committed before the request arrived.

@@ -41,12 +41,6 @@ type entry struct {
 	// encoded holds the event's bytes in each requested format.
 	encoded [numFormats][]byte
 	size    int
-	// refs is the number of connections that are writing this entry to a client. It is
-	// tracked only for entries too large for a normal write batch. budget.mu guards it.
-	refs int
-	// chargedBytes is the number of bytes counted against Config.MaxReplayBytes while refs is
-	// positive. budget.mu guards it.
-	chargedBytes int
 }
 
 // entryOverhead approximates an entry's fixed memory cost.

@@ -456,6 +456,7 @@ func (g *Gateway) attach(client *clientlib.Client, holder *presence.Holder, maxR
 	config := g.sseConfig()
 	config.Authorize = func(r *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
 		grant, caller, identity, err := access.authorize(r, streams)
+		grant.Identity = caller.ID
 		grant.Presence = &joiner{gateway: g, request: r, caller: caller, identity: identity}
 		count := len(streams)
 		grant.Begin = func() (func(), error) { return g.beginEventStream(r, caller, count) }
