@@ -8,6 +8,8 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/fanfare-io/fanfare/backlog"
 )
 
 // maxExpansions limits the number of permissions generated from one channel and scope pair
@@ -182,10 +184,16 @@ func (r *Rule) expand(template Permission, payload []byte) ([]Permission, error)
 		if isReserved(channel) && !isReserved(template.Channel) {
 			continue // a claim such as a user name must not be able to select a reserved channel
 		}
-		granted = append(granted, Permission{
+		p := Permission{
 			Channel: channel, exactChannel: !strings.HasSuffix(template.Channel, "*"),
 			Scope: substitute(template.Scope, values), exactScope: !strings.HasSuffix(template.Scope, "*"),
-		})
+		}
+		// The same applies to a feed's scope, which is the name of a channel.
+		reachesReserved := isReserved(p.Scope) || matches(p.Scope, backlog.ReservedPrefix, p.exactScope)
+		if channel == backlog.FeedChannel && p.Scope != template.Scope && reachesReserved && !isReserved(template.Scope) {
+			continue
+		}
+		granted = append(granted, p)
 	}
 	return granted, nil
 }
