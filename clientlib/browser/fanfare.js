@@ -277,7 +277,7 @@ export class Client {
         return;
       }
       const url = await this.#eventsURL(credential, entries, member);
-      await connection.read(credential, entries, withStarts(url, entries), this.#credentials.requestInit(credential, resumeHeaders(entries)));
+      await connection.read(credential, entries, withStarts(url, entries), this.#credentials.readInit(credential, resumeHeaders(entries)));
     } catch (error) {
       if (!connection.signal.aborted) {
         this.#handleFailure(connection, FanfareError.from(error));
@@ -976,10 +976,15 @@ class Credentials {
     return { credentials: this.#options.credentials ?? 'same-origin', headers: token ? { ...headers, Authorization: `Bearer ${token}` } : headers };
   }
 
+  /** Like requestInit, for events and members. A signed URL needs no token, and may name any host. */
+  readInit(credential, headers) {
+    return this.requestInit(this.#options.signUrl ? {} : credential, headers);
+  }
+
   /** Sends a request and parses the response. A 401 discards the credential. */
   async fetchJSON(credential, url, init) {
     try {
-      return await readJSON(await this.#env.fetch(url, { ...init, ...this.requestInit(credential, init.headers) }));
+      return await readJSON(await this.#env.fetch(url, init));
     } catch (error) {
       if (error.status === 401) {
         this.reject(credential, error.retryIn);
@@ -1359,7 +1364,7 @@ function memberSource(credentials, stream) {
       const credential = await credentials.get();
       const url = await credentials.presenceURL(credential, stream);
       try {
-        const { members = [], position } = await credentials.fetchJSON(credential, url, { cache: 'no-store', signal });
+        const { members = [], position } = await credentials.fetchJSON(credential, url, { ...credentials.readInit(credential), cache: 'no-store', signal });
         return { items: store(new Map(), members), position };
       } catch (error) {
         if (error.status === 403 && credentials.discardIfOlder(credential, priorCredentials)) {
@@ -1459,7 +1464,7 @@ function finalError(failure, maybePublished, timedOut) {
 
 async function post(credentials, credential, body, signal) {
   const init = { method: 'POST', headers: { 'Content-Type': 'application/json' }, signal, body: JSON.stringify(body) };
-  const { position, duplicate } = await credentials.fetchJSON(credential, credentials.url('/v1/publish'), init);
+  const { position, duplicate } = await credentials.fetchJSON(credential, credentials.url('/v1/publish'), { ...init, ...credentials.requestInit(credential, init.headers) });
   if (!position && !body.frame.ephemeral) {
     throw new FanfareError('invalid publish response: no position; is this a Fanfare server?', { status: 200 });
   }

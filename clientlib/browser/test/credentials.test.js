@@ -189,6 +189,18 @@ test('limits the token requests that denied publishes cause, per stream', async 
   assert.deepEqual([await publishEvery100ms('a', 40), await publishEvery100ms('b', 10), await publishEvery100ms('a', 40)], [1, 2, 3]);
 });
 
+test('does not send the token with a signed URL', async () => {
+  const signUrl = ({ streams: [{ channel }] }) => `https://other.example/v1/events?stream=${channel}/`;
+  const { env, client, open } = setup({ token: () => 'secret', signUrl });
+  await open('a');
+  client.presence({ channel: 'a' });
+  await env.advance(1000);
+  client.publish({ channel: 'a' });
+  await env.advance(1);
+  assert.deepEqual(new Set(env.requests.map(({ url, headers }) => `${url.host}${url.pathname} ${headers.Authorization}`)),
+    new Set(['other.example/v1/events undefined', 'other.example/v1/presence undefined', 'page.example/v1/publish Bearer secret']));
+});
+
 const signAll = (streams) => `/v1/events?${streams.map(({ channel }) => `stream=${channel}/`).join('&')}`;
 
 test('a stream that signUrl refuses does not affect the others', async () => {
