@@ -35,8 +35,8 @@ type Policy struct {
 	StreamRetention *time.Duration
 	// FeedBacklog, if not nil, enables the channel's [Feed] and is the feed's Backlog. The feed
 	// gets a copy of each durable frame, and a marker frame for each seal and close, possibly
-	// after a delay. FeedBacklog is not allowed for a prefix. It is the only field that may be
-	// set for a channel that begins with PresencePrefix.
+	// after a delay. It has the channel's RetentionAge. FeedBacklog is not allowed for a prefix.
+	// It is the only field that may be set for a channel that begins with PresencePrefix.
 	FeedBacklog *uint64
 }
 

@@ -20,6 +20,7 @@ func RunFeeds(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) 
 		{"LargestFrame", testFeedLargestFrame},
 		{"Disabling", testFeedDisabling},
 		{"Backlog", testFeedBacklog},
+		{"Age", testFeedAge},
 		{"Policies", testFeedPolicies},
 	}, open, hooks)
 }
@@ -113,7 +114,7 @@ func testFeedDisabling(h *harness) {
 	equalAll(h, "frames of the new epoch", payloads(h.awaitFeed(feed, 1)), []string{"again"})
 }
 
-// Each feed has its own backlog, whatever the limits of its source are.
+// Each feed has its own backlog, whatever the backlog of its source is.
 func testFeedBacklog(h *harness) {
 	h.setBounds(backlog.Bounds{Backlog: 1, RetentionAge: time.Hour})
 	small, large := h.enableFeed("small", 5), h.enableFeed("large", 2000)
@@ -123,7 +124,6 @@ func testFeedBacklog(h *harness) {
 	}
 	h.hooks.Sweep(h.T, h.Store)
 	equal(h, "backlog", h.state(large).Backlog, 2000)
-	equal(h, "retention age", h.state(large).RetentionAge, 0)
 	equal(h, "floor", h.state(small).Floor, 5)
 
 	before := []backlog.StreamState{h.state(large), h.state(small)}
@@ -133,6 +133,30 @@ func testFeedBacklog(h *harness) {
 	equalAll(h, "changed feeds", changed, []int{1})
 	h.hooks.Sweep(h.T, h.Store)
 	equal(h, "floor after lowering the backlog", h.state(small).Floor, 8)
+}
+
+// A feed has the age limit of its channel.
+func testFeedAge(h *harness) {
+	for _, policy := range []backlog.Policy{
+		{Channel: "exact"}, {Channel: "prefix", Prefix: true},
+	} {
+		feed := h.enableFeed(policy.Channel, 100)
+		h.publish(durable(streamName(policy.Channel), "old"))
+		h.awaitFeed(feed, 1)
+		h.hooks.Age(h.T, h.Store, feed, 2*time.Hour)
+		h.hooks.SweepDue(h.T, h.Store) // finds nothing to schedule
+		before := h.state(feed)
+		equal(h, "floor without a limit", before.Floor, 0)
+
+		policy.RetentionAge = new(time.Hour)
+		require.NoError(h, h.SetPolicy(h.context(), policy))
+		equal(h, "retention age", h.state(feed).RetentionAge, time.Hour)
+		changed, err := h.Changed(h.context(), 0, []backlog.StreamState{before, h.state(feed)})
+		require.NoError(h, err)
+		equalAll(h, "changed feeds", changed, []int{0})
+		h.hooks.SweepDue(h.T, h.Store)
+		equal(h, "floor with a limit", h.state(feed).Floor, 1)
+	}
 }
 
 func testFeedPolicies(h *harness) {

@@ -22,6 +22,7 @@ func RunTasks(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) 
 		{"content and lease survive a restart", testTaskContent},
 		{"claim order and limits", testClaimOrder},
 		{"lease expiry and stale lease tokens", testLeases},
+		{"last lease expires without a worker", testLastLeaseExpires},
 		{"claim updates", testClaimUpdates},
 		{"backoff", testBackoff},
 		{"claim, requeue and cancel in each state", testTaskStates},
@@ -338,6 +339,19 @@ func testTaskSummary(h *harness) {
 	h.updateClaim(h.claimTask(waitingID), backlog.ActionFailPermanently, 0)
 	assert.Equal(h, 2*lease, summarize().OldestDueAge.Round(lease), "a task whose lease has expired counts as due")
 	assert.WithinDuration(h, h.task(waitingID).Finished, summarize().LastDead, 0)
+}
+
+func testLastLeaseExpires(h *harness) {
+	last := h.claimTask(h.enqueue(backlog.NewTask{Group: emailsGroup, MaxAttempts: 1}))
+	retryable := h.claimTask(h.enqueue(backlog.NewTask{Group: emailsGroup, MaxAttempts: 2}))
+	h.ageTasks(lease)
+	unexpired := h.claimTask(h.enqueue(backlog.NewTask{Group: emailsGroup, MaxAttempts: 1}))
+	h.hooks.Sweep(h.T, h.Store)
+	h.expectTasks(backlog.TaskFilter{State: backlog.TaskRunning, Limit: 9}, false, retryable.ID, unexpired.ID)
+	assert.Equal(h, "lease expired", h.task(last.ID).LastError)
+	assert.NotZero(h, h.task(last.ID).Finished)
+	h.expectNotOpen(errorOf(h.tryUpdateClaim(last, backlog.ActionComplete, 0)), backlog.TaskDead)
+	require.NoError(h, errorOf(h.tasks().RequeueTask(h.context(), last.ID)))
 }
 
 func testTaskRetention(h *harness) {

@@ -24,7 +24,7 @@ const (
 )
 
 type janitorStatements struct {
-	lock, keys, lateCommits, retired, rescan, streams, lag, tasks, deadLetters string
+	lock, keys, lateCommits, retired, rescan, streams, lag, leases, tasks, deadLetters string
 }
 
 // janitorLockSQL allows one janitor per schema at a time.
@@ -109,6 +109,15 @@ func (s *Store) RetentionLag(ctx context.Context) (time.Duration, error) {
 	}
 	return lag, nil
 }
+
+// sweepLeasesSQL marks up to $1 tasks as dead because the lease of their last attempt has
+// expired. A claim does the same, but a group without workers has no claims.
+const sweepLeasesSQL = `
+update fanfare.tasks set state = 'dead', finished = now(), lease_token = null, last_error = 'lease expired'
+ where ctid = any (array(
+   select t.ctid from fanfare.tasks t
+    where t.state = 'running' and t.attempt >= t.max_attempts and t.due <= now()
+    order by t.due limit $1::int for update skip locked))`
 
 // sweepTasksSQL deletes up to $1 tasks that have been in state $2 for longer than their
 // retention. The redundant IN condition lets the planner use a partial index.
@@ -195,6 +204,7 @@ func (j *janitor) sweep(ctx context.Context) error {
 		{"remove retired epochs", j.sweepRetired},
 		{"apply changed retention limits", j.rescanStreams},
 		{"trim and remove streams", j.sweepStreams},
+		{"expire last leases", func(ctx context.Context) error { return j.deleteInBatches(ctx, j.sql.leases) }},
 		{"remove finished tasks", j.sweepTasks},
 		{"remove dead letters", func(ctx context.Context) error { return j.deleteInBatches(ctx, j.sql.deadLetters) }},
 	} {

@@ -419,7 +419,9 @@ select 1, k.ord, null, null
  where case when s.channel is null then k.epoch <> 0
        else k.epoch <> s.epoch or k.head <> s.head or k.head_epoch <> (s.epoch # s.head_origin)
          or k.flags <> s.closed::int + 2 * s.ever_closed::int + 4 * s.ephemeral::int + 8 * s.sealed::int
-         or k.backlog <> p.backlog or k.age <> b.ages[k.channel_index]
+         or k.backlog <> p.backlog or k.age <> case when k.channel = 'fanfare.feed'
+              then (select coalesce((extract(epoch from f.retention_age) * 1000000)::bigint, 0) from fanfare._policy(k.channel, k.scope) f)
+              else b.ages[k.channel_index] end
          or s.floor > greatest(k.base, s.head - p.backlog) end`
 
 // Changed implements backlog.Store.

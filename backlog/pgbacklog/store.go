@@ -465,6 +465,7 @@ func newStatements(schema string) statements {
 			streams:     qualified(sweepStreamsSQL),
 			lag:         qualified(retentionLagSQL),
 			tasks:       qualified(sweepTasksSQL),
+			leases:      qualified(sweepLeasesSQL),
 			deadLetters: qualified(sweepDeadLettersSQL),
 		},
 	}

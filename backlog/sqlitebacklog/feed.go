@@ -18,6 +18,7 @@ func (s *Store) feedBacklog(channel string) *uint64 {
 func (s *Store) streamBounds(name backlog.StreamName) backlog.Bounds {
 	bounds := s.bounds(name.Channel)
 	if name.Channel == backlog.FeedChannel {
+		bounds.RetentionAge = s.bounds(name.Scope).RetentionAge
 		if frames := s.feedBacklog(name.Scope); frames != nil {
 			bounds.Backlog = *frames
 		}

@@ -31,6 +31,10 @@ const (
 	selectGraceSQL         = `select grace from settings`
 	selectTaskRetentionSQL = `select task_retention, dead_task_retention from settings`
 
+	// sweepLeasesSQL uses the tasks_last_lease index.
+	sweepLeasesSQL = `update tasks set state = 'dead', finished = ?1, lease_token = '', last_error = 'lease expired' where id in (
+		select id from tasks where state = 'running' and attempt >= max_attempts and due <= ?1 order by due limit ?2)`
+
 	// sweepTasksSQL deletes up to ?3 expired tasks, using the tasks_finished index. It stops
 	// once their payloads total ?4 bytes.
 	sweepTasksSQL = `delete from tasks where id in (select id from (
@@ -99,6 +103,7 @@ var sweepSteps = []sweepStep{
 	{"remove retired epochs", (*janitor).sweepRetired},
 	{"apply changed retention limits", (*janitor).rescanStreams},
 	{"trim and remove streams", (*janitor).sweepStreams},
+	{"expire last leases", (*janitor).sweepLeases},
 	{"remove finished tasks", (*janitor).sweepTasks},
 }
 
@@ -153,6 +158,19 @@ func (j *janitor) sweepKeys(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// sweepLeases marks tasks as dead if the lease of their last attempt has expired. A claim does
+// the same, but a group without workers has no claims.
+func (j *janitor) sweepLeases(ctx context.Context) error {
+	return j.runBatches(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
+		result, err := conn.ExecContext(ctx, sweepLeasesSQL, j.store.clock.now().UnixMicro(), taskBatchSize)
+		if err != nil {
+			return false, err
+		}
+		expired, err := result.RowsAffected()
+		return expired == taskBatchSize, err
+	})
 }
 
 // sweepTasks deletes finished tasks whose retention has expired. It computes the cutoffs

@@ -140,14 +140,19 @@ func (s *Store) commitPolicy(ctx context.Context, p backlog.Policy, set *policyS
 	var tx transaction
 	err = s.transact(txCtx, conn, func() error {
 		tx.begin(s, conn)
-		if err := writePolicy(txCtx, conn, p); err != nil || p.Prefix || s.feedBacklog(p.Channel) == nil {
+		if err := writePolicy(txCtx, conn, p); err != nil {
 			return err
 		}
-		if p.FeedBacklog == nil {
-			return tx.run(txCtx, []*item{{close: &closeRequest{stream: backlog.Feed(p.Channel)}}})
+		// Any policy can change the age limit that a feed inherits.
+		if slices.ContainsFunc(set.all, func(p backlog.Policy) bool { return p.FeedBacklog != nil }) {
+			if _, err := conn.ExecContext(txCtx, requestRescanSQL, backlog.FeedChannel, false); err != nil {
+				return err
+			}
 		}
-		_, err := conn.ExecContext(txCtx, requestRescanSQL, backlog.FeedChannel, false)
-		return err
+		if p.Prefix || p.FeedBacklog != nil || s.feedBacklog(p.Channel) == nil {
+			return nil
+		}
+		return tx.run(txCtx, []*item{{close: &closeRequest{stream: backlog.Feed(p.Channel)}}})
 	})
 	if err != nil {
 		return mapWriteError("write", err)

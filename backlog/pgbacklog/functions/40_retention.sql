@@ -34,10 +34,14 @@ end;
 create or replace function _presence_retention(p_channel text) returns interval language sql immutable
   return case when starts_with(p_channel collate "C", 'fanfare.presence.') then interval '1 hour' end;
 
+-- Returns the channel whose policies apply to a stream.
+create or replace function _policy_channel(p_channel text, p_scope text) returns text language sql immutable
+  return case when p_channel = 'fanfare.feed' then p_scope else p_channel end;
+
 -- Returns a channel's effective policy. Each field comes from the most specific policy
 -- that sets it: the exact channel, the longest prefix, then the built-in default. A null
 -- retention_age means unlimited. No prefix matches a reserved channel. p_scope matters only
--- for a feed, whose backlog is set by the policy of the channel that it copies.
+-- for a feed, which has the feed_backlog and the retention_age of the channel that it copies.
 --
 -- The function does one primary key lookup per distinct prefix length, because scanning all
 -- policies for every stream would dominate large reads.
@@ -54,15 +58,19 @@ language sql stable begin atomic
          coalesce(nullif((array_agg(p.retention_age order by p.prefix, octet_length(p.channel) desc)
                           filter (where p.retention_age is not null))[1], '0'),
                   case p_channel when 'fanfare.revocations' then interval '48 hours' end,
-                  _presence_retention(p_channel)),
+                  _presence_retention(_policy_channel(p_channel, p_scope))),
          coalesce((array_agg(p.stream_retention order by p.prefix, octet_length(p.channel) desc)
                    filter (where p.stream_retention is not null))[1], _presence_retention(p_channel), '7 days')
-    from (select p_channel as channel, false as prefix
+    from (select _policy_channel(p_channel, p_scope) as channel, false as prefix
           union all
-          select left(p_channel, l.n), true
+          select left(_policy_channel(p_channel, p_scope), l.n), true
             from unnest((select array_agg(distinct length(q.channel)) from policies q where q.prefix)) l(n)
-           where l.n <= length(p_channel) and not starts_with(p_channel collate "C", 'fanfare.')) c
-   join policies p on p.channel = c.channel and p.prefix = c.prefix;
+           where l.n <= length(_policy_channel(p_channel, p_scope))
+             and not starts_with(_policy_channel(p_channel, p_scope) collate "C", 'fanfare.')) c
+   join (select q.channel, q.prefix, q.retention_age,
+                case when p_channel <> 'fanfare.feed' then q.backlog end as backlog,
+                case when p_channel <> 'fanfare.feed' then q.stream_retention end as stream_retention
+           from policies q) p on p.channel = c.channel and p.prefix = c.prefix;
 end;
 
 -- Records the commit of an application transaction that took 100 ms or more. A frame's
@@ -231,9 +239,11 @@ begin
     end if;
   end if;
   perform _request_rescan(p_channel, p_prefix);
-  if p_feed_backlog < v_old.feed_backlog then
+  -- Any policy can change the age limit that a feed inherits.
+  if exists (select from policies p where p.feed_backlog is not null) then
     perform _request_rescan('fanfare.feed', false);
-  elsif p_feed_backlog is null and v_old.feed_backlog is not null then
+  end if;
+  if p_feed_backlog is null and v_old.feed_backlog is not null then
     perform _queue_feed_close(p_channel);
   end if;
   perform _announce(array['H'], _server_origin()); -- 'H' tells replicas to reread their streams
