@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -159,10 +160,27 @@ func (d *diagnosis) runCheck(ctx context.Context, check func(context.Context) (F
 	defer cancel()
 	f, err := check(ctx)
 	if err != nil {
-		return newFinding("the check could not finish: %v", cmp.Or(ctx.Err(), err)).
-			fail("see the locks check, look for errors in the PostgreSQL log, or raise --timeout")
+		err = cmp.Or(ctx.Err(), err)
+		return newFinding("the check could not finish: %v", err).fail(remedyFor(err))
 	}
 	return f
+}
+
+// remedyFor returns the remedy for a failed statement.
+func remedyFor(err error) string {
+	switch {
+	case hasCode(err, codeDiskFull):
+		return "free disk space on the database server"
+	case hasCode(err, codeTooManyConnections):
+		return "close other sessions, or raise max_connections or the CONNECTION LIMIT of the role or database"
+	case hasCode(err, codeInsufficientPrivilege):
+		return "grant this role the privilege that the error names"
+	case hasCode(err, codeLockNotAvailable), hasCode(err, codeQueryCanceled):
+		return "see the locks check"
+	case errors.Is(err, context.DeadlineExceeded):
+		return "see the locks check, or raise --timeout"
+	}
+	return "fix the cause that the error names; the PostgreSQL log may have details"
 }
 
 // newFinding returns a passing finding with the given evidence. Use warn or fail to
@@ -184,9 +202,12 @@ func (f Finding) fail(remedy string) Finding {
 }
 
 // findingFromStartupError converts the error of a startup check into a failed finding.
-// Such errors have the form "problem; remedy".
+// Such errors have the form "problem; remedy". Errors from the server are returned unchanged.
 func findingFromStartupError(err error) (Finding, error) {
 	problem, remedy, ok := strings.Cut(err.Error(), "; ")
+	if pgErr, fromServer := errors.AsType[*pgconn.PgError](err); fromServer {
+		return Finding{}, pgErr
+	}
 	if !ok || errors.Is(err, backlog.ErrUnavailable) {
 		return Finding{}, err
 	}
@@ -225,10 +246,11 @@ func (d *diagnosis) checkConnectivity(ctx context.Context) (Finding, error) {
 }
 
 func connectRemedy(err error) string {
-	if hasCode(err, codeTooManyConnections) {
-		return "close other sessions, or raise max_connections or the CONNECTION LIMIT of the role or database"
+	wrapped := wrapConnectError(err)
+	if _, fromServer := errors.AsType[*pgconn.PgError](err); fromServer && errors.Is(wrapped, backlog.ErrUnavailable) {
+		return remedyFor(err) // the server has answered, so the address is right
 	}
-	_, remedy, _ := strings.Cut(wrapConnectError(err).Error(), "; ")
+	_, remedy, _ := strings.Cut(wrapped.Error(), "; ")
 	return strings.TrimSuffix(remedy, ": "+err.Error())
 }
 
@@ -263,8 +285,11 @@ func (d *diagnosis) checkPrimary(ctx context.Context) (Finding, error) {
 // pg_locks omits row locks. Their holder has a RowShareLock or RowExclusiveLock on the table, and
 // their first waiter has a tuple lock. A prepared transaction has no pid, which pg_blocking_pids
 // reports as 0.
+//
+// A holder that is itself waiting is not the cause, so it is replaced by the end of its chain of
+// blockers. Otherwise the list would include replicas that wait for a locked stream.
 const blockingLocksSQL = `
-with locks as (select * from pg_locks),
+with recursive locks as (select * from pg_locks),
 held as (select * from locks where granted and database = (select oid from pg_database where datname = current_database())),
 awaited as materialized (select relation, pg_blocking_pids(pid) as blockers from locks where not granted or locktype = 'tuple'),
 blocking as (
@@ -278,12 +303,22 @@ blocking as (
           or exists (select from awaited w where w.relation = l.relation and coalesce(l.pid, 0) = any (w.blockers)))
   union
   select pid, virtualtransaction, coalesce(pid::text, virtualtransaction), 'the advisory lock for migrations'
-    from held where locktype = 'advisory' and objsubid = 1 and (classid::bigint << 32 | objid::bigint) = hashtextextended($1::text, 2))
+    from held where locktype = 'advisory' and objsubid = 1 and (classid::bigint << 32 | objid::bigint) = hashtextextended($1::text, 2)),
+chain(pid, object) as (
+  select pid, object from blocking where pid is not null
+  union
+  select blocker, object from chain, unnest(pg_blocking_pids(pid)) blocker),
+root as (
+  select * from blocking where pid is null or pg_blocking_pids(pid) = '{}'
+  union
+  select l.pid, l.virtualtransaction, l.virtualtransaction, 'a lock that blocks the holder of ' || c.object
+    from chain c join locks l on coalesce(l.pid, 0) = c.pid
+   where pg_blocking_pids(c.pid) = '{}' and l.virtualtransaction not in (select virtualtransaction from blocking))
 select b.holder, format('%s holds %s', coalesce(
          (select format('session %s of role %s (application %L)', pid, usename, application_name) from pg_stat_activity where pid = b.pid),
          (select format('prepared transaction %L', gid) from pg_prepared_xacts join locks on transactionid = transaction
            where virtualtransaction = b.virtualtransaction and granted)), string_agg(b.object, ' and ' order by b.object)) as description
-  from blocking b group by b.holder, b.pid, b.virtualtransaction`
+  from root b group by b.holder, b.pid, b.virtualtransaction`
 
 // checkLocks reports the holders that appear in two samples, a second apart. Reading the age of
 // another role's transaction instead would need pg_read_all_stats.
@@ -330,8 +365,7 @@ func (d *diagnosis) checkWrites(ctx context.Context) (Finding, error) {
 	_, err := d.pool.Exec(ctx, qualify(d.cfg.Store.Schema, `begin; set local lock_timeout = '2s';
 		select fanfare.send('fanfare-doctor', '', ''), fanfare.enqueue('fanfare-doctor', 'fanfare-doctor', ''); rollback`))
 	if pgErr, ok := errors.AsType[*pgconn.PgError](err); ok {
-		return newFinding("send or enqueue failed: %v", pgErr).
-			fail("see the locks check after a lock timeout; otherwise grant this role EXECUTE on both functions, or repair the object that the error names"), nil
+		return newFinding("send or enqueue failed: %v", pgErr).fail(remedyFor(err)), nil
 	}
 	return newFinding("send and enqueue succeeded and were rolled back"), err
 }
@@ -420,7 +454,18 @@ func (d *diagnosis) checkNotify(ctx context.Context) (Finding, error) {
 	if d.schemaErr == nil {
 		originSQL = store.OriginSQL()
 	}
-	return d.cfg.CheckListen(ctx, originSQL, store.Notify), nil
+	var notifyErr atomic.Pointer[pgconn.PgError]
+	f := d.cfg.CheckListen(ctx, originSQL, func(ctx context.Context, notifyChannel, payload string) error {
+		err := store.Notify(ctx, notifyChannel, payload)
+		if pgErr, ok := errors.AsType[*pgconn.PgError](err); ok {
+			notifyErr.Store(pgErr)
+		}
+		return err
+	})
+	if err := notifyErr.Load(); err != nil && f.Verdict == VerdictFail {
+		return Finding{}, err // the LISTEN connection is not at fault
+	}
+	return f, nil
 }
 
 // listenersSQL is a CTE that lists Fanfare's LISTEN connections. It takes the host from

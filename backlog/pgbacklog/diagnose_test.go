@@ -1,6 +1,7 @@
 package pgbacklog
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"regexp"
@@ -9,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -105,6 +108,56 @@ func TestDiagnose_NamesLockHolders(t *testing.T) {
 
 	f := requireFinding(t, DiagnoseConfig{Store: Config{URL: withUser(t, url, "limited", "x")}}, "locks", VerdictWarn, "")
 	require.ElementsMatch(t, want, strings.Split(f.Evidence, ", "))
+}
+
+// Sessions that wait are not the cause, even though they hold locks of their own.
+func TestDiagnose_NamesOnlyRootBlocker(t *testing.T) {
+	t.Parallel()
+	url := migrateDefaultSchema(t, pgtest.Start(t).URL("postgres"))
+	execute(t, url, "create role limited login; create table orders (); select fanfare.publish('c', 's', '')")
+	limitedURL := withUser(t, url, "limited", "x")
+	doc, err := os.ReadFile("../../docs/operations/troubleshooting.md")
+	require.NoError(t, err)
+	documentedSQL := regexp.MustCompile("(?s)## Publishes to one stream hang.*?```sql(.*?);").FindStringSubmatch(string(doc))[1]
+	block := func(conn *pgconn.PgConn, sql string) {
+		conn.Exec(t.Context(), sql)
+		testenv.Eventually(t, "the session to wait", func() bool { return query[bool](t, url, "select pg_blocking_pids($1) <> '{}'", conn.PID()) })
+	}
+	requireRoot := func(pid uint32, object string) {
+		f := requireFinding(t, DiagnoseConfig{Store: Config{URL: limitedURL}}, "locks", VerdictWarn, "")
+		assert.Equal(t, fmt.Sprintf("session %d of role postgres (application '') holds %s", pid, object), f.Evidence)
+		assert.Equal(t, []uint32{pid}, query[[]uint32](t, limitedURL, "select array(select pid::oid from ("+documentedSQL+") q)"))
+	}
+	publisher, application := pgtest.Dial(t, url), pgtest.Dial(t, url)
+	pgtest.Exec(t, publisher, "begin; select fanfare.publish('c', 's', '')")
+	for range 2 {
+		block(pgtest.Dial(t, url).PgConn(), "select fanfare.publish('c', 's', '')")
+	}
+	requireRoot(publisher.PgConn().PID(), "rows of streams")
+
+	pgtest.Exec(t, application, "begin; lock orders")
+	block(publisher.PgConn(), "select from orders")
+	requireRoot(application.PgConn().PID(), "a lock that blocks the holder of rows of streams")
+}
+
+func TestDiagnose_RemedyMatchesError(t *testing.T) {
+	t.Parallel()
+	url := migrateDefaultSchema(t, pgtest.NewDatabase(t))
+	for condition, remedy := range map[string]string{
+		"disk_full": "disk space", "insufficient_privilege": "grant", "lock_not_available": "locks check", "out_of_memory": "PostgreSQL log",
+	} {
+		execute(t, url, `create or replace function fail() returns trigger language plpgsql as 'begin raise `+condition+`; end';
+			create or replace trigger fail before insert on fanfare.outbox execute function fail()`)
+		f := requireFinding(t, DiagnoseConfig{Store: Config{URL: url}}, "writes", VerdictFail, condition)
+		assert.Contains(t, f.Remedy, remedy)
+		assert.Equal(t, remedy == "grant", strings.Contains(f.Remedy, "grant"), f.Remedy)
+	}
+	// The same errors can end a connection attempt, a startup check or any other check.
+	diskFull := &pgconn.PgError{Code: codeDiskFull, Message: "could not write; no space left"}
+	assert.Contains(t, connectRemedy(diskFull), "disk space")
+	d := diagnosis{cfg: DiagnoseConfig{Timeout: testenv.Timeout}}
+	f := d.runCheck(t.Context(), func(context.Context) (Finding, error) { return findingFromStartupError(diskFull) })
+	assert.Contains(t, f.Remedy, "disk space")
 }
 
 // The grants in the SQL reference and the remedy of the check must each let every writer through.
