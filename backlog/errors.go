@@ -79,6 +79,21 @@ func (e *ExpectationError) Error() string {
 	return fmt.Sprintf("expectation failed: the stream's head is %s", e.Head)
 }
 
+// StreamLockedError reports that a write gave up waiting for a stream that another
+// transaction has locked. Nothing was stored.
+type StreamLockedError struct {
+	Stream StreamName
+	// Err is context.DeadlineExceeded or, if the caller set no deadline, ErrUnavailable.
+	Err error
+}
+
+func (e *StreamLockedError) Error() string {
+	return fmt.Sprintf("stream is locked by another database transaction (channel %q, scope %q); nothing was stored", e.Stream.Channel, e.Stream.Scope)
+}
+
+// Unwrap returns Err.
+func (e *StreamLockedError) Unwrap() error { return e.Err }
+
 // BatchError identifies the publication that caused a batch to be rejected. No part of
 // the batch was stored.
 type BatchError struct {

@@ -28,7 +28,7 @@ type Store interface {
 	//
 	// Any other error means nothing was stored: *LimitError, *KeyConflictError,
 	// *ExpectationError, ErrStreamSealed, ErrSequenceExhausted, ErrPublishQueueFull,
-	// ErrNotificationQueueFull, ErrDiskFull or ErrUnavailable.
+	// ErrNotificationQueueFull, ErrDiskFull, *StreamLockedError or ErrUnavailable.
 	Submit(ctx context.Context, p Publication, done func(Outcome, error))
 
 	// PublishBatch atomically publishes up to MaxBatchFrames frames and MaxBatchBytes.

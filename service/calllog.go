@@ -131,6 +131,8 @@ func logLevelForStatus(code codes.Code, reason fanfarev1.ErrorReason) slog.Level
 	case fanfarev1.ErrorReason_ERROR_REASON_DRAINING, fanfarev1.ErrorReason_ERROR_REASON_MAX_CALL_AGE,
 		fanfarev1.ErrorReason_ERROR_REASON_TOKEN_EXPIRED:
 		return slog.LevelDebug
+	case fanfarev1.ErrorReason_ERROR_REASON_STREAM_LOCKED:
+		return slog.LevelWarn
 	}
 	switch code {
 	case codes.OK, codes.Canceled, codes.InvalidArgument, codes.NotFound, codes.AlreadyExists, codes.Aborted,

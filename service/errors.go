@@ -143,7 +143,7 @@ func toRPCError(err error) *rpcError {
 	if errors.As(err, &batch) {
 		return batchError(batch)
 	}
-	for _, convert := range []func(error) *rpcError{requestError, quotaError, taskStateError, storeError, transportError} {
+	for _, convert := range []func(error) *rpcError{requestError, quotaError, taskStateError, streamLockedError, storeError, transportError} {
 		if rpcErr := convert(err); rpcErr != nil {
 			return rpcErr
 		}
@@ -235,6 +235,19 @@ func taskStateError(err error) *rpcError {
 		return &rpcError{code: codes.FailedPrecondition, reason: fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_REQUEUEABLE, message: err.Error()}
 	}
 	return nil
+}
+
+// streamLockedError converts a [*backlog.StreamLockedError]. It returns nil for other errors.
+func streamLockedError(err error) *rpcError {
+	locked, ok := errors.AsType[*backlog.StreamLockedError](err)
+	if !ok {
+		return nil
+	}
+	e := &rpcError{code: codes.DeadlineExceeded, reason: fanfarev1.ErrorReason_ERROR_REASON_STREAM_LOCKED, message: locked.Error()}
+	if errors.Is(err, backlog.ErrUnavailable) {
+		e.code, e.retryIn = codes.Unavailable, storeRetryDelay
+	}
+	return e
 }
 
 // storeErrors maps the sentinel errors of the store and the hub to gRPC statuses. The

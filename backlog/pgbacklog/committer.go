@@ -123,6 +123,8 @@ type committer struct {
 	// reads and clears it.
 	sequencerRan atomic.Bool
 	feeds        feedThrottle
+	// lockTimeouts counts the transactions of lanes that gave up waiting for a stream.
+	lockTimeouts atomic.Uint64
 
 	// items tracks all unfinished items, enforces the queue limits and handles
 	// cancellation. Its Waiting list is the shared queue.
@@ -144,6 +146,8 @@ type committer struct {
 	// lockedUntil caches the streams that were recently found to be locked. Each value is
 	// the time at which the cache entry expires.
 	lockedUntil map[backlog.StreamName]time.Time
+	// lockLoggedAt is when a locked stream was last logged.
+	lockLoggedAt time.Time
 }
 
 func newCommitter(pool *pgxpool.Pool, cfg committerConfig, logger *slog.Logger) *committer {
@@ -225,6 +229,9 @@ func (c *committer) releaseUsageLocked(it *item) {
 		c.operationUsage.Sub(it.Size())
 	}
 	if it.lane != nil {
+		if !it.lane.lockedSince.IsZero() {
+			it.lockedStream = &it.lane.stream
+		}
 		c.unassignLaneLocked(it)
 	}
 }

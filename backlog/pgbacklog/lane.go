@@ -1,7 +1,9 @@
 package pgbacklog
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"time"
 
@@ -22,6 +24,9 @@ type lane struct {
 	usage  commitqueue.Size
 	// lockAcquired is true if the lane's latest transaction acquired the stream's lock.
 	lockAcquired bool
+	// lockedSince is when the stream was found locked. It is zero if the lane's latest
+	// transaction ended in any other way, or if the lane was opened for a retry.
+	lockedSince time.Time
 }
 
 // finishBatchLocked marks the shared queue's in-flight batch as finished. It opens a lane
@@ -32,7 +37,9 @@ func (c *committer) finishBatchLocked(requeued []*item) {
 	c.inFlight = nil
 	for _, it := range requeued {
 		if name := it.publication.Stream; it.Waiting() && c.lanes[name] == nil {
-			c.openLaneLocked(name)
+			if l := c.openLaneLocked(name); !it.Unresolved {
+				l.lockedSince = time.Now()
+			}
 		}
 	}
 	if len(requeued) > 0 || len(parked) > 0 {
@@ -93,6 +100,22 @@ func (c *committer) assignLaneLocked(it *item, l *lane) {
 	it.lane = l
 	c.laneUsage.Add(it.Size())
 	l.usage.Add(it.Size())
+	if !it.deadline.IsZero() {
+		it.laneTimer = time.AfterFunc(waitBudget(time.Until(it.deadline)), func() { c.expireInLane(it) })
+	}
+}
+
+// expireInLane fails an item that is still queued for a locked stream shortly before its
+// deadline, while the caller can still receive the cause. The lane may not run again in time,
+// because it may be waiting for the lock, for a worker or for its backoff.
+func (c *committer) expireInLane(it *item) {
+	var completed completions
+	c.mu.Lock()
+	if it.Waiting() && it.lane != nil && !it.lane.lockedSince.IsZero() {
+		c.items.FinishLocked(&completed, it, it.ErrOrUnknown(context.DeadlineExceeded))
+	}
+	c.mu.Unlock()
+	completed.Deliver()
 }
 
 // unassignLaneLocked undoes assignLaneLocked.
@@ -100,6 +123,9 @@ func (c *committer) unassignLaneLocked(it *item) {
 	c.laneUsage.Sub(it.Size())
 	it.lane.usage.Sub(it.Size())
 	it.lane = nil
+	if it.laneTimer != nil {
+		it.laneTimer.Stop()
+	}
 }
 
 // closeLaneLocked deletes a lane and returns its items to the shared queue. The items go
@@ -154,6 +180,10 @@ func (c *committer) commitLane(ctx context.Context, l *lane) {
 	})
 	outcome, err := classifyTxError(err)
 	c.logOutcome(outcome, len(batch), err)
+	if len(batch) > 0 || err != nil {
+		_, failedAtCommit := errors.AsType[*commitError](err) // waited for the NOTIFY lock
+		c.recordLockWait(l, outcome == txLocked && !failedAtCommit && otherLockedStream(err, l.stream) == nil)
+	}
 
 	var completed completions
 	c.mu.Lock()
@@ -195,6 +225,39 @@ func (c *committer) commitLane(ctx context.Context, l *lane) {
 		c.scheduleLaneAfterLocked(l, l.backoff(time.Since(start)))
 	}
 }
+
+// A stream that has been locked for lockLogDelay is logged, but only one per lockLogInterval.
+const (
+	lockLogDelay    = 2 * time.Second
+	lockLogInterval = 10 * time.Second
+)
+
+// recordLockWait records whether a lane's transaction gave up waiting for the stream. The
+// count and the log also cover writes without a deadline, which wait without failing.
+func (c *committer) recordLockWait(l *lane, timedOut bool) {
+	now := time.Now()
+	c.mu.Lock()
+	if timedOut {
+		c.lockTimeouts.Add(1)
+		l.lockedSince = cmp.Or(l.lockedSince, now)
+	} else {
+		l.lockedSince = time.Time{}
+	}
+	lockedFor := now.Sub(l.lockedSince)
+	logDue := timedOut && lockedFor >= lockLogDelay && now.Sub(c.lockLoggedAt) >= lockLogInterval
+	if logDue {
+		c.lockLoggedAt = now
+	}
+	c.mu.Unlock()
+	if logDue {
+		c.logger.Warn("stream is locked by another transaction; run fanfare doctor to find it",
+			"channel", l.stream.Channel, "scope", l.stream.Scope, "duration", lockedFor.Round(time.Second).String())
+	}
+}
+
+// StreamLockTimeouts returns how often a write has given up waiting for a stream that another
+// transaction had locked. Such a write is retried until its deadline.
+func (s *Store) StreamLockTimeouts() uint64 { return s.committer.lockTimeouts.Load() }
 
 // scheduleLaneAfterLocked schedules a lane after the delay d.
 func (c *committer) scheduleLaneAfterLocked(l *lane, d time.Duration) {

@@ -3,7 +3,9 @@ package pgbacklog
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -191,6 +193,38 @@ func TestLane_LockTimeoutPrecedesDeadline(t *testing.T) {
 		require.Zero(t, lane.lockTimeout)
 		lane.commit()
 		p.expect(nil, "a2")
+	})
+}
+
+// A publish that is queued behind a lock wait must learn the cause before its deadline, and one
+// without a deadline must be logged and counted.
+func TestLane_ReportsLockedStream(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, db := startFakeCommitter(t, committerConfig{})
+		var log strings.Builder
+		c.logger = slog.New(slog.NewTextHandler(&log, nil))
+		p := newTestPublisher(t, c)
+		p.publish(t.Context(), "a1")
+		db.next().commit("a")
+		lane := db.next().expect(t, "lane: a1")
+		ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
+		defer cancel()
+		p.publish(ctx, "a2")
+		time.Sleep(299 * time.Millisecond)
+		p.expect(context.DeadlineExceeded, "a2")
+		_, err := p.outcome("a2")
+		assert.Equal(t, &backlog.StreamLockedError{Stream: backlog.StreamName{Channel: "c", Scope: "a"}, Err: context.DeadlineExceeded}, err)
+		assert.ErrorAs(t, mapDefaultTimeout(t.Context(), err, errStreamLocked), new(*backlog.StreamLockedError))
+
+		for range 15 {
+			time.Sleep(time.Second)
+			lane.fail(errLockTimeout)
+			lane = db.next().expect(t, "lane: a1")
+		}
+		lane.commit()
+		p.expect(nil, "a1")
+		assert.EqualValues(t, 15, c.lockTimeouts.Load())
+		assert.Equal(t, 2, strings.Count(log.String(), "channel=c scope=a"), log.String())
 	})
 }
 

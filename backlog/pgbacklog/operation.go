@@ -235,6 +235,7 @@ func (c *committer) addOperationToLaneLocked(opItem *item, stream backlog.Stream
 		return backlog.ErrUnavailable
 	case l == nil:
 		l = c.openLaneLocked(stream)
+		l.lockedSince = time.Now()
 		c.moveItemsToLanesLocked()
 	}
 	return c.appendToLaneLocked(opItem, l)
@@ -350,6 +351,9 @@ func withDefaultTimeout(ctx context.Context, d time.Duration) (context.Context, 
 func mapDefaultTimeout(ctx context.Context, err, cause error) error {
 	_, hasDeadline := ctx.Deadline()
 	if !hasDeadline && errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, backlog.ErrUnavailable) {
+		if locked, ok := errors.AsType[*backlog.StreamLockedError](err); ok {
+			return &backlog.StreamLockedError{Stream: locked.Stream, Err: unavailable(cause)}
+		}
 		return unavailable(cause)
 	}
 	return err

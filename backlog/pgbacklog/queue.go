@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -38,11 +39,20 @@ type item struct {
 	// lockTimedOut is true if the last attempt failed on lock contention.
 	lockTimedOut bool
 	lane         *lane // nil in the shared queue
+	// laneTimer is set while an item with a deadline is in a lane; see expireInLane.
+	laneTimer *time.Timer
+	// lockedStream is set if the item finished in the lane of a locked stream.
+	lockedStream *backlog.StreamName
 	outcome      backlog.Outcome
 }
 
 // Done implements commitqueue.Item.
-func (it *item) Done(err error) { it.done(it.outcome, err) }
+func (it *item) Done(err error) {
+	if errors.Is(err, context.DeadlineExceeded) && it.lockedStream != nil {
+		err = &backlog.StreamLockedError{Stream: *it.lockedStream, Err: context.DeadlineExceeded}
+	}
+	it.done(it.outcome, err)
+}
 
 func newItem(p backlog.Publication, done func(backlog.Outcome, error)) *item {
 	it := &item{publication: p, done: done}

@@ -59,7 +59,7 @@ groups:
           runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfarenotificationqueuefilling
 
       - alert: FanfareServerErrors
-        expr: rate(fanfare_errors_total{reason=~"INTERNAL|STORE_UNAVAILABLE|OUTCOME_UNKNOWN|DISK_FULL|PUBLISH_QUEUE_FULL|NOTIFICATION_QUEUE_FULL"}[3m]) > 0
+        expr: rate(fanfare_errors_total{reason=~"INTERNAL|STORE_UNAVAILABLE|STREAM_LOCKED|OUTCOME_UNKNOWN|DISK_FULL|PUBLISH_QUEUE_FULL|NOTIFICATION_QUEUE_FULL"}[3m]) > 0
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -19,6 +19,7 @@ func (m *Server) InstrumentStore(store *replica.Store) {
 	if backend, ok := store.Backend.(*pgbacklog.Store); ok {
 		m.add(func(s sampleWriter) {
 			s.writePoolStats(backend)
+			s.counter("fanfare_stream_lock_timeouts_total", "Write attempts that timed out on a stream locked by another transaction.", backend.StreamLockTimeouts())
 			s.sample(prometheus.CounterValue, "fanfare_feed_wait_seconds_total", "Time for which write transactions waited for feeds to catch up.", backend.FeedWaitTime().Seconds())
 		})
 	}

@@ -111,6 +111,10 @@ const (
 	// FAILED_PRECONDITION: the stream is sealed. Nothing was published. Use another stream,
 	// or close this one to discard its frames.
 	ErrorReason_ERROR_REASON_STREAM_SEALED ErrorReason = 25
+	// DEADLINE_EXCEEDED: another database transaction held the stream's lock for as long
+	// as the call could wait. Nothing was stored. The code is UNAVAILABLE instead if the
+	// call had no deadline.
+	ErrorReason_ERROR_REASON_STREAM_LOCKED ErrorReason = 26
 )
 
 // Enum value maps for ErrorReason.
@@ -142,6 +146,7 @@ var (
 		23: "ERROR_REASON_TASK_NOT_FOUND",
 		24: "ERROR_REASON_TASK_NOT_REQUEUEABLE",
 		25: "ERROR_REASON_STREAM_SEALED",
+		26: "ERROR_REASON_STREAM_LOCKED",
 	}
 	ErrorReason_value = map[string]int32{
 		"ERROR_REASON_UNSPECIFIED":             0,
@@ -170,6 +175,7 @@ var (
 		"ERROR_REASON_TASK_NOT_FOUND":          23,
 		"ERROR_REASON_TASK_NOT_REQUEUEABLE":    24,
 		"ERROR_REASON_STREAM_SEALED":           25,
+		"ERROR_REASON_STREAM_LOCKED":           26,
 	}
 )
 
@@ -4689,7 +4695,7 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x06member\x18\x03 \x01(\v2\x12.fanfare.v1.MemberR\x06member\x12\x12\n" +
 	"\x04left\x18\x04 \x01(\bR\x04left\"4\n" +
 	"\x16ReportPresenceResponse\x12\x1a\n" +
-	"\brejected\x18\x01 \x03(\rR\brejected*\xf8\x06\n" +
+	"\brejected\x18\x01 \x03(\rR\brejected*\x98\a\n" +
 	"\vErrorReason\x12\x1c\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x12\x1e\n" +
 	"\x1aERROR_REASON_INVALID_FIELD\x10\x01\x12\x1d\n" +
@@ -4717,7 +4723,8 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x1aERROR_REASON_TASK_NOT_OPEN\x10\x16\x12\x1f\n" +
 	"\x1bERROR_REASON_TASK_NOT_FOUND\x10\x17\x12%\n" +
 	"!ERROR_REASON_TASK_NOT_REQUEUEABLE\x10\x18\x12\x1e\n" +
-	"\x1aERROR_REASON_STREAM_SEALED\x10\x19*\x9a\x01\n" +
+	"\x1aERROR_REASON_STREAM_SEALED\x10\x19\x12\x1e\n" +
+	"\x1aERROR_REASON_STREAM_LOCKED\x10\x1a*\x9a\x01\n" +
 	"\tGapReason\x12\x1a\n" +
 	"\x16GAP_REASON_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12GAP_REASON_TRIMMED\x10\x01\x12\x1c\n" +

@@ -40,6 +40,7 @@ class ErrorReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ERROR_REASON_TASK_NOT_FOUND: _ClassVar[ErrorReason]
     ERROR_REASON_TASK_NOT_REQUEUEABLE: _ClassVar[ErrorReason]
     ERROR_REASON_STREAM_SEALED: _ClassVar[ErrorReason]
+    ERROR_REASON_STREAM_LOCKED: _ClassVar[ErrorReason]
 
 class GapReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -74,6 +75,7 @@ ERROR_REASON_TASK_NOT_OPEN: ErrorReason
 ERROR_REASON_TASK_NOT_FOUND: ErrorReason
 ERROR_REASON_TASK_NOT_REQUEUEABLE: ErrorReason
 ERROR_REASON_STREAM_SEALED: ErrorReason
+ERROR_REASON_STREAM_LOCKED: ErrorReason
 GAP_REASON_UNSPECIFIED: GapReason
 GAP_REASON_TRIMMED: GapReason
 GAP_REASON_EPOCH_CHANGED: GapReason
