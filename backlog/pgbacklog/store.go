@@ -477,6 +477,7 @@ func newStatements(schema string) statements {
 			postpone:    qualified(postponeStreamSQL),
 			lag:         qualified(retentionLagSQL),
 			tasks:       qualified(sweepTasksSQL),
+			leases:      qualified(sweepLeasesSQL),
 			deadLetters: qualified(sweepDeadLettersSQL),
 		},
 	}
