@@ -11,6 +11,8 @@ type OutboxReader interface {
 	OutboxStats(ctx context.Context) (OutboxStats, error)
 	// DeadLetters returns up to limit dead letters, newest first.
 	DeadLetters(ctx context.Context, limit int) ([]DeadLetter, error)
+	// HasPendingRevocations reports whether the outbox holds a revocation older than minAge.
+	HasPendingRevocations(ctx context.Context, minAge time.Duration) (bool, error)
 }
 
 // OutboxStats describes a schema's outbox. All replicas report the same values.

@@ -78,7 +78,8 @@ type Store interface {
 	Close()
 }
 
-// Reader is the read-only part of a Store.
+// Reader is the read-only part of a Store. A Load or ReadPage of only the stream of
+// RevocationChannel does not wait for the reads of other streams.
 type Reader interface {
 	// Load returns the state and newest frames of up to MaxLoadRequests streams, in
 	// request order. Each stream is read in one snapshot.

@@ -202,7 +202,7 @@ func toAuthError(err error) *rpcError {
 			rpcErr.message, rpcErr.cause = `missing token; expected the header "authorization: Bearer TOKEN"`, nil
 		}
 		return rpcErr
-	case errors.Is(err, auth.ErrNoKeys), errors.Is(err, auth.ErrRevocationsNotLoaded):
+	case errors.Is(err, auth.ErrNoKeys), errors.Is(err, auth.ErrRevocationsStale):
 		return &rpcError{
 			code:    codes.Unavailable,
 			reason:  fanfarev1.ErrorReason_ERROR_REASON_UNAUTHENTICATED,

@@ -83,6 +83,8 @@ type callWriter struct {
 	caller *auth.Identity
 	// tokenErr is set once the token has expired or been revoked.
 	tokenErr *rpcError
+	// paused is true while the revocations are stale. The source then fetches no frames.
+	paused bool
 }
 
 // open initializes the writer. responseType is a nil pointer to the RPC's response
@@ -110,6 +112,7 @@ func (w *callWriter) wait() error {
 	// A session cannot change its subject, so the first token's subject holds for the whole call.
 	if caller := auth.FromContext(w.stream.Context()); caller != nil {
 		defer w.server.cfg.Revocations.Watch(caller.Subject, w.onTimer)()
+		w.wake() // a pause may have ended before Watch
 	}
 	serverClosing := w.server.closing
 	for {
@@ -161,13 +164,14 @@ func (w *callWriter) Flush(now time.Time) {
 			w.endLocked(panicError(p))
 		}
 	}()
+	w.paused = w.caller != nil && w.server.cfg.Revocations.Paused(w.caller.Subject, now)
 	if w.deadlineCheckDue.Load() && w.deadlineCheckDue.Swap(false) {
 		// Read the clock again. The timer may have fired after the pool read the clock, while
 		// other streams were being flushed. With the stale time, the deadline would be missed
 		// and the timer never reset.
 		now = time.Now()
 		w.checkDeadlinesLocked(now)
-		if err := w.server.checkToken(w.caller); err != nil {
+		if err := w.server.checkOpenCall(w.caller); err != nil {
 			w.tokenErr = toAuthError(err)
 		}
 	}

@@ -18,6 +18,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
 	"github.com/fanfare-io/fanfare/service/internal/work"
 )
@@ -59,21 +60,22 @@ const (
 type healthService struct {
 	*health.Server
 
-	ping    func(context.Context) error
-	bus     hub.Bus
-	busKind string
-	logger  *slog.Logger
-	started time.Time
+	ping        func(context.Context) error
+	bus         hub.Bus
+	busKind     string
+	logger      *slog.Logger
+	started     time.Time
+	revocations *auth.Revocations // may be nil
 
 	mu    sync.Mutex // guards state
 	state healthState
 }
 
 type healthState struct {
-	ready, draining bool
-	since           time.Time // when ready or draining last changed
-	store, bus      dependencyState
-	revocations     dependencyState // unhealthy only until they are first loaded
+	ready, draining  bool
+	since            time.Time // when ready or draining last changed
+	store, bus       dependencyState
+	revocationsStale bool
 }
 
 // dependencyState is the health of the store or the bus.
@@ -246,19 +248,20 @@ func (h *healthService) updateState(change func(s *healthState)) {
 		return
 	}
 	now := time.Now()
-	ready := s.store.healthy() && s.bus.healthy() && s.revocations.healthy()
+	ready := s.store.healthy() && s.bus.healthy()
 	if s.ready {
 		// Brief outages are tolerated only once the server is ready.
 		ready = s.store.withinTolerance(now) && s.bus.withinTolerance(now)
 	}
-	if ready == s.ready {
+	s.revocationsStale = h.revocations.Stale(now)
+	if ready = ready && !s.revocationsStale; ready == s.ready {
 		return
 	}
 	s.ready, s.since = ready, now
 	if ready {
 		h.logger.Info("ready")
 	} else {
-		h.logger.Warn("not ready", "store", s.store.String(), "bus", s.bus.String())
+		h.logger.Warn("not ready", "store", s.store.String(), "bus", s.bus.String(), "revocations_stale", s.revocationsStale)
 	}
 	h.setGRPCStatusLocked()
 }
@@ -284,10 +287,13 @@ func (h *healthService) setGRPCStatusLocked() {
 // reasons describes the unhealthy dependencies, omitting the database driver's error text.
 func (s *healthState) reasons() []string {
 	reasons := []string{}
-	for _, d := range []dependencyState{s.store, s.bus, s.revocations} {
+	for _, d := range []dependencyState{s.store, s.bus} {
 		if !d.healthy() {
 			reasons = append(reasons, d.err.message)
 		}
+	}
+	if s.revocationsStale {
+		reasons = append(reasons, auth.ErrRevocationsStale.Error())
 	}
 	return reasons
 }

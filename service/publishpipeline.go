@@ -15,6 +15,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
@@ -192,6 +193,9 @@ func (p *publishPipeline) submit(ctx, publishCtx context.Context, id uint64, fra
 	if !p.admit() {
 		releaseQuota()
 		return context.Canceled
+	}
+	if rejectErr == nil && p.server.cfg.Revocations.Paused(caller.Subject, time.Now()) {
+		rejectErr = toAuthError(auth.ErrRevocationsStale)
 	}
 	if rejected.Load() {
 		rejectErr = &rpcError{code: codes.Aborted, message: "frame not published because an earlier frame of its message failed"}

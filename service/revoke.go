@@ -1,13 +1,12 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"errors"
-	"io"
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -30,51 +29,40 @@ func (s *Server) Revoke(ctx context.Context, req *fanfarev1.RevokeRequest) (*fan
 // Revocations returns [Config.Revocations].
 func (s *Server) Revocations() *auth.Revocations { return s.cfg.Revocations }
 
-// FollowRevocations copies the stream of revocations into [Config.Revocations], which must not be
-// nil, until ctx is canceled. It then returns nil.
+// FollowRevocations keeps [Config.Revocations], which must not be nil, current until ctx is
+// canceled. It then returns nil.
 func (s *Server) FollowRevocations(ctx context.Context) error {
-	warned := false
-	for {
-		caughtUp, err := s.readRevocations(ctx)
-		if ctx.Err() != nil {
-			return nil
-		}
-		// io.EOF is routine: the store removes the stream some time after its last frame expires.
-		if warned = warned && !caughtUp; !warned && !errors.Is(err, io.EOF) {
-			s.logger.Warn("cannot read revocations; retrying", "error", err)
-			warned = true
-		}
-		sleep(ctx, listenRetryDelay)
-	}
-}
-
-// readRevocations reads the stream from its oldest frame until the subscription fails. A Gap needs
-// no handling, because the revocations in memory stay valid and the remaining frames follow.
-func (s *Server) readRevocations(ctx context.Context) (caughtUp bool, _ error) {
-	sub := s.hub.Subscribe(backlog.StreamName{Channel: backlog.RevocationChannel}, hub.Oldest())
-	defer sub.Close()
-	for {
-		delivery, err := sub.Next(ctx, grpcsend.MaxMessageBytes)
-		if err != nil {
-			return caughtUp, err
-		}
-		for _, encoded := range delivery.Frames {
-			var response fanfarev1.SubscribeResponse
-			if err := proto.Unmarshal(encoded, &response); err != nil {
-				return caughtUp, err
+	started, outboxChecked := time.Now(), s.cfg.Outbox == nil
+	reader := RevocationReader{
+		Revocations: s.cfg.Revocations,
+		Read: func(ctx context.Context, req *fanfarev1.ReadFramesRequest) (*fanfarev1.ReadFramesResponse, error) {
+			// A restart must not accept a token whose revocation has committed but is still queued.
+			if !outboxChecked {
+				if pending, err := s.cfg.Outbox.HasPendingRevocations(ctx, time.Since(started)); err != nil || pending {
+					return nil, cmp.Or(err, errors.New("revocations from before the start are still in the outbox"))
+				}
+				outboxChecked = true
 			}
-			f := response.GetFrames()[0]
-			s.cfg.Revocations.Add(string(f.GetPayload()), f.GetCreated().AsTime(), backlog.RevokedUntil(f.GetHeaders()))
-		}
-		if _, ok := delivery.Notice.(hub.CaughtUp); ok {
-			caughtUp = true
-			s.cfg.Revocations.MarkLoaded()
-			s.health.updateState(func(h *healthState) { h.revocations.markHealthy(time.Now()) })
-		}
+			return s.ReadFrames(auth.NewContext(ctx, trustedIdentity), req)
+		},
+		Watch: func(ctx context.Context, wake func()) {
+			sub := s.hub.Subscribe(backlog.StreamName{Channel: backlog.RevocationChannel}, hub.Live())
+			defer sub.Close()
+			for {
+				if _, err := sub.Next(ctx, grpcsend.MaxMessageBytes); err != nil {
+					return
+				}
+				wake()
+			}
+		},
+		OnResult: func(error) { s.health.updateState(func(*healthState) {}) },
+		Logger:   s.logger,
 	}
+	return reader.Run(ctx)
 }
 
-// checkToken returns an error if a verified token has expired or is revoked. caller may be nil.
+// checkToken returns an error if a verified token has expired, is revoked, or cannot be checked
+// because the revocations are stale. caller may be nil.
 func (s *Server) checkToken(caller *auth.Identity) error {
 	switch {
 	case caller == nil:
@@ -84,6 +72,15 @@ func (s *Server) checkToken(caller *auth.Identity) error {
 	default:
 		return s.cfg.Revocations.Check(caller.Subject, caller.Issued)
 	}
+}
+
+// checkOpenCall is like checkToken, for a streaming call that has started. Stale revocations pause
+// such a call but do not end it.
+func (s *Server) checkOpenCall(caller *auth.Identity) error {
+	if err := s.checkToken(caller); !errors.Is(err, auth.ErrRevocationsStale) {
+		return err
+	}
+	return nil
 }
 
 // recheckToken keeps a client from outlasting its token by delaying a request's body.
@@ -110,7 +107,7 @@ func (s *Server) watchToken(ctx context.Context) (ended <-chan *rpcError, stop f
 	}
 	timer := time.AfterFunc(time.Until(caller.Deadline()), func() { end(tokenExpiredError()) })
 	stopWatching := s.cfg.Revocations.Watch(caller.Subject, func() {
-		if err := s.checkToken(caller); err != nil {
+		if err := s.checkOpenCall(caller); err != nil {
 			end(toAuthError(err))
 		}
 	})

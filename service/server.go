@@ -103,7 +103,7 @@ type Config struct {
 	// disables authentication and permits every call.
 	Verifier *auth.Verifier
 	// Revocations holds the revoked subjects. If it is set, [Server.FollowRevocations] must run,
-	// and the server is not ready until that has loaded them. Nil disables the checks.
+	// and the server is not ready while they are stale. Nil disables the checks.
 	Revocations *auth.Revocations
 	// Quotas limits the usage of each identity that Verifier authenticates. Default: the
 	// defaults of package limits.
@@ -221,9 +221,7 @@ func New(store backlog.Store, h *hub.Hub, bus hub.Bus, tasks *work.Dispatcher, c
 	}
 	s.limiter = s.newLimiter()
 	s.health = newHealthService(store.Ping, bus, cfg.BusKind, cfg.Logger)
-	if !cfg.Revocations.Loaded() {
-		s.health.state.revocations.err = &rpcError{message: auth.ErrRevocationsNotLoaded.Error()}
-	}
+	s.health.revocations = cfg.Revocations
 	return s
 }
 

@@ -55,6 +55,8 @@ type session struct {
 	// statusVersion counts the Status notices that were sent to all subscriptions.
 	statusVersion            uint32
 	heartbeatDue, halfClosed bool
+	// wasPaused is the value of callWriter.paused when the previous message was chosen.
+	wasPaused bool
 }
 
 type messageKind uint8
@@ -169,6 +171,12 @@ func (s *session) controlQueueFull() bool {
 // on every call, so that a new control response is sent ahead of a delivery that is
 // still waiting.
 func (s *session) prepareNextLocked() bool {
+	if s.wasPaused && !s.paused {
+		for _, m := range s.members.entries {
+			s.ready.push(m) // the hub does not wake a paused subscription
+		}
+	}
+	s.wasPaused = s.paused
 	for {
 		s.clearPendingLocked()
 		switch {
@@ -259,10 +267,7 @@ func (s *session) onSentLocked() bool {
 		if s.control = s.control[1:]; len(s.control) == 0 {
 			s.control = nil
 		}
-		select {
-		case s.controlSent <- struct{}{}:
-		default:
-		}
+		signal(s.controlSent)
 	case kindDelivery:
 		s.advanceMemberLocked()
 	default:
@@ -383,6 +388,9 @@ func (s *session) addMemberLocked(r *fanfarev1.SessionSubscribe) error {
 		if err := authorize(s.caller, auth.Subscribe, name); err != nil {
 			return err
 		}
+		if s.server.cfg.Revocations.Paused(s.caller.Subject, time.Now()) {
+			return toAuthError(auth.ErrRevocationsStale)
+		}
 	}
 	joining, err := parseJoin(s.caller, name, r.GetRequest().GetJoin())
 	if err != nil {
@@ -493,7 +501,7 @@ func (s *session) reauthenticate(ctx context.Context, r *fanfarev1.SessionAuthen
 		return subjectMismatchError()
 	}
 	// Check with the lock held, so that Flush tests any later revocation against the new token.
-	if err := s.server.checkToken(caller); err != nil {
+	if err := s.server.checkOpenCall(caller); err != nil {
 		return toAuthError(err)
 	}
 	s.caller = caller

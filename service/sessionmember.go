@@ -7,7 +7,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
-	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 	"github.com/fanfare-io/fanfare/service/internal/presence"
@@ -59,10 +58,7 @@ func (m *member) nextDelivery() (hub.Delivery, bool, error) {
 	if confirmed, err := m.membership.Status(); !confirmed {
 		return hub.Delivery{}, false, err
 	}
-	if m.flowControlled && m.credit <= 0 {
-		return m.sub.TryNotice()
-	}
-	return m.sub.TryNext(grpcsend.MaxMessageBytes)
+	return tryNext(m.sub, m.session.paused || m.flowControlled && m.credit <= 0)
 }
 
 // removeMemberLocked ends m's subscription without notifying the client.

@@ -85,7 +85,7 @@ func (c *subscribeCall) prepareNextLocked() bool {
 		}
 		return false
 	}
-	next, ok, err := c.sub.TryNext(grpcsend.MaxMessageBytes)
+	next, ok, err := tryNext(c.sub, c.paused)
 	if err != nil {
 		c.endLocked(c.finalStatus(err))
 		return false
@@ -100,6 +100,14 @@ func (c *subscribeCall) prepareNextLocked() bool {
 		c.setMessageLocked(noticeProto(next.Notice))
 	}
 	return true
+}
+
+// tryNext returns sub's next delivery, which can only be a notice if noticesOnly is true.
+func tryNext(sub *hub.Subscription, noticesOnly bool) (hub.Delivery, bool, error) {
+	if noticesOnly {
+		return sub.TryNotice()
+	}
+	return sub.TryNext(grpcsend.MaxMessageBytes)
 }
 
 func (c *subscribeCall) setNoticeLocked(notice *fanfarev1.SubscribeResponse, last backlog.Position) {

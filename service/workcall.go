@@ -26,6 +26,7 @@ func (s *Server) Work(stream fanfarev1.TaskService_WorkServer) error {
 	c := &workCall{
 		server:   s,
 		stream:   stream,
+		caller:   s.caller(stream.Context()),
 		account:  quotaFromContext(stream.Context()).account,
 		requests: make(chan workRequest),
 		results:  make(chan *fanfarev1.WorkResult, maxPendingRequests),
@@ -43,6 +44,7 @@ func (s *Server) Work(stream fanfarev1.TaskService_WorkServer) error {
 type workCall struct {
 	server  *Server
 	stream  fanfarev1.TaskService_WorkServer
+	caller  *auth.Identity
 	sender  *responseSender
 	account *limits.Account
 
@@ -124,6 +126,8 @@ func (c *workCall) serve(ctx context.Context) (err error) {
 			c.sub.Close()
 		}
 	}()
+	resumed := make(chan struct{}, 1)
+	defer c.server.cfg.Revocations.Watch(c.caller.Subject, func() { signal(resumed) })()
 	for err == nil && ctx.Err() == nil {
 		requests := c.requests
 		if c.pending == maxPendingRequests {
@@ -138,6 +142,8 @@ func (c *workCall) serve(ctx context.Context) (err error) {
 		case result := <-c.results:
 			err = c.sendResult(result)
 		case <-c.claimsReady:
+			err = c.sendClaims(ctx)
+		case <-resumed:
 			err = c.sendClaims(ctx)
 		case <-c.heartbeatDue:
 			err = c.sender.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Heartbeat{Heartbeat: &fanfarev1.WorkHeartbeat{}}})
@@ -212,6 +218,10 @@ func (c *workCall) submit(ctx context.Context, request workRequest, update backl
 		done(backlog.ClaimResult{}, parseErr)
 		return
 	}
+	if c.server.cfg.Revocations.Paused(c.caller.Subject, time.Now()) {
+		done(backlog.ClaimResult{}, toAuthError(auth.ErrRevocationsStale))
+		return
+	}
 	update.Group = c.group
 	// Store the update even if the worker disconnects, so that the task does not run again.
 	c.server.tasks.UpdateClaim(context.WithoutCancel(ctx), update, done)
@@ -222,8 +232,10 @@ func (c *workCall) sendResult(result *fanfarev1.WorkResult) error {
 	return c.sender.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Result{Result: result}})
 }
 
+// sendClaims sends nothing while the revocations are stale. The dispatcher then releases the queued
+// claims to other workers.
 func (c *workCall) sendClaims(ctx context.Context) error {
-	for ctx.Err() == nil {
+	for c.sub != nil && ctx.Err() == nil && c.server.checkToken(c.caller) == nil {
 		response := &fanfarev1.WorkResponse{}
 		claim, err := c.sub.Next()
 		switch {

@@ -28,6 +28,11 @@ const auxiliaryConns = 2
 // enough, because the database runs these changes one at a time.
 const policyConns = 1
 
+// revocationConns is the size of the pool that reads revocations. After a timeout, pgx keeps a
+// connection's place in the pool for up to 15 s while it tries to cancel the query, so the next
+// read needs a second place.
+const revocationConns = 2
+
 const (
 	// taskBatchConns provides one connection for each kind of batched task write: enqueues,
 	// retried enqueues and updates.
@@ -45,7 +50,7 @@ func (c Config) publishConns() int {
 
 // maxConnections returns the maximum number of connections per replica.
 func (c Config) maxConnections() int {
-	return c.publishConns() + c.LoadConns + c.PageConns + listenerConns
+	return c.publishConns() + c.LoadConns + c.PageConns + revocationConns + listenerConns
 }
 
 // connectionLimit is a limit and the name of the setting that imposes it.

@@ -269,6 +269,18 @@ func (s *Store) OutboxStats(ctx context.Context) (backlog.OutboxStats, error) {
 	return stats, err
 }
 
+const pendingRevocationsSQL = `
+select exists (select from fanfare.outbox where scope = '' and channel = 'fanfare.revocations' and created < clock_timestamp() - $1::interval)`
+
+// HasPendingRevocations implements backlog.OutboxReader.
+func (s *Store) HasPendingRevocations(ctx context.Context, minAge time.Duration) (pending bool, err error) {
+	err = s.read(ctx, s.revocationPool, 0, "check the outbox for revocations", qualify(s.cfg.Schema, pendingRevocationsSQL), []any{minAge}, func(rows pgx.Rows) (_ serverIdentity, err error) {
+		pending, err = pgx.CollectOneRow(rows, pgx.RowTo[bool])
+		return serverIdentity{}, err
+	})
+	return pending, err
+}
+
 const deadLettersSQL = `
 select id, channel, left(scope, 255), left(reason, 1000), rejected from fanfare.dead_letters order by id desc limit $1::int`
 

@@ -200,8 +200,12 @@ func (s *Store) Load(ctx context.Context, origin uint64, requests []backlog.Load
 	if err := backlog.ValidateLoad(requests); err != nil {
 		return backlog.LoadResult{}, err
 	}
+	pool := s.loadPool
+	if len(requests) == 1 && requests[0].Stream.Channel == backlog.RevocationChannel {
+		pool = s.revocationPool
+	}
 	var result backlog.LoadResult
-	err := s.read(ctx, s.loadPool, origin, "load", s.sql.load, loadArguments(requests), func(rows pgx.Rows) (identity serverIdentity, err error) {
+	err := s.read(ctx, pool, origin, "load", s.sql.load, loadArguments(requests), func(rows pgx.Rows) (identity serverIdentity, err error) {
 		identity, result, err = collectLoad(rows, requests)
 		return identity, err
 	})
@@ -357,7 +361,11 @@ func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.Pag
 		clampToBigint(request.After.Sequence + min(uint64(max(request.MaxFrames, 0)), math.MaxUint64-request.After.Sequence)), max(request.MaxBytes, 0)}
 	page := backlog.Page{State: backlog.StreamState{Stream: request.Stream}}
 	var after backlog.Position // the stored position at request.After.Sequence
-	err := s.read(ctx, s.pagePool, origin, "read page", s.sql.page, args, func(rows pgx.Rows) (identity serverIdentity, err error) {
+	pool := s.pagePool
+	if request.Stream.Channel == backlog.RevocationChannel {
+		pool = s.revocationPool
+	}
+	err := s.read(ctx, pool, origin, "read page", s.sql.page, args, func(rows pgx.Rows) (identity serverIdentity, err error) {
 		identity, page, after, err = collectPage(rows, request)
 		return identity, err
 	})

@@ -28,9 +28,10 @@ type Store struct {
 	maxFrameBytes int
 	sql           statements
 
-	publishPool *pgxpool.Pool // for the committer, tasks, the janitor, Ping and Notify
-	loadPool    *pgxpool.Pool // for Load and metadata reads
-	pagePool    *pgxpool.Pool // for ReadPage and task listings
+	publishPool    *pgxpool.Pool // for the committer, tasks, the janitor, Ping and Notify
+	loadPool       *pgxpool.Pool // for Load and metadata reads
+	pagePool       *pgxpool.Pool // for ReadPage and task listings
+	revocationPool *pgxpool.Pool // for Load and ReadPage of the revocations
 
 	// abort closes the sockets of all pools and makes later dials fail.
 	abort context.CancelFunc
@@ -88,6 +89,7 @@ func (s *Store) openPools(ctx context.Context) error {
 		{&s.publishPool, "publish", s.cfg.publishConns()},
 		{&s.loadPool, "load", s.cfg.LoadConns},
 		{&s.pagePool, "page", s.cfg.PageConns},
+		{&s.revocationPool, "revocation", revocationConns},
 	} {
 		config, err := s.cfg.poolConfig(p.purpose, p.conns)
 		if err != nil {
@@ -205,9 +207,10 @@ func (s *Store) NotifyChannel() string { return s.notifyChannel }
 // MaxFrameBytes returns the payload limit from Config, or else from the schema.
 func (s *Store) MaxFrameBytes() int { return s.maxFrameBytes }
 
-// PoolStats returns the statistics of the connection pools "publish", "load" and "page".
+// PoolStats returns the statistics of the connection pools "publish", "load", "page" and
+// "revocation".
 func (s *Store) PoolStats() map[string]*pgxpool.Stat {
-	return map[string]*pgxpool.Stat{"publish": s.publishPool.Stat(), "load": s.loadPool.Stat(), "page": s.pagePool.Stat()}
+	return map[string]*pgxpool.Stat{"publish": s.publishPool.Stat(), "load": s.loadPool.Stat(), "page": s.pagePool.Stat(), "revocation": s.revocationPool.Stat()}
 }
 
 // These timeouts bound shutdown when the database is unresponsive.
@@ -243,7 +246,7 @@ func (s *Store) Run(ctx context.Context) error {
 func (s *Store) Close() {
 	defer s.abort()
 	defer time.AfterFunc(closeTimeout, s.abort).Stop()
-	for _, pool := range []*pgxpool.Pool{s.publishPool, s.loadPool, s.pagePool} {
+	for _, pool := range []*pgxpool.Pool{s.publishPool, s.loadPool, s.pagePool, s.revocationPool} {
 		if pool != nil {
 			pool.Close()
 		}
@@ -312,7 +315,7 @@ func (s *Store) resetPools() {
 	}
 	s.lastReset = time.Now()
 	s.logger.Warn("database origin changed or server is read-only; resetting connection pools", "schema", s.cfg.Schema)
-	for _, pool := range []*pgxpool.Pool{s.publishPool, s.loadPool, s.pagePool} {
+	for _, pool := range []*pgxpool.Pool{s.publishPool, s.loadPool, s.pagePool, s.revocationPool} {
 		pool.Reset()
 	}
 }

@@ -150,12 +150,13 @@ func (s *Store) checkOrigin(origin uint64) error {
 // subscriptions or health checks.
 //
 // An in-memory database has one connection, which database/sql hands to waiters in random
-// order. For such a database, each of the three limits is 1, so that a write competes with
-// at most three reads for the connection.
+// order. For such a database, each of the four limits is 1, so that a write competes with
+// at most four reads for the connection.
 type readLimits struct {
-	bulkReads  semaphore // ReadPage, task lists and the scan for expired data
-	shortReads semaphore // Load, Changed, ListStreams and TaskGroup
-	pings      semaphore
+	bulkReads   semaphore // ReadPage, task lists and the scan for expired data
+	shortReads  semaphore // Load, Changed, ListStreams and TaskGroup
+	pings       semaphore
+	revocations semaphore // Load and ReadPage of the revocations
 }
 
 // maxShortReads can be small: the server loads many streams in each call, and one
@@ -164,13 +165,15 @@ const maxShortReads = 2
 
 func newReadLimits(cfg *Config) readLimits {
 	if cfg.inMemory() {
-		return readLimits{bulkReads: make(semaphore, 1), shortReads: make(semaphore, 1), pings: make(semaphore, 1)}
+		return readLimits{bulkReads: make(semaphore, 1), shortReads: make(semaphore, 1), pings: make(semaphore, 1), revocations: make(semaphore, 1)}
 	}
-	return readLimits{bulkReads: make(semaphore, cfg.ReadConns), shortReads: make(semaphore, maxShortReads), pings: make(semaphore, 1)}
+	return readLimits{bulkReads: make(semaphore, cfg.ReadConns), shortReads: make(semaphore, maxShortReads), pings: make(semaphore, 1), revocations: make(semaphore, 1)}
 }
 
 // conns returns the number of read connections needed.
-func (l *readLimits) conns() int { return cap(l.bulkReads) + cap(l.shortReads) + cap(l.pings) }
+func (l *readLimits) conns() int {
+	return cap(l.bulkReads) + cap(l.shortReads) + cap(l.pings) + cap(l.revocations)
+}
 
 // semaphore admits waiters in FIFO order.
 type semaphore chan struct{}

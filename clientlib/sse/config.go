@@ -101,12 +101,17 @@ type Config struct {
 
 // Grant is the result of a successful [Config.Authorize].
 type Grant struct {
-	// Expires is when the connection is closed. Zero means never.
+	// Expires is when the connection is closed. A write in progress gets one more second. Zero
+	// means never.
 	Expires time.Time
 	// Watch, if not nil, is called before the event stream starts, and the returned stop
 	// function when it ends. Calling revoke, from any goroutine, ends the stream as if Expires
 	// had passed, and adds retryIn to the client's reconnect delay. revoke does not block.
 	Watch func(revoke func(retryIn time.Duration)) (stop func())
+	// Paused, if not nil, is called before each write of frames, and must not block. While it
+	// returns true, frames are held back, heartbeats and memberships continue, and it is called
+	// again every second. Use it while revocations cannot be checked.
+	Paused func() bool
 	// Begin, if not nil, is called before the event stream starts. Use it to enforce quotas
 	// or limits shared with other handlers. If it fails, the client receives the error's
 	// text and is told to reconnect later (LIMIT_REACHED). Otherwise the returned end

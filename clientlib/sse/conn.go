@@ -20,8 +20,11 @@ import (
 // chunk. Smaller chunks would cost more system calls.
 const writeChunkBytes = 16 << 10
 
-// closeTimeout is how long Close waits for stalled writes.
+// closeTimeout is how long writes may continue after Close, or after a grant has ended.
 const closeTimeout = time.Second
+
+// pauseCheckInterval is how often a paused connection calls Grant.Paused.
+const pauseCheckInterval = time.Second
 
 // Reasons sent in fanfare.reconnect events.
 var (
@@ -65,8 +68,13 @@ type conn struct {
 	// writes. It is set only if batchIsCharged is true or a cursor is replaying the backlog,
 	// because other connections do not use the memory budget.
 	writingSince atomic.Int64
-	// revokedRetryIn is nil until the grant is revoked; see Grant.Watch.
-	revokedRetryIn atomic.Pointer[time.Duration]
+	// grantEnd is nil until the grant expires or is revoked.
+	grantEnd atomic.Pointer[grantEnd]
+}
+
+type grantEnd struct {
+	retryIn       time.Duration // see Grant.Watch
+	writeDeadline time.Time
 }
 
 func (h *Handler) newConn(w http.ResponseWriter, r *http.Request, req streamRequest, g Grant) *conn {
@@ -103,6 +111,9 @@ func (c *conn) serve(ctx context.Context) {
 			c.detach(i)
 		}
 	}()
+	if !c.grant.Expires.IsZero() {
+		defer time.AfterFunc(time.Until(c.grant.Expires), func() { c.revoke(0) }).Stop()
+	}
 	if c.grant.Watch != nil {
 		defer c.grant.Watch(c.revoke)()
 	}
@@ -351,6 +362,8 @@ func (c *conn) writePending(ctx context.Context) bool {
 	defer b.release()
 	for {
 		_, joinErr := c.joined()
+		// This precedes the test for expiry, because a pause can end with a revocation.
+		b.paused = c.grant.Paused != nil && c.grant.Paused()
 		switch {
 		case ctx.Err() != nil, c.handler.isClosed():
 			return false
@@ -376,7 +389,7 @@ func (c *conn) writePending(ctx context.Context) bool {
 		case done:
 			return false
 		default:
-			c.armTimer()
+			c.armTimer(b.paused)
 			return true
 		}
 	}
@@ -420,11 +433,11 @@ func (c *conn) nextHeartbeat() time.Time {
 	return last.Add(c.handler.config.Heartbeat)
 }
 
-// armTimer schedules a wake-up for the next heartbeat, grant expiry or cursor timeout.
-func (c *conn) armTimer() {
+// armTimer schedules a wake-up for the next heartbeat, pause check or cursor timeout.
+func (c *conn) armTimer(paused bool) {
 	next := c.nextHeartbeat()
-	if !c.grant.Expires.IsZero() && c.grant.Expires.Before(next) {
-		next = c.grant.Expires
+	if paused && time.Until(next) > pauseCheckInterval {
+		next = time.Now().Add(pauseCheckInterval)
 	}
 	for _, cursor := range c.cursors {
 		if cursor.awaitingRelay && cursor.awaitDeadline.Before(next) {
@@ -435,20 +448,26 @@ func (c *conn) armTimer() {
 }
 
 func (c *conn) expired() bool {
-	return c.revokedRetryIn.Load() != nil || !c.grant.Expires.IsZero() && !time.Now().Before(c.grant.Expires)
+	return c.grantEnd.Load() != nil || !c.grant.Expires.IsZero() && !time.Now().Before(c.grant.Expires)
 }
 
-// revoke is safe for concurrent use and never blocks.
+// revoke ends the grant, and limits the write in progress, which a slow reader could otherwise
+// prolong for many minutes. It is safe for concurrent use and does not wait for the client.
 func (c *conn) revoke(retryIn time.Duration) {
-	c.revokedRetryIn.Store(&retryIn)
+	c.grantEnd.CompareAndSwap(nil, &grantEnd{retryIn, time.Now().Add(closeTimeout)})
 	c.wake()
+	c.handler.mu.Lock()
+	defer c.handler.mu.Unlock()
+	if _, serving := c.handler.conns[c]; serving { // otherwise the ResponseWriter is no longer valid
+		c.applyCloseDeadline()
+	}
 }
 
 // reconnectDelay returns the delay for a fanfare.reconnect event.
 func (c *conn) reconnectDelay() time.Duration {
 	delay := c.handler.retryDelay()
-	if retryIn := c.revokedRetryIn.Load(); retryIn != nil {
-		delay += *retryIn
+	if end := c.grantEnd.Load(); end != nil {
+		delay += end.retryIn
 	}
 	return delay
 }
@@ -520,12 +539,14 @@ func (c *conn) write(b []byte) bool {
 	return true
 }
 
-// applyCloseDeadline shortens the write deadline if the handler is closed. Handler.Close
-// calls it for writes in progress. conn.write also calls it after setting a new deadline,
-// which might otherwise replace the shortened deadline.
+// applyCloseDeadline shortens the write deadline if the handler is closed or the grant has ended.
+// Handler.Close and conn.revoke call it for writes in progress. conn.write also calls it after
+// setting a new deadline, which might otherwise replace the shortened deadline.
 func (c *conn) applyCloseDeadline() {
 	if deadline := c.handler.closeDeadline.Load(); deadline != nil {
 		_ = c.control.SetWriteDeadline(*deadline)
+	} else if end := c.grantEnd.Load(); end != nil {
+		_ = c.control.SetWriteDeadline(end.writeDeadline)
 	}
 }
 
@@ -542,7 +563,7 @@ func (c *conn) flush() bool {
 
 func (c *conn) handleWriteError(err error) bool {
 	switch {
-	case c.handler.isClosed(): // Close shortened the deadline; the client was not slow
+	case c.handler.isClosed(), c.expired(): // the deadline was shortened; the client was not slow
 	case errors.Is(err, os.ErrDeadlineExceeded):
 		c.handler.slow.Add(1)
 	case errors.Is(err, http.ErrNotSupported):
@@ -589,6 +610,8 @@ type batch struct {
 	events []outEvent
 	bytes  int
 	buf    []byte
+	// paused is true if the batch may take no frames; see Grant.Paused.
+	paused bool
 	// finishedPages holds the replay pages (chunks of the backlog) that end in this
 	// batch. They are released once the batch is written.
 	finishedPages []*page

@@ -224,6 +224,8 @@ func (c *cursor) advance(b *batch) {
 		case c.ephemeralGapDue && c.attached:
 			c.ephemeralGapDue = false
 			b.add(c, outEphemeralGap, c.encodeEphemeralGap())
+		case c.page != nil && b.paused:
+			return
 		case c.page != nil:
 			c.emitPage(b)
 		case c.pendingRead != nil:
@@ -320,6 +322,9 @@ func (c *cursor) emitRing(b *batch) bool {
 		if index < from {
 			c.nextIndex++
 			continue
+		}
+		if b.paused && (e.kind == kindDurable || e.kind == kindEphemeral) {
+			return false
 		}
 		if len(e.encoded[c.format]) > batchBytes && !b.pin(&r.handler.budget, e) {
 			r.handler.wakeOnCapacity(r)

@@ -1,6 +1,7 @@
 package app
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -67,7 +68,8 @@ const (
 	tokenCheckInterval = 2 * time.Second
 	tokenCheckTimeout  = 5 * time.Second
 
-	noReadyServerMessage = "no ready server is connected"
+	noReadyServerMessage     = "no ready server is connected"
+	revocationsDeniedMessage = `cannot read revocations: the edge's token lacks the "edge" permission (fanfare token --edge)`
 )
 
 // Edge relays streams from remote replicas to browsers until ctx is canceled, and then
@@ -98,7 +100,7 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	registry.AddRejections(cfg.Gateway.Rejections)
 	cfg.Gateway.Metrics = cfg.Monitoring.publicHandler(registry)
 	if cfg.Gateway.Verifier != nil || cfg.Gateway.Signer != nil {
-		cfg.Gateway.Revocations = auth.NewRevocations()
+		cfg.Gateway.Revocations = cmp.Or(cfg.Gateway.Revocations, auth.NewRevocations(0))
 	}
 	registry.AddRevocations(cfg.Gateway.Revocations)
 	now := time.Now()
@@ -127,8 +129,11 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	if cfg.Gateway.Revocations != nil {
 		started = make(chan struct{})
 		lifecycle.Start("revocations", func(ctx context.Context) error {
-			e.followRevocations(ctx, client, sync.OnceFunc(func() { close(started) }))
-			return nil
+			select {
+			case <-connected:
+			case <-ctx.Done():
+			}
+			return e.followRevocations(ctx, sync.OnceFunc(func() { close(started) }))
 		})
 	}
 
@@ -165,7 +170,7 @@ type edgeState struct {
 	tokenProblem string // empty if the servers accept the token
 	draining     bool
 
-	revocationProblem string // empty unless reading revocations has failed
+	revocationsDenied bool // the token may not read revocations
 }
 
 // updateState modifies the state and reports whether it changed.
@@ -256,12 +261,8 @@ func (e *edge) watchToken(ctx context.Context) error {
 func (e *edge) checkToken(ctx context.Context) (problem string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, tokenCheckTimeout)
 	defer cancel()
-	if e.cfg.Token != nil {
-		token, err := e.cfg.Token(ctx, false)
-		if err != nil {
-			return "cannot read edge token; see the log", err
-		}
-		ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token)
+	if ctx, err = e.authorize(ctx); err != nil {
+		return "cannot read edge token; see the log", err
 	}
 	session, err := fanfarev1.NewFanfareServiceClient(e.conn).Session(ctx)
 	if err == nil {
@@ -278,6 +279,15 @@ func (e *edge) checkToken(ctx context.Context) (problem string, err error) {
 	default:
 		return "", err
 	}
+}
+
+// authorize adds the edge's token, if it has one, to ctx.
+func (e *edge) authorize(ctx context.Context) (context.Context, error) {
+	if e.cfg.Token == nil {
+		return ctx, nil
+	}
+	token, err := e.cfg.Token(ctx, false)
+	return metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token), err
 }
 
 // edgeHealth is the body of an edge's /healthz response.
@@ -302,10 +312,10 @@ func (e *edge) readiness() service.Readiness {
 	if e.state.tokenProblem != "" {
 		reasons = append(reasons, e.state.tokenProblem)
 	}
-	if e.state.revocationProblem != "" {
-		reasons = append(reasons, e.state.revocationProblem)
-	} else if !e.cfg.Gateway.Revocations.Loaded() {
-		reasons = append(reasons, auth.ErrRevocationsNotLoaded.Error())
+	if e.state.revocationsDenied {
+		reasons = append(reasons, revocationsDeniedMessage)
+	} else if e.cfg.Gateway.Revocations.Stale(time.Now()) {
+		reasons = append(reasons, auth.ErrRevocationsStale.Error())
 	}
 	if e.state.draining {
 		reasons = append(reasons, "edge is draining")

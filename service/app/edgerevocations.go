@@ -2,64 +2,55 @@ package app
 
 import (
 	"context"
-	"errors"
-	"time"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
-	"github.com/fanfare-io/fanfare/service/auth"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service"
 )
 
-// followRevocations copies the servers' revocations into the gateway's set until ctx is canceled.
-// It calls onResult whenever it has caught up or failed.
-func (e *edge) followRevocations(ctx context.Context, client *clientlib.Client, onResult func()) {
-	report := func(problem string) (changed bool) {
-		defer onResult()
-		return e.updateState(func(s *edgeState) { s.revocationProblem = problem })
+// followRevocations keeps the gateway's revocations current until ctx is canceled. It calls
+// onAnswer whenever it has caught up, or has failed for a reason other than an outage.
+//
+// It has connections of its own, so that it never queues behind the traffic of browsers. They have
+// no health check, because a replica that has lost only LISTEN can still read the store.
+func (e *edge) followRevocations(ctx context.Context, onAnswer func()) error {
+	conn, err := Dial(e.cfg.Servers, e.cfg.Credentials)
+	if err != nil {
+		return err
 	}
-	for {
-		err := readRevocations(ctx, client, e.cfg.Gateway.Revocations, func() { report("") })
-		if ctx.Err() != nil {
-			return
-		}
-		// err is nil if the store removed the stream, some time after its last frame expired.
-		retryDelay := time.Duration(0)
-		if err != nil {
-			problem := "cannot read revocations; see the log"
-			if rpcErr, ok := errors.AsType[*clientlib.Error](err); ok && rpcErr.Code == codes.PermissionDenied {
-				problem = `cannot read revocations: the edge's token lacks the "edge" permission (fanfare token --edge)`
+	defer conn.Close()
+	client := clientlib.New(conn, clientlib.WithTokenSource(e.cfg.Token), clientlib.WithLogger(e.cfg.Logger))
+	defer client.Close()
+	reader := service.RevocationReader{
+		Revocations: e.cfg.Gateway.Revocations,
+		Read: func(ctx context.Context, req *fanfarev1.ReadFramesRequest) (*fanfarev1.ReadFramesResponse, error) {
+			ctx, err := e.authorize(ctx)
+			if err != nil {
+				return nil, err
 			}
-			if report(problem) {
-				e.cfg.Logger.Error(problem, "error", err)
+			return fanfarev1.NewFanfareServiceClient(conn).ReadFrames(ctx, req)
+		},
+		Watch: func(ctx context.Context, wake func()) {
+			sub := client.Subscribe(ctx, clientlib.Stream{Channel: backlog.RevocationChannel}, clientlib.Live())
+			defer sub.Close()
+			for range sub.All(ctx) {
+				wake()
 			}
-			retryDelay = tokenCheckInterval
-		}
-		select {
-		case <-time.After(retryDelay):
-		case <-ctx.Done():
-			return
-		}
+		},
+		OnResult: func(err error) {
+			code := status.Code(err)
+			if e.updateState(func(s *edgeState) { s.revocationsDenied = code == codes.PermissionDenied }) && code == codes.PermissionDenied {
+				e.cfg.Logger.Error(revocationsDeniedMessage, "error", err)
+			}
+			if code != codes.Unavailable && code != codes.DeadlineExceeded {
+				onAnswer()
+			}
+		},
+		Logger: e.cfg.Logger,
 	}
-}
-
-// readRevocations reads the stream from its oldest frame until the subscription ends. The client
-// library retries transient errors.
-func readRevocations(ctx context.Context, client *clientlib.Client, revocations *auth.Revocations, onCaughtUp func()) error {
-	sub := client.Subscribe(ctx, clientlib.Stream{Channel: backlog.RevocationChannel}, clientlib.Oldest())
-	defer sub.Close()
-	for event, err := range sub.All(ctx) {
-		if err != nil {
-			return err
-		}
-		switch event := event.(type) {
-		case *clientlib.Frame:
-			revocations.Add(string(event.Payload), event.Created, backlog.RevokedUntil(event.Headers))
-		case *clientlib.CaughtUp:
-			revocations.MarkLoaded()
-			onCaughtUp()
-		}
-	}
-	return nil
+	return reader.Run(ctx)
 }

@@ -1,6 +1,7 @@
 package auth
 
 import (
+	"cmp"
 	"container/list"
 	"errors"
 	"maps"
@@ -14,10 +15,13 @@ const (
 	issuerSkew = 2 * time.Second
 	// pruneInterval is the minimum time between scans for revocations that no longer hold.
 	pruneInterval = time.Hour
+	// defaultMaxAge is how long a list stays current after a read of the store began.
+	defaultMaxAge = 10 * time.Second
 )
 
-// ErrRevocationsNotLoaded means that a token cannot be checked yet. A retry may succeed.
-var ErrRevocationsNotLoaded = errors.New("revocations are not loaded yet")
+// ErrRevocationsStale means that a token cannot be checked, because the revocations have not been
+// read recently, or not at all. A retry may succeed.
+var ErrRevocationsStale = errors.New("revocations are not up to date")
 
 // RevokedError is an [ErrExpired] for a token that was revoked.
 type RevokedError struct {
@@ -32,9 +36,10 @@ func (e *RevokedError) Error() string { return "token revoked" }
 func (e *RevokedError) Unwrap() error { return ErrExpired }
 
 // Revocations holds the revoked subjects, and the open calls by subject. It is safe for
-// concurrent use. A nil Revocations is loaded and revokes nothing.
+// concurrent use. A nil Revocations is never stale and revokes nothing.
 type Revocations struct {
-	loaded   atomic.Bool
+	maxAge   time.Duration
+	staleAt  atomic.Pointer[time.Time]
 	rejected atomic.Uint64
 
 	mu        sync.RWMutex // guards the fields below
@@ -47,15 +52,20 @@ type Revocations struct {
 // which is the precision of the "iat" claim.
 type revocation struct{ cutoff, until int64 }
 
-// NewRevocations returns an empty set that is not loaded yet.
-func NewRevocations() *Revocations {
-	return &Revocations{subjects: map[string]revocation{}, watchers: map[string]*list.List{}}
+// NewRevocations returns an empty set, which is stale until [Revocations.MarkCurrent] is called.
+// maxAge is how long each such call holds; zero means 10 seconds.
+func NewRevocations(maxAge time.Duration) *Revocations {
+	r := &Revocations{maxAge: cmp.Or(maxAge, defaultMaxAge), subjects: map[string]revocation{}, watchers: map[string]*list.List{}}
+	r.staleAt.Store(&time.Time{})
+	return r
 }
+
+// MaxAge returns how long the set stays current after a read.
+func (r *Revocations) MaxAge() time.Duration { return r.maxAge }
 
 // Add records a revocation that was stored at the time "created", and calls the subject's
 // watchers. It never weakens an earlier revocation, so repeats and reordering are harmless.
 func (r *Revocations) Add(subject string, created, until time.Time) {
-	var wakes []func()
 	r.mu.Lock()
 	if now := time.Now(); now.After(r.nextPrune) {
 		r.nextPrune = now.Add(pruneInterval)
@@ -63,36 +73,65 @@ func (r *Revocations) Add(subject string, created, until time.Time) {
 	}
 	old := r.subjects[subject]
 	r.subjects[subject] = revocation{max(old.cutoff, created.Add(issuerSkew).Unix()), max(old.until, until.Unix())}
-	if watchers := r.watchers[subject]; watchers != nil {
-		for e := watchers.Front(); e != nil; e = e.Next() {
-			wakes = append(wakes, e.Value.(func()))
-		}
-	}
+	wakes := r.appendWatchersLocked(nil, subject)
 	r.mu.Unlock()
 	for _, wake := range wakes {
 		wake()
 	}
 }
 
-// MarkLoaded records that every revocation that was stored at startup has been added.
-func (r *Revocations) MarkLoaded() { r.loaded.Store(true) }
+func (r *Revocations) appendWatchersLocked(wakes []func(), subject string) []func() {
+	if watchers := r.watchers[subject]; watchers != nil {
+		for e := watchers.Front(); e != nil; e = e.Next() {
+			wakes = append(wakes, e.Value.(func()))
+		}
+	}
+	return wakes
+}
 
-// Loaded reports whether MarkLoaded has been called.
-func (r *Revocations) Loaded() bool { return r == nil || r.loaded.Load() }
+// MarkCurrent records that every revocation that was stored before asOf has been added. If the set
+// was stale, it calls all watchers.
+func (r *Revocations) MarkCurrent(asOf time.Time) {
+	if previous := r.staleAt.Swap(new(asOf.Add(r.maxAge))); time.Now().Before(*previous) {
+		return
+	}
+	var wakes []func()
+	r.mu.RLock()
+	for subject := range r.watchers {
+		wakes = r.appendWatchersLocked(wakes, subject)
+	}
+	r.mu.RUnlock()
+	for _, wake := range wakes {
+		wake()
+	}
+}
 
-// Check returns a *RevokedError if a token is revoked, or ErrRevocationsNotLoaded. The zero
-// issue time precedes every revocation. A token without a subject cannot be revoked.
+// Stale reports whether the set is too old to be trusted at the time now. It compares times instead
+// of relying on a timer, so that a process that was suspended is stale as soon as it continues.
+func (r *Revocations) Stale(now time.Time) bool { return r != nil && !now.Before(*r.staleAt.Load()) }
+
+// Paused reports whether the subject's open calls must deliver nothing, because the set is stale.
+// Call it before looking for a revocation: the read that ends a pause may also revoke the subject.
+func (r *Revocations) Paused(subject string, now time.Time) bool {
+	return subject != "" && r.Stale(now)
+}
+
+// Check returns a *RevokedError if a token is known to be revoked, and otherwise
+// ErrRevocationsStale if the set is stale. The zero issue time precedes every revocation. A token
+// without a subject cannot be revoked.
 func (r *Revocations) Check(subject string, issued time.Time) error {
 	if r == nil || subject == "" {
 		return nil
 	}
-	if !r.Loaded() {
-		return ErrRevocationsNotLoaded
-	}
+	now := time.Now()
+	stale := r.Stale(now)
 	r.mu.RLock()
 	entry, found := r.subjects[subject]
 	r.mu.RUnlock()
-	if !found || issued.Unix() > entry.cutoff || time.Now().Unix() > entry.until {
+	if !found || issued.Unix() > entry.cutoff || now.Unix() > entry.until {
+		if stale {
+			return ErrRevocationsStale
+		}
 		return nil
 	}
 	r.rejected.Add(1)
@@ -103,7 +142,7 @@ func (r *Revocations) Check(subject string, issued time.Time) error {
 	return &RevokedError{RetryIn: max(0, (retryIn + time.Millisecond - 1).Truncate(time.Millisecond))}
 }
 
-// Watch calls wake whenever the result of Check for the subject may have changed, until stop is
+// Watch calls wake whenever the subject is revoked or the set stops being stale, until stop is
 // called. If the subject already has a revocation, Watch calls wake before it returns, so that a
 // revocation between Check and Watch is not missed. wake must not block, and may race with stop.
 func (r *Revocations) Watch(subject string, wake func()) (stop func()) {

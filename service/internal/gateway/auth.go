@@ -64,7 +64,7 @@ func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (gra
 		if err := a.revocations.Check(subject, issued); err != nil {
 			return grant, caller, nil, toRejection(err)
 		}
-		grant.Watch, caller = a.revocationWatcher(subject, issued), signedURLCaller(query)
+		grant, caller = a.revocableGrant(grant.Expires, subject, issued), signedURLCaller(query)
 		markAuthenticated(r, caller)
 		return grant, caller, nil, nil
 	}
@@ -77,18 +77,23 @@ func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (gra
 	if err != nil {
 		return grant, caller, nil, err
 	}
-	grant = sse.Grant{Expires: identity.Deadline(), Watch: a.revocationWatcher(identity.Subject, identity.Issued)}
+	grant = a.revocableGrant(identity.Deadline(), identity.Subject, identity.Issued)
 	return grant, identity.QuotaOwner(), identity, checkSubscribePermission(identity, streams)
 }
 
-// revocationWatcher returns the [sse.Grant.Watch] of a credential.
-func (a *authorizer) revocationWatcher(subject string, issued time.Time) func(func(time.Duration)) func() {
-	return func(revoke func(retryIn time.Duration)) (stop func()) {
-		return a.revocations.Watch(subject, func() {
-			if revoked, ok := errors.AsType[*auth.RevokedError](a.revocations.Check(subject, issued)); ok {
-				revoke(revoked.RetryIn)
-			}
-		})
+// revocableGrant returns the grant for a credential. It ends when the credential is revoked, and
+// pauses while the revocations are stale.
+func (a *authorizer) revocableGrant(expires time.Time, subject string, issued time.Time) sse.Grant {
+	return sse.Grant{
+		Expires: expires,
+		Paused:  func() bool { return a.revocations.Paused(subject, time.Now()) },
+		Watch: func(revoke func(retryIn time.Duration)) (stop func()) {
+			return a.revocations.Watch(subject, func() {
+				if revoked, ok := errors.AsType[*auth.RevokedError](a.revocations.Check(subject, issued)); ok {
+					revoke(revoked.RetryIn)
+				}
+			})
+		},
 	}
 }
 

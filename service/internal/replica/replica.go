@@ -72,7 +72,7 @@ func Start(store *Store, cfg Config) *Replica {
 	cfg.Hub.StatusNotices = true
 	cfg.Service.MaxFrameBytes, cfg.Service.BusKind = store.MaxFrameBytes(), store.busKind
 	if cfg.Service.Verifier != nil && cfg.Service.Revocations == nil {
-		cfg.Service.Revocations = auth.NewRevocations()
+		cfg.Service.Revocations = auth.NewRevocations(0)
 	}
 	if store.Listener != nil {
 		cfg.Service.NotificationQueueUsage = func() float64 { return store.Listener.State().QueueUsage }
