@@ -36,6 +36,7 @@ type RevocationReader struct {
 	// OnResult is called after each attempt to catch up, with nil if it succeeded.
 	OnResult func(error)
 	Logger   *slog.Logger
+	Loops    *backlog.Loops
 
 	after *fanfarev1.Position // nil before the first page
 }
@@ -50,9 +51,12 @@ func (r *RevocationReader) Run(ctx context.Context) error {
 			r.Watch(ctx, func() { signal(wakeup) })
 		}
 	})
+	loop := r.Loops.Add("revocations")
 	for failing := false; ; {
 		due := time.After(interval)
+		loop.Begin()
 		err := r.catchUp(ctx)
+		loop.End(err)
 		if ctx.Err() != nil {
 			return nil
 		}

@@ -29,6 +29,8 @@ func (s *Server) Revoke(ctx context.Context, req *fanfarev1.RevokeRequest) (*fan
 // Revocations returns [Config.Revocations].
 func (s *Server) Revocations() *auth.Revocations { return s.cfg.Revocations }
 
+const errRevocationsInOutbox = backlog.PublicError("revocations from before the start are still in the outbox")
+
 // FollowRevocations keeps [Config.Revocations], which must not be nil, current until ctx is
 // canceled. It then returns nil.
 func (s *Server) FollowRevocations(ctx context.Context) error {
@@ -39,7 +41,7 @@ func (s *Server) FollowRevocations(ctx context.Context) error {
 			// A restart must not accept a token whose revocation has committed but is still queued.
 			if !outboxChecked {
 				if pending, err := s.cfg.Outbox.HasPendingRevocations(ctx, time.Since(started)); err != nil || pending {
-					return nil, cmp.Or(err, errors.New("revocations from before the start are still in the outbox"))
+					return nil, cmp.Or(err, error(errRevocationsInOutbox))
 				}
 				outboxChecked = true
 			}
@@ -57,6 +59,7 @@ func (s *Server) FollowRevocations(ctx context.Context) error {
 		},
 		OnResult: func(error) { s.health.updateState(func(*healthState) {}) },
 		Logger:   s.logger,
+		Loops:    s.cfg.Loops,
 	}
 	return reader.Run(ctx)
 }

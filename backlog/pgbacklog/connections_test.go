@@ -16,15 +16,15 @@ import (
 func TestConfig_ConnectionsMatchesPools(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	pooledConns := s.publishPool.Config().MaxConns + s.loadPool.Config().MaxConns + s.pagePool.Config().MaxConns
+	pooledConns := s.publishPool.Config().MaxConns + s.loadPool.Config().MaxConns + s.pagePool.Config().MaxConns + s.revocationPool.Config().MaxConns
 	n := s.cfg.maxConnections()
 	require.Equal(t, int(pooledConns)+listenerConns, n)
-	require.Equal(t, 30, n, "default number of connections per replica")
+	require.Equal(t, 32, n, "default number of connections per replica")
 }
 
 func TestOpen_WarnsAboutConnectionLimits(t *testing.T) {
 	t.Parallel()
-	// 67 usable connections are enough for two replicas with 30 connections each, but
+	// 67 usable connections are enough for two replicas with 32 connections each, but
 	// not for three.
 	server := pgtest.Start(t, "max_connections=70", "superuser_reserved_connections=3")
 	superuserURL := server.URL("postgres")
@@ -41,10 +41,10 @@ func TestOpen_WarnsAboutConnectionLimits(t *testing.T) {
 	}{
 		{"", superuserURL, 0, nil},
 		{"", superuserURL, 2, nil},
-		{"", superuserURL, 3, []string{"replicas=3", "connections_per_replica=30", "needed=90", "allowed=67", "max_connections (70, of which 3 are reserved)", "fewer replicas"}},
+		{"", superuserURL, 3, []string{"replicas=3", "connections_per_replica=32", "needed=96", "allowed=67", "max_connections (70, of which 3 are reserved)", "fewer replicas"}},
 		{"", replicaRoleURL, 2, nil},
 		{"alter role replica connection limit 40", replicaRoleURL, 1, nil},
-		{"", replicaRoleURL, 2, []string{"needed=60", "allowed=40", "the role's CONNECTION LIMIT (40)"}},
+		{"", replicaRoleURL, 2, []string{"needed=64", "allowed=40", "the role's CONNECTION LIMIT (40)"}},
 		{"alter database postgres connection limit 30", replicaRoleURL, 2, []string{"allowed=30", "the database's CONNECTION LIMIT (30)"}},
 		{"", superuserURL, 2, nil}, // superusers are exempt from both CONNECTION LIMIT settings
 	} {

@@ -1,13 +1,16 @@
 package pgbacklog
 
 import (
+	"context"
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func TestRevokeSQL(t *testing.T) {
@@ -34,4 +37,46 @@ func TestRevokeSQL(t *testing.T) {
 	pgtest.Exec(t, conn, "delete from fanfare.settings")
 	pgtest.Exec(t, other, `begin; select fanfare.revoke(E'line\nbreak'); select from fanfare.streams for update; lock fanfare.policy_lock`)
 	revoke(backlog.DefaultRevocationAge)
+}
+
+func TestSequencer_PublishesRevocationsFirst(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	pending := func(minAge time.Duration) bool {
+		pending, err := fx.HasPendingRevocations(t.Context(), minAge)
+		require.NoError(t, err)
+		return pending
+	}
+	fx.send(fx.conn, "s", numberedPayloads(2000)...)
+	require.False(t, pending(0))
+	pgtest.Exec(t, fx.conn, "select fanfare.revoke('alice')")
+	require.True(t, pending(0))
+	require.False(t, pending(time.Hour))
+	require.Equal(t, sequencerMoreRows, fx.runRound())
+	require.False(t, pending(0))
+
+	testenv.Eventually(t, "other rows to be published, although every round finds a revocation", func() bool {
+		pgtest.Exec(t, fx.conn, "select fanfare.revoke('bob')")
+		fx.runRound()
+		return len(storedPayloads(t, fx.conn, "s")) == 2000
+	})
+}
+
+func TestRevocations_ReadDoesNotWaitForOtherReads(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	for _, pool := range []*pgxpool.Pool{s.loadPool, s.pagePool} {
+		for range pool.Config().MaxConns {
+			conn, err := pool.Acquire(t.Context())
+			require.NoError(t, err)
+			defer conn.Release()
+		}
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	defer cancel()
+	stream := backlog.StreamName{Channel: backlog.RevocationChannel}
+	_, err := s.Load(ctx, 0, []backlog.LoadRequest{{Stream: stream}})
+	require.NoError(t, err)
+	_, err = s.ReadPage(ctx, 0, backlog.PageRequest{Stream: stream})
+	require.NoError(t, err)
 }

@@ -211,6 +211,10 @@ func TestRead_WaitHonorsContext(t *testing.T) {
 		}
 	}
 	expectTimeouts("a slot")
+	revocations := backlog.StreamName{Channel: backlog.RevocationChannel} // these have a slot of their own
+	s.loadOne(t, allFrames(revocations))
+	_, pageErr := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: revocations})
+	require.NoError(t, pageErr)
 	for _, slots := range []semaphore{limits.bulkReads, limits.shortReads, limits.pings} {
 		for range cap(slots) {
 			slots.release()

@@ -159,6 +159,59 @@ func TestConn_EndsWhenGrantExpires(t *testing.T) {
 	})
 }
 
+func TestConn_SlowReaderDoesNotOutlastGrant(t *testing.T) {
+	for _, c := range []struct{ http2, expires bool }{{false, false}, {true, false}, {true, true}} {
+		synctest.Test(t, func(t *testing.T) {
+			const lifetime = 15 * time.Second
+			grant := sse.Grant{Watch: func(revoke func(time.Duration)) func() {
+				timer := time.AfterFunc(lifetime, func() { revoke(0) })
+				return func() { timer.Stop() }
+			}}
+			if c.expires {
+				grant = sse.Grant{Expires: time.Now().Add(lifetime)}
+			}
+			f, server := newFakeFixture(t, sse.Config{Authorize: func(*http.Request, []clientlib.Stream) (sse.Grant, error) { return grant, nil }},
+				func(s *http.Server) { s.Protocols = protocols(true, true) })
+			f.http.Transport = &http.Transport{
+				DialContext: f.dial, Protocols: protocols(!c.http2, c.http2), HTTP2: &http.HTTP2Config{MaxReceiveBufferPerStream: 16 << 10},
+			}
+			server.publishPadded(1, 512<<10)
+			response, err := f.http.Get("http://localhost" + streamPath)
+			require.NoError(t, err)
+			defer response.Body.Close()
+			time.Sleep(10 * time.Second)
+			_, err = io.CopyN(io.Discard, response.Body, 16<<10)
+			require.NoError(t, err)
+			require.Equal(t, 1, f.statsWhenIdle().Connections)
+			time.Sleep(6 * time.Second)
+			stats := f.statsWhenIdle()
+			require.Zero(t, stats.Connections, "%+v", c)
+			require.Zero(t, stats.Slow)
+		})
+	}
+}
+
+func TestConn_PausedGrantHoldsBackFrames(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var paused atomic.Bool
+		f, server := newFakeFixture(t, sse.Config{
+			Authorize: func(*http.Request, []clientlib.Stream) (sse.Grant, error) { return sse.Grant{Paused: paused.Load}, nil },
+		})
+		server.publish(1)
+		live := f.openCaughtUp(streamPath + "?from=live")
+		paused.Store(true)
+		replaying := f.open(streamPath)
+		server.publish(1)
+		start := time.Now()
+		time.AfterFunc(20*time.Second-time.Millisecond, func() { paused.Store(false) })
+		live.expect("1-2")
+		require.Equal(t, 20*time.Second, time.Since(start))
+		require.Equal(t, 1, live.parser.comments, "heartbeats")
+		replaying.expect("1-1")
+		require.Equal(t, 1, replaying.parser.comments, "heartbeats")
+	})
+}
+
 func TestConn_HeartbeatsContinuePastServerTimeouts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, server := newFakeFixture(t, sse.Config{Heartbeat: 3 * time.Second}, func(s *http.Server) {

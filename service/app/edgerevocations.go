@@ -51,6 +51,7 @@ func (e *edge) followRevocations(ctx context.Context, onAnswer func()) error {
 			}
 		},
 		Logger: e.cfg.Logger,
+		Loops:  &e.loops,
 	}
 	return reader.Run(ctx)
 }

@@ -10,9 +10,9 @@ import (
 
 func TestRevocations_Check(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r, start := NewRevocations(), time.Now()
-		require.ErrorIs(t, r.Check("alice", start), ErrRevocationsNotLoaded)
-		r.MarkLoaded()
+		r, start := NewRevocations(2*time.Hour), time.Now()
+		require.ErrorIs(t, r.Check("alice", start), ErrRevocationsStale)
+		r.MarkCurrent(start)
 		r.Add("alice", start, start.Add(time.Hour))
 		r.Add("alice", start.Add(-time.Minute), start.Add(time.Minute)) // weakens nothing
 		for _, c := range []struct {
@@ -38,11 +38,17 @@ func TestRevocations_Check(t *testing.T) {
 		r.Add("bob", time.Now(), time.Now().Add(time.Hour))
 		subjects, _ := r.Stats()
 		require.Equal(t, 1, subjects, "ended revocations are forgotten")
+
+		time.Sleep(time.Until(start.Add(2 * time.Hour)))
+		require.ErrorIs(t, r.Check("alice", start), ErrRevocationsStale)
+		require.ErrorIs(t, r.Check("bob", start), ErrExpired)
+		require.NoError(t, r.Check("", start))
+		require.False(t, r.Paused("", time.Now()))
 	})
 }
 
 func TestRevocations_Watch(t *testing.T) {
-	r, wakes := NewRevocations(), map[string]int{}
+	r, wakes := NewRevocations(0), map[string]int{}
 	watch := func(name, subject string) func() { return r.Watch(subject, func() { wakes[name]++ }) }
 	stops := []func(){watch("before", "alice"), watch("other", "bob")}
 	watch("stopped", "alice")()

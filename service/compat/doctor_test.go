@@ -84,7 +84,7 @@ func TestDoctor_WrongServerOrDatabase(t *testing.T) {
 func TestDoctor_ServerSettings(t *testing.T) {
 	t.Parallel()
 	url := pgtest.Start(t, "autovacuum=off", "synchronous_standby_names=absent", "max_connections=35").URL("postgres")
-	// A replica needs up to 30 connections, and the server allows 32 (35 minus 3 reserved for
+	// A replica needs up to 32 connections, and the server allows 32 (35 minus 3 reserved for
 	// superusers). Occupy most of the 32, so that too few are free.
 	for range 28 {
 		pgtest.Dial(t, url)
@@ -92,7 +92,7 @@ func TestDoctor_ServerSettings(t *testing.T) {
 	results := runDoctor(t, url)
 	require.Regexp(t, "^warn.*absent", results["primary"])
 	require.Regexp(t, "^warn: autovacuum is off", results["bloat"])
-	require.Regexp(t, "^warn: 30 needed.*allows 32", results["connections"])
+	require.Regexp(t, "^warn: 32 needed.*allows 32", results["connections"])
 }
 
 // Worker processes normally share one local replica, the host hub. The doctor command
@@ -115,9 +115,9 @@ func TestDoctor_WorkersWithoutHub(t *testing.T) {
 	}
 	results := runDoctor(t, url)
 	require.Regexp(t, "^warn.*1 from replicas.*2 from workers", results["listeners"])
-	// The replica needs 30 connections, and each worker needs 4.
-	require.Regexp(t, "^ok: 38 needed", results["connections"])
-	require.Regexp(t, "^warn: 230 needed", runDoctor(t, url, "--failover-workers", "50")["connections"])
+	// The replica needs 32 connections, and each worker needs 4.
+	require.Regexp(t, "^ok: 40 needed", results["connections"])
+	require.Regexp(t, "^warn: 232 needed", runDoctor(t, url, "--failover-workers", "50")["connections"])
 }
 
 // Here the doctor command runs as an unprivileged role, which cannot see when other roles'

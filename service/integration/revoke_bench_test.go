@@ -32,7 +32,7 @@ func BenchmarkStartWithRevocations(b *testing.B) {
 			}
 			for b.Loop() {
 				b.StopTimer()
-				before, revocations := heap(), auth.NewRevocations()
+				before, revocations := heap(), auth.NewRevocations(0)
 				b.StartTimer()
 				r := servicetest.Start(b, url, func(c *servicetest.Config) { c.Service.Revocations = revocations })
 				b.StopTimer()

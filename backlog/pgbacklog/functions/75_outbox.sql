@@ -442,6 +442,7 @@ declare
   v_next        bigint;
   v_may_idle    boolean;
   v_poll_rounds int; -- how many more rounds to poll before requesting notifications
+  v_revocations bigint[];
   v_scan        record;
   v_result      record;
   v_ignored     text;
@@ -458,6 +459,23 @@ begin
   if (cursor->'origin')::bigint is distinct from v_origin then
     cursor := '{"next": 0, "locked": {}}'; -- IDs can repeat after a restore or failover
   end if;
+
+  -- Revocations go first, in a round of their own, so that other rows can neither delay them nor
+  -- roll them back. A normal round follows each such round, so that they cannot starve other
+  -- rows. If the normal round fails, the caller keeps its cursor, so the marker also expires.
+  if (abs(date_part('epoch', now()) - (cursor->'revoked_at')::float8) < 0.1) is not true then
+    v_revocations := array(select o.id
+                             from (select id from outbox where scope = '' and channel = 'fanfare.revocations' offset 0) o
+                            order by o.id limit _outbox_batch_rows());
+  end if;
+  if v_revocations <> '{}' then
+    if (_publish_outbox(v_revocations, 'batch', p_lock_timeout_ms)).locked is null then
+      state := 'more';
+      cursor := cursor || jsonb_build_object('origin', v_origin, 'revoked_at', date_part('epoch', clock_timestamp()));
+      return;
+    end if;
+  end if;
+
   v_next := cursor->'next';
   if cursor->'locked' <> '{}' then
     -- Move the scan back to the rows of streams that are no longer locked. To bound the
