@@ -24,7 +24,8 @@ type Notice interface{ notice() }
 // Subscribed is the first delivery of every subscription.
 type Subscribed struct {
 	// Head is the stream's newest position when the subscription starts. It is zero if the
-	// stream does not exist, and the final position if the stream is closed.
+	// stream does not exist or has only carried ephemeral frames, and the final position if
+	// the stream is closed.
 	Head backlog.Position
 	// Oldest is the oldest sequence that a new subscription could replay. If there is nothing
 	// to replay, it is Head.Sequence + 1.
@@ -47,7 +48,7 @@ type Subscribed struct {
 type GapReason uint8
 
 const (
-	// GapTrimmed means that retention removed frames after the subscriber's position.
+	// GapTrimmed means that frames after the subscriber's position were trimmed or deleted.
 	GapTrimmed GapReason = iota + 1
 	// GapEpochChanged means that the position belongs to a different epoch, for example
 	// because the stream has since been closed and reopened.

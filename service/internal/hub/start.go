@@ -103,6 +103,24 @@ type StartResult struct {
 // ever closed and the position's epoch differs from the epochs at both the start and the
 // end of the backlog, the reason is GapEpochChanged.
 func ResolveStart(start Start, loaded backlog.Loaded) StartResult {
+	result := resolveStart(start, loaded)
+	if neverStored(loaded.State) {
+		result.After = backlog.Position{}
+		if result.Gap != nil {
+			result.Gap.Head, result.Gap.ResumeAfter = backlog.Position{}, backlog.Position{}
+		}
+	}
+	return result
+}
+
+// neverStored reports whether a stream exists only because of ephemeral frames. Retention soon
+// removes such a stream, and its epoch with it. Subscribers therefore get the zero position, as
+// for a stream that does not exist, which stays valid after the removal.
+func neverStored(state backlog.StreamState) bool {
+	return state.Exists && state.Head.Sequence == 0 && !state.EverClosed && !state.Sealed
+}
+
+func resolveStart(start Start, loaded backlog.Loaded) StartResult {
 	if start.kind == startAfter {
 		return resolvePosition(start.position, loaded)
 	}
@@ -150,7 +168,8 @@ func resolvePosition(p backlog.Position, loaded backlog.Loaded) StartResult {
 	if reason, ok := gapReasonFor(p, loaded); ok {
 		return gapResult(reason, p, state, !state.Exists)
 	}
-	return StartResult{After: p, Resumed: true}
+	// The stored position differs from p if p is an alias.
+	return StartResult{After: loadedPositionAt(loaded, p.Sequence), Resumed: true}
 }
 
 // resolveZeroPosition handles a request to start after the zero position, that is, at the
@@ -189,13 +208,18 @@ func gapReasonFor(p backlog.Position, loaded backlog.Loaded) (GapReason, bool) {
 		return GapAhead, true
 	case storedPosition.Epoch == 0 && beforeBacklog && !unknownEpoch:
 		return GapTrimmed, true
-	case storedPosition.Epoch == 0 || storedPosition.Epoch != p.Epoch:
+	case !isStored(p, loaded):
 		return GapEpochChanged, true
 	case beforeBacklog:
 		return GapTrimmed, true
 	default:
 		return 0, false
 	}
+}
+
+// isStored reports whether a load that looked up p's sequence found p in the stream's history.
+func isStored(p backlog.Position, loaded backlog.Loaded) bool {
+	return p.Epoch != 0 && loadedPositionAt(loaded, p.Sequence) == p || slices.Contains(loaded.LookupAliases, p)
 }
 
 // gapResult returns a StartResult with a Gap. Delivery continues at the start of the
@@ -294,6 +318,9 @@ func (s *stream) placementForLocked(res StartResult, state backlog.StreamState) 
 		Resumed:     res.Resumed,
 		Closed:      state.Closed,
 		Sealed:      state.Sealed,
+	}
+	if neverStored(state) {
+		target.subscribed.Head = backlog.Position{}
 	}
 	if res.Gap != nil {
 		target.subscribed.ResumeAfter = res.Gap.Requested

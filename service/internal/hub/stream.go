@@ -150,8 +150,8 @@ func (s *stream) applyToFinishingTailLocked(t *tail, a *backlog.Announcement, fr
 	switch {
 	case a.Kind == backlog.AnnounceEphemeral:
 		s.handleEphemeralLocked(t, a, frame, atArrival, hooks)
-	case announcesRow(a) && t.draining && a.Frame.Position.Sequence > t.head.Sequence && len(t.awaited) < maxHeldCount:
-		t.awaited = append(t.awaited, backlog.Announcement{RowID: a.RowID, Frame: backlog.Frame{Position: a.Frame.Position}})
+	case announcesRow(a) && t.draining && a.Frame.Position.Sequence > t.head.Sequence:
+		t.await(a)
 	case a.Kind != backlog.AnnounceClosed:
 	case t.draining:
 		t.closePosition = a.Frame.Position
@@ -364,6 +364,14 @@ func (s *stream) queueLoadLocked() {
 	}
 }
 
+func (s *stream) queueLoadAfter(delay time.Duration) {
+	time.AfterFunc(delay, func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.queueLoadLocked()
+	})
+}
+
 // queueRefreshLocked queues a refresh, unless the first load is still pending. In that
 // case the refresh is unnecessary: either the load sees the change, or the stream is read
 // again afterward.
@@ -445,6 +453,11 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 		s.setStateLocked(loaded)
 		s.applySealLocked(snap, loaded.State, false, hooks)
 		return true
+	}
+	removed := !loaded.State.Exists || loaded.State.StreamEpoch != t.streamEpoch && loaded.State.PreviousStreamEpoch == 0
+	if removed && neverStored(s.state) && t.maxAnnouncedSequence() == 0 && t.seal == (sealState{}) {
+		// Nothing was lost, so t waits for the stream to be created again.
+		t.streamEpoch, t.epochAtSeqZero, t.base, t.head = 0, 0, backlog.Position{}, backlog.Position{}
 	}
 	// Report outages before adding the loaded frames, because a lost ephemeral frame may have
 	// been published before any of those frames.
@@ -591,7 +604,7 @@ func checkDivergence(head backlog.Position, l backlog.Loaded) (GapReason, bool) 
 		// them from the store.
 		return 0, false
 	}
-	return GapEpochChanged, storedPosition.Epoch != head.Epoch
+	return GapEpochChanged, storedPosition != head && !isStored(head, l)
 }
 
 // replaceTailLocked creates the successor of t from a load.
