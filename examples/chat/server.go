@@ -165,6 +165,9 @@ func (s *appServer) handleToken(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	name, err := validateText("name", user.Name, maxNameCharacters, "")
+	if strings.HasPrefix(name, "service:") { // a user must not share a service's quota and revocations
+		err = errors.New(`invalid name: the prefix "service:" is reserved`)
+	}
 	if err != nil {
 		writeError(w, http.StatusBadRequest, err)
 		return

@@ -66,6 +66,7 @@ func TestAppServer_RejectsInvalidRequests(t *testing.T) {
 		{"/rooms/missing/messages", messageJSON(key, "Ann", "hello"), 404, "room not found"},
 		{"/rooms/a%00b/messages", messageJSON(key, "Ann", "hello"), 404, "room not found"},
 		{"/token", `{"name":" "}`, 400, "invalid name: 0 characters"},
+		{"/token", `{"name":"service:edge"}`, 400, "is reserved"},
 	} {
 		status, response := request(t, http.MethodPost, server.URL+test.path, test.body)
 		require.Equal(t, test.status, status, "%s %.60s", test.path, test.body)

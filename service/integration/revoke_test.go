@@ -369,10 +369,10 @@ func (fx *revocationFixture) revoked(address, token string) bool {
 	return response.StatusCode == http.StatusUnauthorized
 }
 
-func TestRevocation_StartupAndRestore(t *testing.T) {
+func TestRevocation_StartupMissingRowsAndRestore(t *testing.T) {
 	parallel(t)
 	fx := newRevocationFixture(t)
-	alice, bob := fx.token("alice"), fx.token("bob")
+	alice, bob, carol := fx.token("alice"), fx.token("bob"), fx.token("carol")
 	conn := pgtest.Dial(t, fx.database)
 	// The lock keeps the revocations, which fill more than one page, in the outbox for a while.
 	locker := pgtest.Dial(t, fx.database)
@@ -387,6 +387,15 @@ func TestRevocation_StartupAndRestore(t *testing.T) {
 	fx.start(time.Hour) // neither notifications nor polls report the revocations
 	require.True(t, fx.revoked(fx.replica.HTTP, alice))
 	testenv.Eventually(t, "the edge to reject alice", func() bool { return fx.revoked(fx.edge.HTTP, alice) })
+
+	// Missing rows hide no other revocation, whether they are in the middle or at the end.
+	pgtest.Exec(t, conn, `begin; select fanfare.revoke(s) from unnest(array['lost', 'carol', 'lost']) s;
+		select fanfare._flush_stream('fanfare.revocations', '', 60000); delete from fanfare.channel_frames where payload = 'lost'; commit`)
+	for _, address := range []string{fx.replica.HTTP, fx.edge.HTTP} {
+		testenv.Eventually(t, "carol to be rejected", func() bool { return fx.revoked(address, carol) })
+	}
+	time.Sleep(revocationMaxAge)
+	testenv.Eventually(t, "both to be ready", func() bool { return fx.ready(fx.replica.HTTP) && fx.ready(fx.edge.HTTP) })
 
 	// After a restore, the next revocation has a sequence that the readers have already passed.
 	pgtest.Exec(t, conn, `delete from fanfare.channel_frames where sequence > 10; update fanfare.streams set head = 10`)

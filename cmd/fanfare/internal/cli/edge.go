@@ -40,7 +40,7 @@ An edge is read-only. It serves /v1/events, /v1/presence, /v1/signed-url,
 /fanfare.js, /metrics, /healthz and /livez. To publish over HTTP, use the HTTP
 port of "fanfare serve".
 /healthz returns 200 while the edge is connected to a server that is ready and
-accepts the edge's token.
+accepts the edge's token, and while any revocations are up to date.
 
 The edge's own token (--token-file or FANFARE_TOKEN) must allow subscribing to
 every stream that the edge relays. All browsers share this token's quotas, so

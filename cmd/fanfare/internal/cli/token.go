@@ -37,14 +37,17 @@ production, issue tokens with the same claims from your own identity service.
 --subscribe, --publish, --ephemeral, --presence and --seal accept CHANNEL=SCOPE,
 or CHANNEL for all scopes. For tasks, --enqueue and --work accept CHANNEL=GROUP
 in the same way. A trailing "*" matches any suffix. Names in these flags cannot
-contain "=".`,
+contain "=".
+
+Start the subject of a backend or an edge with a prefix that no user can have,
+such as "service:". Otherwise, revoking a user of the same name stops the service.`,
 		Example: `  head -c 32 /dev/urandom | base64 > secret
   fanfare serve --jwt-secret-file secret
   fanfare token --jwt-secret-file secret --subscribe 'chat/*' --publish chat/messages=lobby > token
   fanfare publish chat/messages lobby --data hello --token-file token
 
   # An edge (a relay for browsers) serves many users, so it needs higher quotas:
-  fanfare token --jwt-secret-file secret --subject edge --edge --subscribe '*' --quota-subscriptions 50000`,
+  fanfare token --jwt-secret-file secret --subject service:edge --edge --subscribe '*' --quota-subscriptions 50000`,
 		Args: requireNoArgs,
 		RunE: withFailureExitCode(func(*cobra.Command, []string) error {
 			token, err := o.sign()
