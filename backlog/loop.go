@@ -66,15 +66,17 @@ func (s *Loops) Status() []LoopStatus {
 // Run logs each stalled loop once a minute, with the full text of its last error, until ctx
 // ends. It then returns nil.
 func (s *Loops) Run(ctx context.Context, logger *slog.Logger) error {
-	for {
+	for wait := time.Second; ; {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(StallThreshold):
+		case <-time.After(wait):
 		}
+		wait = time.Second
 		for _, loop := range s.Status() {
 			if loop.Stalled >= StallThreshold {
 				logger.Warn("background loop is stalled", "loop", loop.Name, "duration", loop.Stalled.Round(time.Second), "error", loop.Err)
+				wait = StallThreshold
 			}
 		}
 	}

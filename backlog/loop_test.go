@@ -55,10 +55,12 @@ func TestLoops_LogsStalledLoops(t *testing.T) {
 		var loops Loops
 		loops.Add("idle")
 		stalled := loops.Add("stalled")
-		stalled.Begin()
-		stalled.End(ErrDiskFull)
-		stalled.Begin()
-		ctx, cancel := context.WithTimeout(t.Context(), 2*StallThreshold+time.Second)
+		time.AfterFunc(5*time.Second, func() {
+			stalled.Begin()
+			stalled.End(ErrDiskFull)
+			stalled.Begin()
+		})
+		ctx, cancel := context.WithTimeout(t.Context(), 2*StallThreshold+10*time.Second)
 		defer cancel()
 		var log strings.Builder
 		require.NoError(t, loops.Run(ctx, slog.New(slog.NewTextHandler(&log, nil))))

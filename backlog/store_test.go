@@ -12,10 +12,11 @@ func TestLoaded_KeepContiguous(t *testing.T) {
 		wantBefore Position // the position just before the first frame kept
 	}{
 		{"nothing missing", []uint64{5, 6, 7, 8, 9}, 5, startPosition},
-		{"oldest frames missing", []uint64{7, 8, 9}, 7, Position{Sequence: 6}},
-		{"middle frame missing", []uint64{5, 6, 8, 9}, 8, Position{Sequence: 7}},
-		{"oldest and middle frames missing", []uint64{6, 8, 9}, 8, Position{Sequence: 7}},
+		{"oldest frames missing", []uint64{7, 8, 9}, 7, Position{Epoch: 7, Sequence: 6}},
+		{"middle frame missing", []uint64{5, 6, 8, 9}, 8, Position{Epoch: 7, Sequence: 7}},
+		{"oldest and middle frames missing", []uint64{6, 8, 9}, 8, Position{Epoch: 7, Sequence: 7}},
 		{"newest frame missing", []uint64{5, 6, 7, 8}, 10, head},
+		{"frame beyond the head", []uint64{5, 6, 7, 8, 9, 10}, 5, startPosition},
 		{"all missing", nil, 10, head},
 	} {
 		l := Loaded{State: StreamState{Head: head}, Before: startPosition}

@@ -76,7 +76,7 @@ func (r *RevocationReader) Run(ctx context.Context) error {
 	}
 }
 
-// catchUp reads the frames that are new since the last call. A Gap needs no handling: the
+// catchUp reads the frames that are new since the last call. Reading continues after a Gap: the
 // revocations in memory stay valid, and after a failover or restore the page starts over with the
 // oldest stored frame.
 func (r *RevocationReader) catchUp(ctx context.Context) error {
@@ -87,6 +87,10 @@ func (r *RevocationReader) catchUp(ctx context.Context) error {
 		cancel()
 		if err != nil {
 			return err
+		}
+		// Unlike expired revocations, missing rows are within the backlog.
+		if gap := page.GetGap(); gap != nil && gap.GetResumeAfter().GetSequence() >= gap.GetOldest() {
+			r.Logger.Error("revocations were deleted from the store; revoke their subjects again", "last_sequence", gap.GetResumeAfter().GetSequence())
 		}
 		for _, f := range page.GetFrames() {
 			r.Revocations.Add(string(f.GetPayload()), f.GetCreated().AsTime(), backlog.RevokedUntil(f.GetHeaders()))

@@ -616,7 +616,7 @@ func (d *diagnosis) checkOutbox(ctx context.Context) (Finding, error) {
 	}
 	f := newFinding("the oldest unpublished outbox frame is %s old, for channel %q and scope %q", lag.Round(time.Millisecond), channel, scope)
 	if lag > maxOutboxLag {
-		f = f.warn("make sure that a replica is running, check its log, and end any open transaction that has published to this stream or closed it")
+		f = f.warn("make sure that a replica is running, check its log for a rejected feed copy, and end any open transaction that has published to this stream or closed it")
 	}
 	return f, err
 }

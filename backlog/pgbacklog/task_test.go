@@ -333,7 +333,7 @@ func TestEnqueue_BatchIsolatesFailures(t *testing.T) {
 	conn, err := s.committer.acquire(t.Context())
 	require.NoError(t, err)
 	defer conn.Release()
-	s.tasks.enqueues.commitOrSplit(t.Context(), conn, batch)
+	_ = s.tasks.enqueues.commitOrSplit(t.Context(), conn, batch) // each item has its own result
 	require.ErrorIs(t, batch[1].Err, errTaskLocked)
 	requireCode(t, batch[4].Err, "23514") // check_violation
 	require.Equal(t, backlog.Enqueued{ID: batch[0].output.ID, Duplicate: true}, batch[2].output)

@@ -37,7 +37,10 @@ func (e *edge) followRevocations(ctx context.Context, onAnswer func()) error {
 		Watch: func(ctx context.Context, wake func()) {
 			sub := client.Subscribe(ctx, clientlib.Stream{Channel: backlog.RevocationChannel}, clientlib.Live())
 			defer sub.Close()
-			for range sub.All(ctx) {
+			for _, err := range sub.All(ctx) {
+				if err != nil {
+					return // the periodic read reports errors
+				}
 				wake()
 			}
 		},

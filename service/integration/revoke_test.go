@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"context"
 	"io"
-	"log/slog"
 	"net/http"
 	"net/url"
 	"slices"
@@ -51,6 +50,7 @@ type revocationFixture struct {
 	pool, listen, upstream *pgtest.ProxyServer
 	replica, edge          app.Addresses
 	client                 fanfarev1.FanfareServiceClient
+	logs                   testenv.Logs // of the replica and the edge
 }
 
 func newRevocationFixture(t *testing.T) *revocationFixture {
@@ -70,7 +70,7 @@ func newRevocationFixture(t *testing.T) *revocationFixture {
 
 // start starts the replica, which polls if pollInterval is positive, and the edge.
 func (fx *revocationFixture) start(pollInterval time.Duration) {
-	logger := slog.New(slog.DiscardHandler)
+	logger := fx.logs.Logger()
 	gateway := app.GatewayConfig{Verifier: fx.verifier, Signer: fx.signer, Cookie: "session"}
 	presence := app.PresenceConfig{Grace: testenv.Scale(time.Millisecond, app.DefaultPresenceGrace)}
 	fx.replica = fx.run(func(ctx context.Context, onReady func(app.Addresses)) error {
@@ -394,6 +394,7 @@ func TestRevocation_StartupMissingRowsAndRestore(t *testing.T) {
 	for _, address := range []string{fx.replica.HTTP, fx.edge.HTTP} {
 		testenv.Eventually(t, "carol to be rejected", func() bool { return fx.revoked(address, carol) })
 	}
+	testenv.Eventually(t, "both to log both losses", func() bool { return len(fx.logs.Lines("revocations were deleted")) == 4 })
 	time.Sleep(revocationMaxAge)
 	testenv.Eventually(t, "both to be ready", func() bool { return fx.ready(fx.replica.HTTP) && fx.ready(fx.edge.HTTP) })
 
