@@ -160,9 +160,9 @@ vulncheck: $(GOVULNCHECK) # Check the Go code and toolchain against the Go vulne
 proto-baseline: $(BUF) # Record the protobuf API of a release, which lint-proto then protects
 	$(BUF) build --exclude-source-info --output proto/baseline.binpb
 
-.PHONY: lint lint-go lint-docs lint-proto lint-python lint-console lint-actions lint-version generate console docs
+.PHONY: lint lint-go lint-docs lint-proto lint-python lint-browser lint-console lint-actions lint-version generate browser console docs
 
-lint: lint-go lint-docs lint-proto lint-python lint-console lint-actions lint-version ## Run all linters
+lint: lint-go lint-docs lint-proto lint-python lint-browser lint-console lint-actions lint-version ## Run all linters
 
 lint-go: $(GOLANGCI_LINT) # Run golangci-lint, and go vet on the task benchmark
 	$(GOLANGCI_LINT) run
@@ -183,6 +183,10 @@ lint-python: $(PYTHON_LINT)/installed # Check the Python client and examples/llm
 	cd clientlib/python && export PATH='$(PYTHON_LINT)/bin':"$$PATH" && \
 		ruff check . ../../examples/llm-stream && ruff format --diff . ../../examples/llm-stream && python -m mypy
 
+lint-browser: # Type-check the browser client and check that fanfare.js is up to date
+	@clientlib/browser/setup.sh
+	cd clientlib/browser && npm run --silent check
+
 lint-console: # Type-check the web console and check that its bundle is up to date
 	@$(CONSOLE)/setup.sh
 	cd $(CONSOLE) && npm run --silent check
@@ -201,6 +205,10 @@ generate: $(GENERATORS) ## Regenerate gen/ from proto/
 	'$(GRPCIO_TOOLS)/bin/python' -m grpc_tools.protoc -I proto --{python,pyi,grpc_python}_out='$(OUT)/gen/python' proto/fanfare/v1/*.proto
 	$(BUF_GENERATE) --template proto/buf.gen.openapi.yaml --output '$(BIN)/openapi'
 	go run -C proto/openapi . ../fanfare/v1/http.yaml document.yaml '$(abspath $(BIN))/openapi/fanfare.swagger.json' '$(OUT)/gen/openapi'
+
+browser: # Format the browser client and rebuild fanfare.js
+	@clientlib/browser/setup.sh
+	cd clientlib/browser && npm run --silent format && node build.js
 
 console: # Rebuild the web console's bundle
 	@$(CONSOLE)/setup.sh

@@ -17,6 +17,7 @@ expect clientlib/python/fanfare/__init__.py "__version__ = \"$version\""
 expect clientlib/typescript/package.json "  \"version\": \"$version\","
 expect clientlib/typescript/package-lock.json "  \"version\": \"$version\","
 expect clientlib/browser/package.json "  \"version\": \"$version\","
+expect clientlib/browser/package-lock.json "  \"version\": \"$version\","
 expect deploy/helm/fanfare/Chart.yaml "version: $version"
 expect deploy/helm/fanfare/Chart.yaml "appVersion: \"$version\""
 if [ $# -gt 0 ] && [ "$1" != "v$version" ]; then

@@ -43,7 +43,10 @@ export interface ClientOptions {
    * Return `false` if any stream is forbidden. The client then calls once per stream, and ends
    * the subscriptions to the forbidden ones with `PERMISSION_DENIED`.
    */
-  signUrl?: (request: { streams: (Stream & { join?: string })[]; refresh: boolean }) => string | URL | false | null | Promise<string | URL | false | null>;
+  signUrl?: (request: {
+    streams: (Stream & { join?: string })[];
+    refresh: boolean;
+  }) => string | URL | false | null | Promise<string | URL | false | null>;
   /** The cookie policy, as for `fetch`. Default: `same-origin`. */
   credentials?: 'same-origin' | 'include' | 'omit';
   /**
@@ -122,7 +125,10 @@ export interface SubscribeOptions {
    * `trimmed` is true if the stream's first frames are no longer retained. `resumed` is
    * true if delivery continues from a position without a gap.
    */
-  onsubscribed?: (subscribed: { readonly stream: Stream; readonly resumed: boolean; readonly trimmed: boolean }, subscription: Subscription) => void;
+  onsubscribed?: (
+    subscribed: { readonly stream: Stream; readonly resumed: boolean; readonly trimmed: boolean },
+    subscription: Subscription,
+  ) => void;
   /** Receives each frame. Durable frames arrive once, in order. */
   onframe?: (frame: Frame, subscription: Subscription) => void;
   /** Called when frames were missed. */
@@ -130,7 +136,10 @@ export interface SubscribeOptions {
   /** Called when the backlog replay is complete, and again after each interruption or gap. */
   oncaughtup?: (caughtUp: { readonly stream: Stream; readonly position: string }, subscription: Subscription) => void;
   /** Called when the stream is closed or sealed, with its final position. The subscription then ends. */
-  onclosed?: (closed: { readonly stream: Stream; readonly last: string; readonly sealed: boolean }, subscription: Subscription) => void;
+  onclosed?: (
+    closed: { readonly stream: Stream; readonly last: string; readonly sealed: boolean },
+    subscription: Subscription,
+  ) => void;
   /** Called when the state changes or a connection attempt fails. */
   onstatus?: (status: SubscriptionStatus, subscription: Subscription) => void;
   /** Called when the subscription fails permanently. No callback follows. */
@@ -227,7 +236,12 @@ export type RowChange<Row = Record<string, any>> = { readonly table: string } & 
   | { readonly op: 'update'; readonly old: Row; readonly new: Row; readonly truncated?: undefined }
   | { readonly op: 'delete'; readonly old: Row; readonly new: null; readonly truncated?: undefined }
   | { readonly op: 'truncate'; readonly old: null; readonly new: null; readonly truncated?: undefined }
-  | { readonly op: 'insert' | 'update' | 'delete'; readonly old: Partial<Row> | null; readonly new: Partial<Row> | null; readonly truncated: true }
+  | {
+      readonly op: 'insert' | 'update' | 'delete';
+      readonly old: Partial<Row> | null;
+      readonly new: Partial<Row> | null;
+      readonly truncated: true;
+    }
 );
 
 /** A member of a stream. */

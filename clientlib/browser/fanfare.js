@@ -1,24 +1,863 @@
-// Fanfare's browser client. See README.md for usage and fanfare.d.ts for the API.
+// Code generated from src/ by build.js. DO NOT EDIT.
 //
-// It is a single file so that pages can load it in one request, or copy it, without a
-// build step.
+// Fanfare's browser client. See README.md for usage and fanfare.d.ts for the API.
 
 // A Fanfare server sets this to import.meta.url when it serves the module. It stays
 // undefined in a packaged or bundled copy, whose URL does not identify the server.
 const moduleURL = undefined;
 
-/** The browser APIs that this module uses. Tests substitute fakes. */
-const browser = {
-  server: moduleURL && new URL('.', moduleURL).href,
+
+// src/json.js
+function parseJSON(text) {
+  const value = JSON.parse(text);
+  if (!/\d[\d.]{15}|\d[eE]/.test(text)) {
+    return value;
+  }
+  let inString = false;
+  const quoted = String(text).replace(/\\.|"|-?\d[\d.eE+-]*/g, (token) => {
+    if (token === '"') {
+      inString = !inString;
+      return token;
+    }
+    return inString || isExactNumber(token) ? token : `"${token}"`;
+  });
+  return quoted === text ? value : JSON.parse(quoted);
+}
+function isExactNumber(literal) {
+  const number = Number(literal);
+  if (/^-?\d+$/.test(literal)) {
+    return Number.isSafeInteger(number);
+  }
+  const significantDigits = (text) => /[1-9](\d*[1-9])?/.exec(text.split(/e/i)[0].replace(".", ""))?.[0];
+  return significantDigits(literal) === significantDigits(String(number));
+}
+
+// src/errors.js
+var requestLimitHint = "the server is unresponsive, or the browser has reached its limit on concurrent requests (6 over HTTP/1.1, often 100 over HTTP/2)";
+var grpcCodeByStatus = {
+  400: "INVALID_ARGUMENT",
+  401: "UNAUTHENTICATED",
+  403: "PERMISSION_DENIED",
+  404: "UNIMPLEMENTED",
+  429: "UNAVAILABLE",
+  502: "UNAVAILABLE",
+  503: "UNAVAILABLE",
+  504: "UNAVAILABLE"
+};
+var FanfareError = class _FanfareError extends Error {
+  /**
+   * @param {string} message
+   * @param {{ status?: number, code?: string, reason?: string, field?: string, retryIn?: number, cause?: unknown }} options
+   */
+  constructor(message, { status = 0, code = "", reason = "", field = "", retryIn, cause } = {}) {
+    super(message, cause === void 0 ? void 0 : { cause });
+    this.status = status;
+    this.code = code;
+    this.reason = reason;
+    this.field = field;
+    this.retryIn = retryIn;
+  }
+  /** @param {any} error */
+  static from(error) {
+    return error instanceof _FanfareError ? error : new _FanfareError(error?.message ?? String(error), { cause: error });
+  }
+  /** True if retrying the same request cannot succeed. */
+  get final() {
+    if (this.code === "RESOURCE_EXHAUSTED" && this.reason !== "") {
+      return this.retryIn === void 0;
+    }
+    return this.status >= 400 && this.status < 500 && ![408, 425, 429].includes(this.status) || this.status === 501;
+  }
+};
+Object.defineProperty(FanfareError.prototype, "name", { value: "FanfareError" });
+async function errorFromResponse(response) {
+  const body = await response.text().catch(() => "");
+  let details = {};
+  try {
+    details = Object(JSON.parse(body));
+  } catch {
+  }
+  const retryIn = details.retry_in_ms ?? 1e3 * Number(response.headers.get("Retry-After") || NaN);
+  return new FanfareError(details.message ?? `HTTP ${response.status} ${response.statusText}`.trim(), {
+    status: response.status,
+    code: details.code?.toUpperCase() ?? grpcCodeByStatus[response.status] ?? "UNKNOWN",
+    reason: details.reason,
+    field: details.field,
+    retryIn: retryIn >= 0 ? Math.round(retryIn) : void 0
+  });
+}
+async function readJSON(response) {
+  if (response.status !== 200) {
+    throw await errorFromResponse(response);
+  }
+  return parseJSON(await response.text());
+}
+async function readResult(result) {
+  return typeof result?.text === "function" ? readJSON(result) : result;
+}
+
+// src/async.js
+var maxTimerMs = 2 ** 31 - 1;
+var callbackTimeoutMs = 45e3;
+var Backoff = class {
+  #env;
+  #minMs;
+  #maxMs;
+  #failures = 0;
+  /** @param {Env} env */
+  constructor(env, minMs = 100, maxMs = 5e3) {
+    this.#env = env;
+    this.#minMs = minMs;
+    this.#maxMs = maxMs;
+  }
+  /** Returns the next delay in milliseconds. */
+  next() {
+    return this.#env.random() * Math.min(this.#maxMs, this.#minMs * 2 ** this.#failures++);
+  }
+  reset() {
+    this.#failures = 0;
+  }
+};
+var Timer = class {
+  #env;
+  /** @type {number | undefined} */
+  #id;
+  /** @param {Env} env */
+  constructor(env) {
+    this.#env = env;
+  }
+  get pending() {
+    return this.#id !== void 0;
+  }
+  /**
+   * @param {number} milliseconds
+   * @param {() => void} f
+   */
+  set(milliseconds, f) {
+    this.clear();
+    const fire = () => {
+      this.#id = void 0;
+      f();
+    };
+    this.#id = this.#env.setTimeout(fire, Math.max(0, Math.min(milliseconds, maxTimerMs)));
+  }
+  clear() {
+    this.#env.clearTimeout(this.#id);
+    this.#id = void 0;
+  }
+};
+function stopwatch(env) {
+  const [monotonicStart, wallStart] = [env.now(), env.date()];
+  return () => Math.max(env.now() - monotonicStart, env.date() - wallStart);
+}
+function onAbort(signals, f) {
+  signals.forEach((signal) => signal?.addEventListener("abort", f));
+  if (signals.some((signal) => signal?.aborted)) {
+    f();
+  }
+  return () => signals.forEach((signal) => signal?.removeEventListener("abort", f));
+}
+async function sleep(env, milliseconds, signal) {
+  const timer = new Timer(env);
+  await abortable(signal, new Promise((resolve) => timer.set(milliseconds, () => resolve(void 0)))).catch(
+    () => timer.clear()
+  );
+}
+function abortable(signal, promise) {
+  let stopListening;
+  const aborted = new Promise((_, reject) => stopListening = onAbort([signal], () => reject(signal.reason)));
+  return Promise.race([aborted, promise]).finally(stopListening);
+}
+async function withTimeout(env, name, parent, f) {
+  parent.throwIfAborted();
+  const [controller, timer] = [new AbortController(), new Timer(env)];
+  const stopListening = onAbort([parent], () => controller.abort(parent.reason));
+  timer.set(
+    callbackTimeoutMs,
+    () => controller.abort(new FanfareError(`${name} timed out after ${callbackTimeoutMs} ms`))
+  );
+  try {
+    return await abortable(controller.signal, f(controller.signal));
+  } finally {
+    timer.clear();
+    stopListening();
+  }
+}
+function notify(env, callback, ...args) {
+  try {
+    callback?.(...args);
+  } catch (error) {
+    env.reportError(error);
+  }
+}
+
+// src/parser.js
+var EventStreamParser = class {
+  // Replaces invalid UTF-8 with U+FFFD and drops one leading byte-order mark.
+  #decoder = new TextDecoder();
+  #afterCR = false;
+  /**
+   * The chunks of an incomplete line. Joining them only at the end avoids quadratic
+   * copying.
+   * @type {string[]}
+   */
+  #line = [];
+  /** @type {string[]} */
+  #data = [];
+  #type = "";
+  #id;
+  #on;
+  /**
+   * @param {object} on
+   * @param {(event: {type: string, data: string, lastEventId: string}) => void} on.event
+   *   called for each event
+   * @param {(lastEventId: string) => void} [on.id] called for each block without data,
+   *   which may still change the last event ID
+   * @param {(milliseconds: number) => void} [on.retry] called for each retry field
+   * @param {string} [lastEventId] the last event ID of the previous connection
+   */
+  constructor(on, lastEventId = "") {
+    this.#on = on;
+    this.#id = lastEventId;
+  }
+  /** @param {Uint8Array} bytes */
+  push(bytes) {
+    const text = this.#decoder.decode(bytes, { stream: true });
+    let from = 0;
+    if (this.#afterCR && text !== "") {
+      this.#afterCR = false;
+      from = text[0] === "\n" ? 1 : 0;
+    }
+    const lineEnding = /\r\n?|\n/g;
+    lineEnding.lastIndex = from;
+    for (let end = lineEnding.exec(text); end; end = lineEnding.exec(text)) {
+      this.#line.push(text.slice(from, end.index));
+      from = lineEnding.lastIndex;
+      this.#afterCR = end[0] === "\r" && from === text.length;
+      const line = this.#line.join("");
+      this.#line = [];
+      this.#parseLine(line);
+    }
+    if (from < text.length) {
+      this.#line.push(text.slice(from));
+    }
+  }
+  /** @param {string} line */
+  #parseLine(line) {
+    if (line === "") {
+      this.#dispatch();
+      return;
+    }
+    const colon = line.indexOf(":");
+    const field = colon < 0 ? line : line.slice(0, colon);
+    const value = colon < 0 ? "" : line.slice(line[colon + 1] === " " ? colon + 2 : colon + 1);
+    switch (field) {
+      case "event":
+        this.#type = value;
+        break;
+      case "data":
+        this.#data.push(value);
+        break;
+      case "id":
+        if (!value.includes("\0")) {
+          this.#id = value;
+        }
+        break;
+      case "retry":
+        if (/^[0-9]+$/.test(value)) {
+          this.#on.retry?.(Number(value));
+        }
+        break;
+    }
+  }
+  #dispatch() {
+    const [type, data] = [this.#type || "message", this.#data];
+    this.#type = "";
+    this.#data = [];
+    if (data.length > 0) {
+      this.#on.event({ type, data: data.join("\n"), lastEventId: this.#id });
+    } else {
+      this.#on.id?.(this.#id);
+    }
+  }
+};
+
+// src/connection.js
+var defaultHeartbeatMs = 15e3;
+var [defaultIdleHeartbeats, minIdleHeartbeats] = [3, 2];
+var idleGraceMs = 500;
+var minRenewalMs = 500;
+var streamEvents = [
+  "message",
+  "fanfare.subscribed",
+  "fanfare.gap",
+  "fanfare.caught_up",
+  "fanfare.status",
+  "fanfare.closed",
+  "fanfare.error"
+];
+var Connection = class {
+  /** @type {Entry[]} */
+  entries = [];
+  /** @type {Credential | undefined} */
+  credential;
+  /** The reconnect delay that the server asked for, in milliseconds. */
+  retryIn = 0;
+  /** True once a newer credential is available. */
+  expiring = false;
+  /** True once the replacement has caught up. */
+  overtaken = false;
+  closeTimer;
+  #env;
+  #maxSilence;
+  #on;
+  #controller = new AbortController();
+  /**
+   * The events received before the start; undefined afterwards.
+   * @type {[Entry, string, EventBody][] | undefined}
+   */
+  #held = [];
+  #heartbeatMs = defaultHeartbeatMs;
+  #responded = false;
+  /**
+   * Returns the milliseconds since the request was sent or data last arrived.
+   * @type {(() => number) | undefined}
+   */
+  #idleTime;
+  #idleTimer;
+  /** @type {((error: FanfareError) => void) | undefined} */
+  #onIdle;
+  #renewalTimer;
+  #renewalScheduled = false;
+  /**
+   * @param {Env} env
+   * @param {number | undefined} maxSilence
+   * @param {{ start(): void, event(entry: Entry, type: string, body: EventBody): void, expiring(): void }} on
+   */
+  constructor(env, maxSilence, on) {
+    this.#env = env;
+    this.#maxSilence = maxSilence;
+    this.#on = on;
+    this.closeTimer = new Timer(env);
+    this.#idleTimer = new Timer(env);
+    this.#renewalTimer = new Timer(env);
+  }
+  get signal() {
+    return this.#controller.signal;
+  }
+  close() {
+    this.#controller.abort();
+    [this.closeTimer, this.#idleTimer, this.#renewalTimer].forEach((timer) => timer.clear());
+  }
+  /**
+   * Sends the request and delivers its events. Always rejects, with the reason for the end.
+   * @param {Credential} credential
+   * @param {Entry[]} entries
+   * @param {string} url
+   * @param {RequestInit} init
+   */
+  read(credential, entries, url, init) {
+    this.signal.throwIfAborted();
+    Object.assign(this, { credential, entries });
+    return new Promise((_, reject) => {
+      this.#onIdle = reject;
+      this.#idleTime = stopwatch(this.#env);
+      this.checkIdle();
+      this.#readResponse(url, init).catch(reject);
+    });
+  }
+  /**
+   * @param {string} url
+   * @param {RequestInit} init
+   */
+  async #readResponse(url, init) {
+    const response = await this.#env.fetch(url, { ...init, cache: "no-store", signal: this.signal });
+    if (response.status !== 200) {
+      throw await errorFromResponse(response);
+    }
+    const type = response.headers.get("Content-Type") ?? "";
+    if (!/^text\/event-stream *(;|$)/i.test(type)) {
+      throw new FanfareError(`expected an event stream, got Content-Type ${JSON.stringify(type)}`, { status: 200 });
+    }
+    this.#responded = true;
+    const parser = new EventStreamParser({
+      event: (event) => this.#handleEvent(event),
+      retry: (milliseconds) => this.retryIn = milliseconds
+    });
+    const reader = (
+      /** @type {ReadableStream<Uint8Array>} */
+      response.body.getReader()
+    );
+    for (; ; ) {
+      this.#idleTime = stopwatch(this.#env);
+      const { done, value } = await reader.read();
+      if (done) {
+        throw new FanfareError("the server closed the connection");
+      }
+      parser.push(value);
+    }
+  }
+  /** @param {{ type: string, data: string }} event */
+  #handleEvent({ type, data }) {
+    this.signal.throwIfAborted();
+    if (type === "fanfare.heartbeat") {
+      this.#handleHeartbeat(JSON.parse(data));
+    } else if (type === "fanfare.reconnect") {
+      const { reason, message = reason, retry_in_ms: retryIn } = JSON.parse(data);
+      throw new FanfareError(`the server requested a reconnect: ${message}`, {
+        reason,
+        retryIn: retryIn >= 0 ? retryIn : void 0
+      });
+    } else if (streamEvents.includes(type)) {
+      this.#handleStreamEvent(type, JSON.parse(data));
+    }
+  }
+  /** @param {EventBody} body */
+  #handleHeartbeat({ interval_ms: interval, expires_in_ms: expiresIn }) {
+    this.#heartbeatMs = interval > 0 ? interval : defaultHeartbeatMs;
+    this.#idleTime = stopwatch(this.#env);
+    this.checkIdle();
+    if (expiresIn >= 0 && this.credential && !this.#renewalScheduled) {
+      this.#renewalScheduled = true;
+      const now = this.#env.now();
+      const delay = Math.max(minRenewalMs, expiresIn * (0.5 + 0.2 * this.#env.random()));
+      this.credential.renewAt = Math.min(this.credential.renewAt, now + delay);
+      this.#renewalTimer.set(this.credential.renewAt - now, this.#on.expiring);
+    }
+  }
+  /**
+   * @param {string} type
+   * @param {EventBody} body
+   */
+  #handleStreamEvent(type, body) {
+    const entry = this.entries[body.index];
+    if (!entry) {
+      throw new FanfareError(
+        `received an event for unknown stream index ${body.index}; the server may not support per_stream`
+      );
+    }
+    if (body.stream && (body.stream.channel !== entry.stream.channel || body.stream.scope !== entry.stream.scope)) {
+      throw new FanfareError(
+        `received an event for the wrong stream at index ${body.index}; signUrl must sign all streams, in order`
+      );
+    }
+    entry.answered = true;
+    entry.caughtUp ||= type === "fanfare.caught_up";
+    entry.ended ||= type === "fanfare.closed" || type === "fanfare.error";
+    if (!this.#held) {
+      this.#on.event(entry, type, body);
+      return;
+    }
+    this.#held.push([entry, type, body]);
+    if (this.entries.every(({ answered }) => answered)) {
+      const held = this.#held;
+      this.#held = void 0;
+      this.#on.start();
+      held.forEach((event) => this.#on.event(...event));
+    }
+  }
+  /** Detects a silently dropped connection. */
+  checkIdle(afterGrace = false) {
+    if (!this.#idleTime) {
+      return;
+    }
+    const idleTime = this.#idleTime();
+    const timeout = Math.max(
+      this.#maxSilence ?? defaultIdleHeartbeats * this.#heartbeatMs,
+      minIdleHeartbeats * this.#heartbeatMs
+    );
+    const remaining = timeout - idleTime;
+    if (remaining <= 0 && afterGrace) {
+      this.#onIdle?.(
+        new FanfareError(
+          `no data received for ${Math.round(idleTime)} ms${this.#responded ? "" : `; ${requestLimitHint}`}`
+        )
+      );
+    } else if (remaining < Infinity) {
+      this.#idleTimer.set(
+        remaining > 0 ? Math.min(remaining, defaultHeartbeatMs) : idleGraceMs,
+        () => this.checkIdle(remaining <= 0)
+      );
+    }
+  }
+};
+
+// src/options.js
+var [maxNameBytes, maxInfoBytes] = [255, 1024];
+var presencePrefix = "fanfare.presence.";
+function checkClientOptions(options) {
+  const { credentials = "same-origin", maxSilence = 1 } = options;
+  if (!["same-origin", "include", "omit"].includes(credentials)) {
+    throw new TypeError(
+      `option "credentials" must be 'same-origin', 'include' or 'omit', got ${JSON.stringify(credentials)}`
+    );
+  }
+  if (!(maxSilence > 0)) {
+    throw new TypeError(`option "maxSilence" must be a positive number of milliseconds, got ${maxSilence}`);
+  }
+  checkTypes(options, { token: "function", signUrl: "function", pauseWhenHidden: "boolean" });
+  return options;
+}
+function checkSubscribeOptions(options) {
+  const startOptions = Object.keys(startParams(options));
+  if (startOptions.length > 1) {
+    throw new TypeError(`options "${startOptions.join('" and "')}" are mutually exclusive`);
+  }
+  if (options.from !== void 0 && !["oldest", "live"].includes(options.from)) {
+    throw new TypeError(`option "from" must be 'oldest' or 'live', got ${JSON.stringify(options.from)}`);
+  }
+  if (options.last !== void 0 && !(Number.isSafeInteger(options.last) && options.last >= 0)) {
+    throw new TypeError(`option "last" must be a non-negative integer, got ${options.last}`);
+  }
+  checkTypes(options, { join: "string", member: "string" });
+  return options;
+}
+function checkTypes(options, types) {
+  for (const [name, type] of Object.entries(types)) {
+    if (options[name] !== void 0 && typeof options[name] !== type) {
+      throw new TypeError(`option "${name}" must be a ${type}, got ${typeof options[name]}`);
+    }
+  }
+}
+function startParams({ after, last, from }) {
+  return Object.fromEntries(
+    Object.entries({ after: after || void 0, last, from }).filter(([, value]) => value !== void 0)
+  );
+}
+function toStream(name) {
+  if (typeof name?.channel !== "string" || typeof (name.scope ?? "") !== "string") {
+    throw new TypeError("stream must be { channel: string, scope?: string }");
+  }
+  return Object.freeze({ channel: name.channel, scope: name.scope ?? "" });
+}
+function findInvalidField({ stream, join = "", member = "" }) {
+  const unprefixed = (name) => name.startsWith(presencePrefix) ? name.slice(presencePrefix.length) : name;
+  const isFeed = stream.channel === "fanfare.feed";
+  const [channel, scope] = [unprefixed(stream.channel), isFeed ? unprefixed(stream.scope) : stream.scope];
+  if (channel === "") {
+    return invalidField("channel", `is empty; it must be 1 to ${maxNameBytes} bytes`);
+  }
+  if (channel.startsWith("fanfare.") && !isFeed) {
+    return invalidField("channel", 'must not begin with "fanfare.", which is reserved');
+  }
+  if (isFeed && (scope === "" || scope.startsWith("fanfare."))) {
+    return invalidField("scope", "must be the name of the channel whose feed to read");
+  }
+  for (const [field, text] of Object.entries({ channel, scope, member, join })) {
+    const [limit, forbidden] = field === "join" ? [maxInfoBytes, /[\0\p{Cs}]/u] : [maxNameBytes, /[\p{Cc}\p{Cs}]/u];
+    const { length } = new TextEncoder().encode(text);
+    if (length > limit) {
+      return invalidField(field, `is too long: ${length} bytes; the limit is ${limit}`);
+    }
+    if (forbidden.test(text)) {
+      return invalidField(field, "contains a control character or an unpaired surrogate");
+    }
+  }
+  return void 0;
+}
+function invalidField(field, problem) {
+  return new FanfareError(`${field} ${problem}`, {
+    status: 400,
+    code: "INVALID_ARGUMENT",
+    reason: "INVALID_FIELD",
+    field
+  });
+}
+
+// src/request.js
+var maxStreams = 50;
+var [maxQueryBytes, startBytes] = [7500, 50];
+function planEntries(subscribers) {
+  const entries = /* @__PURE__ */ new Map();
+  let member;
+  let queryBytes = 0;
+  for (const subscriber of [...subscribers].filter(({ ended, invalid }) => !ended && !invalid)) {
+    const { stream, start, join, position } = subscriber;
+    const key = JSON.stringify([stream, start, join]);
+    const bytes = entries.has(key) ? 0 : entryQuery(subscriber, entries.size).length + startBytes;
+    if (!entries.has(key) && entries.size === maxStreams || queryBytes + bytes > maxQueryBytes) {
+      const message = `too many subscriptions: a client can follow at most ${maxStreams} streams, whose names and joins must fit in a URL of ${maxQueryBytes} bytes`;
+      subscriber.end(new FanfareError(message, { status: 429, code: "RESOURCE_EXHAUSTED", reason: "LIMIT_REACHED" }));
+    } else if (member && subscriber.member && subscriber.member !== member) {
+      subscriber.end(
+        invalidField("member", `must be the same in all of a client's subscriptions: ${JSON.stringify(member)}`)
+      );
+    } else {
+      member ||= subscriber.member;
+      queryBytes += bytes;
+      entries.set(
+        key,
+        entries.get(key) ?? {
+          stream,
+          start,
+          join,
+          position,
+          subscribers: [],
+          answered: false,
+          caughtUp: false,
+          ended: false
+        }
+      );
+      entries.get(key).subscribers.push(subscriber);
+    }
+  }
+  return { entries: [...entries.values()], member };
+}
+function entryQuery({ stream, join }, index) {
+  const name = `${encodeURIComponent(stream.channel)}/${encodeURIComponent(stream.scope)}`;
+  return String(new URLSearchParams({ stream: name, ...join !== void 0 && { [`join.${index}`]: join } }));
+}
+function withStarts(url, entries) {
+  const starts = entries.flatMap(
+    ({ start }, i) => Object.entries(start).map(([name, value]) => `&${name}.${i}=${value}`)
+  );
+  return `${url}${url.includes("?") ? "&" : "?"}per_stream=true&heartbeat=event${starts.join("")}`;
+}
+function resumeHeaders(entries) {
+  const interrupted = entries.every(
+    ({ subscribers }) => subscribers.every(({ entry, ephemeralGapDue }) => !entry && ephemeralGapDue)
+  );
+  return interrupted ? { "Last-Event-ID": entries.map(({ position }) => position).join(",") } : {};
+}
+
+// src/credentials.js
+var denialMs = 5e3;
+var Credentials = class {
+  /** The number of credentials requested so far. */
+  requests = 0;
+  #env;
+  #options;
+  #signal;
+  #stop;
+  /** @type {Credential | undefined} */
+  #cached;
+  /** @type {Promise<Credential> | undefined} */
+  #pending;
+  #refresh = false;
+  // The earliest time at which to ask for a new credential.
+  #notBefore = 0;
+  #backoff;
+  // Maps a stream to the time when a new token was denied a publish to it.
+  #denials = /* @__PURE__ */ new Map();
+  /**
+   * @param {Env} env
+   * @param {ClientOptions} options
+   * @param {AbortSignal} signal
+   * @param {(error: FanfareError) => void} stop
+   */
+  constructor(env, options, signal, stop) {
+    this.#env = env;
+    this.#options = options;
+    this.#signal = signal;
+    this.#stop = stop;
+    this.#backoff = new Backoff(env);
+  }
+  get hasToken() {
+    return Boolean(this.#options.token);
+  }
+  async get() {
+    return this.#cached ?? this.#load();
+  }
+  /**
+   * Replaces a credential, unless that has already happened.
+   * @param {Credential | undefined} credential
+   */
+  async renew(credential) {
+    return credential === this.#cached ? this.#load() : this.get();
+  }
+  /**
+   * Discards a credential. A token issued within retryIn milliseconds would be revoked too.
+   * @param {Credential | undefined} credential
+   */
+  reject(credential, retryIn = 0) {
+    if (credential === this.#cached) {
+      this.#cached = void 0;
+      this.#notBefore = this.#env.now() + retryIn;
+    }
+  }
+  /**
+   * Handles a denied permission, and reports whether to try again. `requests` is the value of
+   * that field when the operation began. An older token may lack a permission that the
+   * application has granted since, so it is discarded.
+   * @param {Credential | undefined} credential
+   * @param {number} requests
+   */
+  discardIfOlder(credential, requests) {
+    const older = this.hasToken && credential !== void 0 && credential.number <= requests;
+    if (older) {
+      this.reject(credential);
+    }
+    return older;
+  }
+  /**
+   * Like discardIfOlder, for a publish. A page may publish to a forbidden stream on every keystroke.
+   * @param {Credential | undefined} credential
+   * @param {number} requests
+   * @param {Stream} stream
+   */
+  discardForPublish(credential, requests, { channel, scope }) {
+    const [key, now] = [JSON.stringify([channel, scope]), this.#env.now()];
+    this.#denials.forEach((time, denied) => now - time >= denialMs && this.#denials.delete(denied));
+    if (this.#denials.has(key)) {
+      return false;
+    }
+    const older = this.discardIfOlder(credential, requests);
+    if (!older) {
+      this.#denials.set(key, now);
+    }
+    return older;
+  }
+  /**
+   * @param {{ token?: string }} credential
+   * @param {Record<string, string>} headers
+   */
+  requestInit({ token }, headers = {}) {
+    return {
+      credentials: this.#options.credentials ?? "same-origin",
+      headers: token ? { ...headers, Authorization: `Bearer ${token}` } : headers
+    };
+  }
+  /**
+   * Like requestInit, for events and members. A signed URL needs no token, and may name any host.
+   * @param {Credential} credential
+   * @param {Record<string, string>} [headers]
+   */
+  readInit(credential, headers) {
+    return this.requestInit(this.#options.signUrl ? {} : credential, headers);
+  }
+  /**
+   * Sends a request and parses the response. A 401 discards the credential.
+   * @param {Credential} credential
+   * @param {string} url
+   * @param {RequestInit} init
+   */
+  async fetchJSON(credential, url, init) {
+    try {
+      return await readJSON(await this.#env.fetch(url, init));
+    } catch (error) {
+      if (error.status === 401) {
+        this.reject(credential, error.retryIn);
+      }
+      throw error;
+    }
+  }
+  /**
+   * Returns the URL of a path on the server, which may have a path prefix.
+   * @param {string} path
+   */
+  url(path) {
+    const { server = this.#env.server ?? "" } = this.#options;
+    return new URL(String(server).replace(/\/$/, "") + path, this.#env.base).href;
+  }
+  /**
+   * Returns the URL that names the entries' streams and joins.
+   * @param {Credential} credential
+   * @param {Entry[]} entries
+   * @param {string} [member]
+   */
+  async eventsURL(credential, entries, member) {
+    if (this.#options.signUrl) {
+      return this.#sign(
+        credential,
+        entries.map(({ stream, join }) => join === void 0 ? { ...stream } : { ...stream, join })
+      );
+    }
+    const query = [...member ? [new URLSearchParams({ member })] : [], ...entries.map(entryQuery)];
+    return this.url(`/v1/events?${query.join("&")}`);
+  }
+  /**
+   * Returns the URL of the members whose changes the stream carries.
+   * @param {Credential} credential
+   * @param {Stream} stream
+   */
+  async presenceURL(credential, stream) {
+    const signed = this.#options.signUrl && await this.#sign(credential, [{ ...stream }]);
+    const query = new URLSearchParams({ channel: stream.channel.slice(presencePrefix.length), scope: stream.scope });
+    return signed ? signed.replace("/v1/events?", "/v1/presence?") : this.url(`/v1/presence?${query}`);
+  }
+  /**
+   * @param {Credential} credential
+   * @param {(Stream & { join?: string })[]} streams
+   */
+  async #sign(credential, streams) {
+    const result = await this.#call("signUrl", { streams, refresh: credential.refresh });
+    if (result === false) {
+      throw new FanfareError("permission denied: the signUrl callback returned false", {
+        status: 403,
+        code: "PERMISSION_DENIED",
+        reason: "PERMISSION_DENIED"
+      });
+    }
+    credential.refresh = false;
+    const address = String(result);
+    return address.startsWith("/v1/events") ? this.url(address) : new URL(address, address.startsWith("/") ? this.url("/") : this.#env.base).href;
+  }
+  #load() {
+    return this.#pending ??= this.#request().finally(() => this.#pending = void 0);
+  }
+  async #request() {
+    const [refresh, delay] = [this.#refresh, this.#notBefore - this.#env.now()];
+    if (delay > 0) {
+      await sleep(this.#env, delay, this.#signal);
+    }
+    const number = ++this.requests;
+    try {
+      const token = this.#options.token && await this.#call("token", { refresh });
+      if (token && !/^[!-~]+\s*$/.test(token)) {
+        throw new FanfareError("invalid token: the token callback must return visible ASCII characters, or null");
+      }
+      this.#backoff.reset();
+      this.#refresh = true;
+      return this.#cached = { token, refresh, number, renewAt: Infinity };
+    } catch (error) {
+      this.#notBefore = this.#env.now() + this.#backoff.next();
+      throw error;
+    }
+  }
+  /**
+   * @param {'token' | 'signUrl'} name
+   * @param {any} request
+   * @returns {Promise<any>}
+   */
+  async #call(name, request) {
+    const result = await withTimeout(
+      this.#env,
+      `${name} callback`,
+      this.#signal,
+      () => this.#options[name]?.(request)
+    ).catch((cause) => {
+      throw new FanfareError(cause?.message ?? String(cause), { cause });
+    });
+    if (result === null) {
+      this.#stop(
+        new FanfareError(`not authenticated: the ${name} callback returned null`, {
+          status: 401,
+          code: "UNAUTHENTICATED",
+          reason: "UNAUTHENTICATED"
+        })
+      );
+    }
+    this.#signal.throwIfAborted();
+    return result;
+  }
+};
+
+// src/env.js
+var browser = {
+  server: moduleURL && new URL(".", moduleURL).href,
+  /** @type {typeof fetch} */
   fetch: (...args) => fetch(...args),
   get BroadcastChannel() {
     return globalThis.BroadcastChannel;
   },
-  setTimeout: (...args) => setTimeout(...args),
+  /** @type {(f: () => void, milliseconds: number) => number} */
+  setTimeout: (f, milliseconds) => setTimeout(f, milliseconds),
+  /** @type {typeof clearTimeout} */
   clearTimeout: (id) => clearTimeout(id),
   now: () => performance.now(),
   date: () => Date.now(),
   random: () => Math.random(),
+  /** @param {unknown} error */
   reportError: (error) => (globalThis.reportError ?? console.error)(error),
   get document() {
     return globalThis.document;
@@ -28,107 +867,896 @@ const browser = {
   },
   get base() {
     return globalThis.document?.baseURI ?? globalThis.location?.href;
-  },
+  }
 };
 
-// The longest delay that setTimeout supports. With a longer delay, it fires immediately.
-const maxTimerMs = 2 ** 31 - 1;
-
-// The heartbeat interval to assume until the server reports its own.
-const defaultHeartbeatMs = 15_000;
-
-// The default and minimum idle timeouts, in heartbeats. The minimum keeps a small
-// maxSilence from causing a reconnect loop.
-const [defaultIdleHeartbeats, minIdleHeartbeats] = [3, 2];
-
-// The extra time to wait after the idle timeout before a connection is considered dead. It
-// lets a page that was suspended process the data that arrived in the meantime.
-const idleGraceMs = 500;
-
-// The time allowed for a token, signUrl or snapshot callback.
-const callbackTimeoutMs = 45_000;
-
-// A replaced connection may still have ephemeral frames in flight. It is read for overlapMs
-// after its replacement has caught up, or for maxDrainMs if the replacement does not.
-const [overlapMs, maxDrainMs] = [250, 5_000];
-
-// The minimum time between renewals, in case they keep yielding the same expiry.
-const minRenewalMs = 500;
-
-// After a new token was denied a publish, that stream causes no token request for this long.
-const denialMs = 5_000;
-
-// A live view reports the changes of this period together, because each report copies all items.
-const batchMs = 16;
-
-// A live view resets its backoff once it has needed no reload for this long.
-const stableViewMs = 10_000;
-
-// How long publish may retry with an idempotency key that it generated. This is safely
-// below the 15 minutes for which the server keeps such a key. A later retry could store
-// the frame twice.
-const generatedKeyLifetimeMs = 600_000;
-
-// A subscription fails after this many consecutive skipped frames or malformed events.
-const maxProtocolErrors = 5;
-
-// The server's limits.
-const [maxStreams, maxNameBytes, maxInfoBytes] = [50, 255, 1024];
-
-// The URL space for streams and joins, and the part that each stream reserves for its start.
-// nginx and other proxies limit a request line to 8 KiB.
-const [maxQueryBytes, startBytes] = [7_500, 50];
-
-const presencePrefix = 'fanfare.presence.';
-
-// Browsers silently queue requests beyond their concurrency limit. A page cannot detect
-// this, so timeout errors mention it as a possible cause.
-const requestLimitHint =
-  'the server is unresponsive, or the browser has reached its limit on concurrent requests (6 over HTTP/1.1, often 100 over HTTP/2)';
-
-// Statuses without an error are shared, so that a change can be detected by identity.
-const statuses = {
-  idle: newStatus('idle'),
-  connecting: newStatus('connecting'),
-  open: newStatus('open'),
-  notListening: newStatus('open', { listening: false }),
-  waiting: newStatus('waiting'),
-  paused: newStatus('paused'),
+// src/page.js
+var PageMonitor = class {
+  #env;
+  #pauseWhenHidden;
+  #onChange;
+  /** @type {(BroadcastChannel & { unref?(): void }) | undefined} */
+  #channel;
+  // True while the page is frozen or in the back/forward cache.
+  #frozen = false;
+  // False from the time the page yields to other tabs until it is visible again.
+  #entitled = false;
+  /**
+   * @param {Env} env
+   * @param {ClientOptions} options
+   * @param {AbortSignal} signal
+   * @param {() => void} onChange
+   */
+  constructor(env, { pauseWhenHidden = true }, signal, onChange) {
+    const { document, window } = env;
+    this.#env = env;
+    this.#pauseWhenHidden = pauseWhenHidden;
+    this.#onChange = onChange;
+    const on = (target, type, f) => target?.addEventListener?.(type, f, { signal });
+    on(window, "online", onChange);
+    if (!document) {
+      this.#entitled = true;
+      return;
+    }
+    on(window, "pagehide", () => this.#update(true));
+    on(window, "pageshow", () => this.#update(false));
+    on(document, "freeze", () => this.#update(true));
+    on(document, "resume", () => this.#update(false));
+    on(document, "visibilitychange", () => this.#update(this.#frozen && !this.#visible));
+    onAbort([signal], () => this.#closeChannel());
+    this.#update(false);
+  }
+  get paused() {
+    return this.#frozen || this.#pauseWhenHidden && !this.#entitled;
+  }
+  get #visible() {
+    return this.#env.document.visibilityState !== "hidden";
+  }
+  /** @param {boolean} frozen */
+  #update(frozen) {
+    const wasPaused = this.paused;
+    this.#frozen = frozen;
+    if (frozen) {
+      this.#closeChannel();
+    } else {
+      this.#openChannel();
+    }
+    this.#entitled = !frozen && (this.#visible || this.#entitled && Boolean(this.#channel));
+    this.#channel?.postMessage(this.#visible ? "visible" : "hidden");
+    if (this.#visible || this.paused !== wasPaused) {
+      this.#onChange();
+    }
+  }
+  #openChannel() {
+    if (!this.#channel && this.#env.BroadcastChannel) {
+      this.#channel = new this.#env.BroadcastChannel("fanfare.visibility");
+      this.#channel.onmessage = ({ data }) => this.#handleMessage(data);
+      this.#channel.unref?.();
+    }
+  }
+  #closeChannel() {
+    this.#channel?.close();
+    this.#channel = void 0;
+  }
+  /** @param {string} message */
+  #handleMessage(message) {
+    if (message === "hidden" && this.#visible) {
+      this.#channel?.postMessage("visible");
+    } else if (message === "visible" && !this.#visible && this.#entitled) {
+      this.#entitled = false;
+      this.#onChange();
+    }
+  }
 };
 
+// src/publish.js
+var generatedKeyLifetimeMs = 6e5;
+async function publish(env, credentials, frame, { signal, timeout = 3e4 }, clientSignal) {
+  const body = buildPublishRequest(frame);
+  const controller = new AbortController();
+  const abort = () => controller.abort();
+  const timer = new Timer(env);
+  timer.set(timeout, abort);
+  const keyExpiry = body.frame.generated_key ? watchKeyExpiry(env, abort) : void 0;
+  const stopListening = onAbort([signal, clientSignal], abort);
+  const backoff = new Backoff(env);
+  let maybePublished = false;
+  let rejected = false;
+  const priorCredentials = credentials.requests;
+  try {
+    for (; ; ) {
+      let credential;
+      let failure;
+      let sent = false;
+      try {
+        controller.signal.throwIfAborted();
+        credential = await abortable(controller.signal, credentials.get());
+        keyExpiry?.check();
+        controller.signal.throwIfAborted();
+        sent = true;
+        return await post(credentials, credential, body, controller.signal);
+      } catch (error) {
+        failure = FanfareError.from(error);
+      }
+      const canRefresh = failure.status === 401 && credentials.hasToken && (!rejected || failure.retryIn !== void 0) || failure.status === 403 && credentials.discardForPublish(credential, priorCredentials, body.frame);
+      if (sent) {
+        rejected = failure.status === 401 && failure.retryIn === void 0;
+      }
+      maybePublished ||= sent && !failure.final && ["", "OUTCOME_UNKNOWN", "INTERNAL"].includes(failure.reason);
+      const permanent = !canRefresh && (failure.final || maybePublished && !body.frame.idempotency_key);
+      if (!canRefresh && !permanent) {
+        await sleep(env, (failure.retryIn ?? 0) + backoff.next(), controller.signal);
+      }
+      if (clientSignal.aborted) {
+        throw finalError(clientSignal.reason, maybePublished, false);
+      }
+      if (controller.signal.aborted || permanent) {
+        throw finalError(failure, maybePublished, controller.signal.aborted && !signal?.aborted);
+      }
+    }
+  } finally {
+    timer.clear();
+    keyExpiry?.stop();
+    stopListening();
+  }
+}
+function watchKeyExpiry(env, abort) {
+  const [elapsed, timer] = [stopwatch(env), new Timer(env)];
+  const check = () => elapsed() >= generatedKeyLifetimeMs ? abort() : timer.set(1e3, check);
+  check();
+  return { check, stop: () => timer.clear() };
+}
+function finalError(failure, maybePublished, timedOut) {
+  const aborted = (
+    /** @type {Error | undefined} */
+    failure.cause?.name === "AbortError"
+  );
+  if (maybePublished && !["KEY_CONFLICT", "EXPECTATION_FAILED", "STREAM_SEALED", "OUTCOME_UNKNOWN"].includes(failure.reason)) {
+    const problem = timedOut && aborted ? `publish timed out; ${requestLimitHint}` : failure.message;
+    const message = `${problem}; the frame may or may not have been published`;
+    return new FanfareError(message, {
+      status: failure.status,
+      code: "UNKNOWN",
+      reason: "OUTCOME_UNKNOWN",
+      cause: failure
+    });
+  }
+  if (aborted) {
+    const code = timedOut ? "DEADLINE_EXCEEDED" : "CANCELLED";
+    return new FanfareError(timedOut ? "publish timed out" : "aborted", { code, cause: failure.cause });
+  }
+  return failure;
+}
+async function post(credentials, credential, body, signal) {
+  const init = { method: "POST", headers: { "Content-Type": "application/json" }, signal, body: JSON.stringify(body) };
+  const { position, duplicate } = await credentials.fetchJSON(credential, credentials.url("/v1/publish"), {
+    ...init,
+    ...credentials.requestInit(credential, init.headers)
+  });
+  if (!position && !body.frame.ephemeral) {
+    throw new FanfareError("invalid publish response: no position; is this a Fanfare server?", { status: 200 });
+  }
+  return { position, duplicate: Boolean(duplicate) };
+}
+function buildPublishRequest({
+  channel,
+  scope = "",
+  payload,
+  json,
+  contentType,
+  eventType,
+  headers,
+  ephemeral = false,
+  seal,
+  idempotencyKey,
+  expected
+}) {
+  if (payload !== void 0 && json !== void 0) {
+    throw new TypeError('"payload" and "json" are mutually exclusive');
+  }
+  let bytes = payload ?? "";
+  if (json !== void 0) {
+    bytes = JSON.stringify(json);
+    contentType ??= "application/json";
+  }
+  if (typeof bytes === "string") {
+    bytes = new TextEncoder().encode(bytes);
+  } else if (bytes instanceof ArrayBuffer) {
+    bytes = new Uint8Array(bytes);
+  } else if (!(bytes instanceof Uint8Array)) {
+    throw new TypeError('payload must be a string, Uint8Array or ArrayBuffer; use the "json" field for other values');
+  }
+  const frame = {
+    channel,
+    scope,
+    payload_base64: encodeBase64(bytes),
+    content_type: contentType,
+    event_type: eventType,
+    headers,
+    ephemeral,
+    seal: seal || void 0
+  };
+  frame.idempotency_key = idempotencyKey ?? void 0;
+  if (frame.idempotency_key === void 0 && !ephemeral) {
+    frame.idempotency_key = randomKey();
+    frame.generated_key = true;
+  }
+  if (expected !== void 0) {
+    frame.expected_sequence = String(expected.sequence);
+    frame.expected_epoch = expected.epoch === void 0 ? void 0 : String(expected.epoch);
+  }
+  return { frame };
+}
+function randomKey() {
+  return Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
+}
+function encodeBase64(bytes) {
+  let text = "";
+  for (let i = 0; i < bytes.length; i += 8192) {
+    text += String.fromCharCode(...bytes.subarray(i, i + 8192));
+  }
+  return btoa(text);
+}
+
+// src/frame.js
+var Position = class _Position {
+  /**
+   * @param {bigint} epoch
+   * @param {bigint} sequence
+   */
+  constructor(epoch, sequence) {
+    this.epoch = epoch;
+    this.sequence = sequence;
+  }
+  /** @param {string} text */
+  static parse(text) {
+    const parts = /^(0|[1-9][0-9]{0,18})-(0|[1-9][0-9]{0,18})$/.exec(text);
+    if (!parts || parts.slice(1).some((part) => BigInt(part) >= 2n ** 63n)) {
+      throw new TypeError(
+        `invalid position ${JSON.stringify(text)}: expected EPOCH-SEQUENCE, two decimal numbers below 2^63`
+      );
+    }
+    return new _Position(BigInt(parts[1]), BigInt(parts[2]));
+  }
+  get text() {
+    return `${this.epoch}-${this.sequence}`;
+  }
+  toString() {
+    return this.text;
+  }
+  toJSON() {
+    return this.text;
+  }
+};
+var Frame = class {
+  #text;
+  #base64;
+  /** @param {EventBody} body */
+  constructor(body) {
+    this.stream = body.stream;
+    this.position = body.position;
+    this.ephemeral = Boolean(body.ephemeral);
+    this.contentType = body.content_type ?? "";
+    this.eventType = body.event_type ?? "";
+    this.headers = body.headers ?? {};
+    this.sender = body.sender ?? "";
+    this.created = new Date(body.created);
+    this.#text = body.payload;
+    this.#base64 = body.payload_base64;
+  }
+  get text() {
+    return this.#text ?? new TextDecoder("utf-8", { ignoreBOM: true }).decode(this.payload);
+  }
+  get payload() {
+    return this.#base64 === void 0 ? new TextEncoder().encode(this.#text) : decodeBase64(this.#base64);
+  }
+  json() {
+    return parseJSON(this.text);
+  }
+};
+function decodeBase64(base64) {
+  const text = atob(base64);
+  const bytes = new Uint8Array(text.length);
+  for (let i = 0; i < text.length; i++) {
+    bytes[i] = text.charCodeAt(i);
+  }
+  return bytes;
+}
+
+// src/subscriber.js
+var maxProtocolErrors = 5;
+var statuses = {
+  idle: newStatus("idle"),
+  connecting: newStatus("connecting"),
+  open: newStatus("open"),
+  notListening: newStatus("open", { listening: false }),
+  waiting: newStatus("waiting"),
+  paused: newStatus("paused")
+};
 function newStatus(state, details) {
   return Object.freeze({ state, listening: true, ...details });
 }
+var Subscriber = class {
+  stream;
+  join;
+  member;
+  /** The error to end with if the server would reject the stream, join or member. */
+  invalid;
+  position;
+  /**
+   * The entry of the current connection that serves this subscriber, if any.
+   * @type {Entry | undefined}
+   */
+  entry;
+  /** True if ephemeral frames may have been missed and that has not been reported. */
+  ephemeralGapDue = false;
+  /** The number of credentials that were requested before this subscription. */
+  priorCredentials = 0;
+  ended = false;
+  /** @type {Subscription} */
+  handle;
+  #env;
+  #options;
+  #onChange;
+  /** @type {SubscriptionStatus | undefined} */
+  #status;
+  #caughtUp = false;
+  // True while a replacement connection repeats frames that its predecessor has delivered.
+  #repeating = false;
+  /**
+   * The head of the closed stream whose reopening the subscriber awaits.
+   * @type {string | undefined}
+   */
+  #closedHead;
+  #sawEphemeral = false;
+  // Maps the ephemeral frames received during an overlap to the entry that delivered them.
+  #overlapFrames = /* @__PURE__ */ new Map();
+  #protocolErrors = 0;
+  #backoff;
+  #retryTimer;
+  #stopListening;
+  /**
+   * @param {Env} env
+   * @param {StreamName} stream
+   * @param {SubscribeOptions} options
+   * @param {() => void} onChange
+   */
+  constructor(env, stream, options, onChange) {
+    this.#env = env;
+    this.#options = checkSubscribeOptions(options);
+    this.#onChange = onChange;
+    this.#backoff = new Backoff(env, 1e3, 3e4);
+    this.#retryTimer = new Timer(env);
+    this.stream = toStream(stream);
+    this.join = options.join;
+    this.member = options.join === void 0 ? void 0 : options.member;
+    this.invalid = findInvalidField(this);
+    this.position = options.after ? Position.parse(options.after) : void 0;
+    const subscriber = this;
+    this.handle = {
+      get position() {
+        return subscriber.position?.text;
+      },
+      get status() {
+        return subscriber.#status ?? statuses.connecting;
+      },
+      close: () => this.end()
+    };
+    if (options.signal?.aborted) {
+      this.ended = true;
+      this.#status = newStatus("ended");
+    } else {
+      this.#stopListening = onAbort([options.signal], () => this.end());
+    }
+  }
+  /** The start parameter for the next connection. */
+  get start() {
+    return this.position ? { after: this.position.text } : startParams(this.#options);
+  }
+  // The position, which is known once the server has acknowledged the subscription.
+  get #reached() {
+    return (
+      /** @type {Position} */
+      this.position
+    );
+  }
+  get needsConnection() {
+    return !this.ended && !this.entry && !this.#retryTimer.pending;
+  }
+  /** @param {SubscriptionStatus} status */
+  setStatus(status) {
+    if (status !== this.#status && !this.ended) {
+      this.#status = status;
+      this.#emit("onstatus", status);
+    }
+  }
+  /** Records that delivery has been interrupted. */
+  detach() {
+    this.ephemeralGapDue ||= Boolean(this.entry);
+    this.entry = void 0;
+    this.#caughtUp = false;
+    this.#retryTimer.clear();
+  }
+  /** @param {FanfareError} [error] */
+  end(error) {
+    if (this.ended) {
+      return;
+    }
+    this.ended = true;
+    this.detach();
+    this.#stopListening?.();
+    this.#onChange();
+    this.#status = newStatus("ended", error && { error });
+    notify(this.#env, this.#options.onstatus, this.#status, this.handle);
+    if (error) {
+      notify(this.#env, this.#options.onerror, error, this.handle);
+    }
+  }
+  /**
+   * Handles an event. `overlap` is true while the client has two connections.
+   * @param {Entry} entry
+   * @param {string} type
+   * @param {EventBody} body
+   * @param {boolean} overlap
+   */
+  receive(entry, type, body, overlap) {
+    if (this.ended) {
+      return;
+    }
+    try {
+      if (type === "fanfare.error") {
+        this.#handleError(body);
+      } else if (type === "fanfare.subscribed") {
+        this.#attach(entry, body);
+      } else if (this.entry && body.ephemeral) {
+        this.#handleEphemeral(entry, body, overlap);
+      } else if (this.entry) {
+        this.#handleEvent(type, body);
+      }
+    } catch (error) {
+      if (++this.#protocolErrors < maxProtocolErrors) {
+        this.#retry(FanfareError.from(error));
+      } else {
+        this.end(FanfareError.from(error));
+      }
+    }
+  }
+  /**
+   * @param {Entry} entry
+   * @param {EventBody} body
+   */
+  #attach(entry, { position: text, resumed, trimmed }) {
+    const [start, seamless] = [Position.parse(text), Boolean(this.entry)];
+    if (!this.position || resumed && start.sequence === this.position.sequence) {
+      this.position = start;
+    }
+    this.entry = entry;
+    this.#repeating = entry.position !== void 0 && entry.position.sequence < this.position.sequence;
+    this.#retryTimer.clear();
+    this.setStatus(statuses.open);
+    if (!seamless) {
+      this.#emit("onsubscribed", { stream: this.stream, resumed, trimmed });
+    }
+  }
+  /**
+   * @param {string} type
+   * @param {EventBody} body
+   */
+  #handleEvent(type, body) {
+    switch (type) {
+      case "message":
+        this.#handleFrame(body);
+        break;
+      case "fanfare.gap":
+        this.#handleGap(body);
+        break;
+      case "fanfare.caught_up":
+        this.#checkNotAhead(type, body.position);
+        this.#handleCaughtUp();
+        break;
+      case "fanfare.status":
+        this.setStatus(body.listening ? statuses.open : statuses.notListening);
+        break;
+      case "fanfare.closed":
+        this.#checkNotAhead(type, body.last);
+        this.#emit("onclosed", { stream: this.stream, last: body.last, sealed: Boolean(body.sealed) });
+        this.end();
+        break;
+    }
+  }
+  /** @param {EventBody} body */
+  #handleFrame(body) {
+    const [position, previous] = [Position.parse(body.position), this.#reached];
+    this.#repeating &&= position.sequence < previous.sequence;
+    if (this.#repeating || position.sequence <= previous.sequence && position.epoch === previous.epoch) {
+      return;
+    }
+    if (position.sequence !== previous.sequence + 1n) {
+      throw new FanfareError(`received frame ${position} after ${previous} without a gap notice`);
+    }
+    this.position = position;
+    this.#protocolErrors = 0;
+    this.#emit("onframe", new Frame(body));
+  }
+  /**
+   * @param {Entry} entry
+   * @param {EventBody} body
+   * @param {boolean} overlap
+   */
+  #handleEphemeral(entry, body, overlap) {
+    this.#sawEphemeral = true;
+    const key = (overlap || this.#overlapFrames.size > 0) && JSON.stringify({ ...body, index: void 0 });
+    if ((this.#overlapFrames.get(key) ?? entry) !== entry) {
+      return;
+    }
+    if (overlap) {
+      this.#overlapFrames.set(key, entry);
+    } else {
+      this.#overlapFrames.clear();
+    }
+    this.#reportEphemeralGap();
+    this.#emit("onframe", new Frame(body));
+  }
+  /** @param {EventBody} body */
+  #handleGap({ reason, requested, oldest, head, resume_after: resumeAfter }) {
+    const gap = { stream: this.stream, reason, requested, oldest: BigInt(oldest), head, resumeAfter };
+    if (reason === "EPHEMERAL_MAYBE_MISSED") {
+      this.ephemeralGapDue = false;
+      this.#emit("ongap", gap);
+      return;
+    }
+    const [position, previous] = [Position.parse(resumeAfter), this.#reached];
+    if (this.#repeating && reason !== "TRIMMED") {
+      throw new FanfareError(`received a gap at ${requested} after frame ${previous}`);
+    }
+    if (this.#repeating && position.sequence <= previous.sequence) {
+      this.#repeating = position.sequence < previous.sequence;
+      return;
+    }
+    const stillClosed = resumeAfter === "0-0" && previous.text === "0-0" && this.#closedHead === head;
+    this.#closedHead = resumeAfter === "0-0" ? head : void 0;
+    this.position = position;
+    this.#repeating = false;
+    if (!stillClosed) {
+      this.#caughtUp = false;
+      this.#emit("ongap", gap);
+    }
+  }
+  #handleCaughtUp() {
+    this.#backoff.reset();
+    if (this.#sawEphemeral) {
+      this.#reportEphemeralGap();
+    }
+    if (!this.#caughtUp) {
+      this.#caughtUp = true;
+      this.#emit("oncaughtup", { stream: this.stream, position: this.#reached.text });
+    }
+  }
+  // Reports an interruption that the server has not reported; see resumeHeaders.
+  #reportEphemeralGap() {
+    if (this.ephemeralGapDue) {
+      const { text } = this.#reached;
+      this.#handleGap({ reason: "EPHEMERAL_MAYBE_MISSED", requested: text, oldest: 0, head: text, resume_after: text });
+    }
+  }
+  /**
+   * @param {string} type
+   * @param {string} text
+   */
+  #checkNotAhead(type, text) {
+    if (Position.parse(text).sequence > this.#reached.sequence) {
+      throw new FanfareError(`${type} position ${text} is ahead of ${this.position}`);
+    }
+  }
+  /** @param {{ code?: string, reason: string, message: string, field?: string }} body */
+  #handleError({ code, reason, message, field }) {
+    const status = { PERMISSION_DENIED: 403, INVALID_FIELD: 400 }[reason];
+    const error = new FanfareError(message, { status, code: code?.toUpperCase(), reason, field });
+    if (status) {
+      this.end(error);
+    } else {
+      this.#retry(error);
+    }
+  }
+  /** @param {FanfareError} error */
+  #retry(error) {
+    const retryIn = Math.round(this.#backoff.next());
+    this.detach();
+    this.#retryTimer.set(retryIn, this.#onChange);
+    this.#onChange();
+    this.setStatus(newStatus("waiting", { error, retryIn }));
+  }
+  /**
+   * @template {keyof SubscribeOptions & `on${string}`} Name
+   * @param {Name} name
+   * @param {Parameters<Required<SubscribeOptions>[Name]>[0]} event
+   */
+  #emit(name, event) {
+    if (!this.ended) {
+      notify(
+        this.#env,
+        /** @type {(...args: unknown[]) => void} */
+        this.#options[name],
+        event,
+        this.handle
+      );
+    }
+  }
+};
 
-/**
- * Carries all subscriptions over one connection.
- *
- * A connection's streams are fixed, so the client replaces it to change them or to renew
- * its credential. The replacement (#next) takes over from #current once it has started,
- * and the old connection (#draining) then delivers only its remaining ephemeral frames.
- * #next and #draining never exist together.
- */
-export class Client {
+// src/view.js
+var batchMs = 16;
+var stableViewMs = 1e4;
+var LiveView = class {
+  handle;
+  #env;
+  #source;
+  #onchange;
+  #subscribe;
+  #controller = new AbortController();
+  /** @type {Readonly<Record<string, any>>} */
+  #state;
+  /** @type {Map<string, unknown> | undefined} */
+  #items;
+  #itemsChanged = false;
+  /** @type {Error | undefined} */
+  #error;
+  /** @type {Error | undefined} */
+  #joinError;
+  /** @type {Subscription | undefined} */
+  #subscription;
+  // True from the request for a load until it has finished. Further requests are redundant,
+  // because the next subscription repeats whatever the snapshot lacks.
+  #loading = true;
+  #loadedAt = Infinity;
+  #backoff;
+  #batchTimer;
+  /**
+   * @param {Env} env
+   * @param {Source} source
+   * @param {ViewOptions} options
+   * @param {AbortSignal} clientSignal
+   * @param {(options: SubscribeOptions) => Subscription} subscribe
+   */
+  constructor(env, source, { onchange, signal }, clientSignal, subscribe) {
+    this.#env = env;
+    this.#source = source;
+    this.#onchange = onchange;
+    this.#subscribe = subscribe;
+    this.#backoff = new Backoff(env);
+    this.#batchTimer = new Timer(env);
+    this.#state = Object.freeze({ [source.field]: Object.freeze([]), loading: true });
+    const view = this;
+    this.handle = {
+      get state() {
+        return view.#state;
+      },
+      close: () => this.#close()
+    };
+    queueMicrotask(() => {
+      const stopListening = onAbort([clientSignal], () => this.#fail(clientSignal.reason));
+      onAbort([this.signal], stopListening);
+      this.#load();
+    });
+    onAbort([this.signal], onAbort([signal], this.handle.close));
+  }
+  /** Aborted when the view ends. */
+  get signal() {
+    return this.#controller.signal;
+  }
+  /** @param {Error | undefined} error */
+  setJoinError(error) {
+    this.#joinError = error;
+    this.#queueReport();
+  }
+  async #load() {
+    try {
+      const { items, position } = await withTimeout(this.#env, "snapshot", this.signal, this.#source.load);
+      this.#follow(Position.parse(position).text);
+      [this.#items, this.#itemsChanged, this.#error] = [items, true, void 0];
+      [this.#loading, this.#loadedAt] = [false, this.#env.now()];
+      this.#report();
+    } catch (error) {
+      [this.#loading, this.#loadedAt] = [false, Infinity];
+      if (this.#source.isPermanent(error)) {
+        this.#fail(error);
+      } else {
+        this.#reload(error instanceof Error ? error : FanfareError.from(error));
+      }
+    }
+  }
+  /**
+   * The previous subscription has kept the old items as current as it could until now.
+   * @param {string} after
+   */
+  #follow(after) {
+    this.#subscription?.close();
+    this.#subscription = this.#subscribe({
+      after,
+      signal: this.signal,
+      onframe: (frame) => frame.ephemeral || this.#apply(frame),
+      ongap: ({ reason }) => reason === "EPHEMERAL_MAYBE_MISSED" || this.#reload(),
+      onclosed: ({ sealed }) => sealed || this.#reload(),
+      onerror: (error) => this.#fail(error)
+    });
+  }
+  /** @param {Frame} frame */
+  #apply(frame) {
+    try {
+      if (this.#items && this.#source.apply(this.#items, frame)) {
+        this.#itemsChanged = true;
+        this.#queueReport();
+      } else {
+        this.#reload();
+      }
+    } catch (error) {
+      this.#reload(error);
+    }
+  }
+  /** @param {Error & { retryIn?: number }} [error] */
+  async #reload(error) {
+    if (error) {
+      this.#error = error;
+      this.#queueReport();
+    }
+    if (this.#loading || this.signal.aborted) {
+      return;
+    }
+    this.#loading = true;
+    if (this.#env.now() - this.#loadedAt >= stableViewMs) {
+      this.#backoff.reset();
+    }
+    await sleep(this.#env, (error?.retryIn ?? 0) + this.#backoff.next(), this.signal);
+    this.#load();
+  }
+  #queueReport() {
+    if (!this.#batchTimer.pending && !this.signal.aborted) {
+      this.#batchTimer.set(batchMs, () => this.#report());
+    }
+  }
+  #report(loading = !this.#items) {
+    const { field } = this.#source;
+    const error = this.#error ?? this.#joinError;
+    if (this.signal.aborted || !this.#itemsChanged && error === this.#state.error && loading === this.#state.loading) {
+      return;
+    }
+    const items = this.#items && this.#itemsChanged ? Object.freeze([...this.#items.values()]) : this.#state[field];
+    this.#itemsChanged = false;
+    this.#state = Object.freeze({ [field]: items, loading, ...error && { error } });
+    notify(this.#env, this.#onchange, this.#state);
+  }
+  /** @param {Error} error */
+  #fail(error) {
+    this.#error = error;
+    this.#report(false);
+    this.#close();
+  }
+  #close() {
+    this.#controller.abort();
+    this.#batchTimer.clear();
+  }
+};
+function rowSource({ snapshot, key = "id" } = {}) {
+  const columns = [key].flat();
+  if (typeof snapshot !== "function") {
+    throw new TypeError('option "snapshot" must be a function');
+  }
+  if (columns.length === 0 || columns.some((column) => typeof column !== "string")) {
+    throw new TypeError('option "key" must be a column name or a non-empty array of column names');
+  }
+  const keyOf = (row) => {
+    const missing = columns.find((column) => row[column] === void 0);
+    if (missing !== void 0) {
+      throw new TypeError(
+        `row has no key column "${missing}"; check the option "key" and the columns of the snapshot and the trigger`
+      );
+    }
+    return JSON.stringify(columns.map((column) => String(row[column])));
+  };
+  return {
+    field: "rows",
+    isPermanent: () => false,
+    async load(signal) {
+      const { rows, position } = await readResult(await snapshot({ signal })) ?? {};
+      if (!(rows === null || Array.isArray(rows)) || typeof position !== "string") {
+        throw new TypeError("invalid snapshot: expected { rows: array, position: string }");
+      }
+      return { items: new Map(rows?.map((row) => [keyOf(row), row])), position };
+    },
+    // The snapshot may already contain a change. Applying it again by key is harmless,
+    // because all later changes follow.
+    apply(rows, frame) {
+      const change = frame.json();
+      if (change.truncated || !["insert", "update", "delete"].includes(change.op)) {
+        return false;
+      }
+      const [oldKey, newKey] = [change.old, change.new].map((row) => row && keyOf(row));
+      if (oldKey !== newKey) {
+        if (oldKey && rows.has(newKey)) {
+          return false;
+        }
+        rows.delete(oldKey);
+      }
+      if (newKey) {
+        rows.set(newKey, change.new);
+      }
+      return true;
+    }
+  };
+}
+function memberSource(credentials, stream) {
+  const store = (members, list) => list.reduce((map, { name, info = "" }) => map.set(name, { name, info }), members);
+  const priorCredentials = credentials.requests;
+  const source = {
+    field: "members",
+    isPermanent: (error) => error.final && error.status !== 401,
+    async load(signal) {
+      const invalid = findInvalidField({ stream });
+      if (invalid) {
+        throw invalid;
+      }
+      const credential = await credentials.get();
+      const url = await credentials.presenceURL(credential, stream);
+      try {
+        const { members = [], position } = await credentials.fetchJSON(credential, url, {
+          ...credentials.readInit(credential),
+          cache: "no-store",
+          signal
+        });
+        return { items: store(/* @__PURE__ */ new Map(), members), position };
+      } catch (error) {
+        if (error.status === 403 && credentials.discardIfOlder(credential, priorCredentials)) {
+          return source.load(signal);
+        }
+        throw error;
+      }
+    },
+    apply(members, frame) {
+      const { joined, updated, left } = frame.json();
+      for (const name of left) {
+        members.delete(name);
+      }
+      store(members, [...joined, ...updated]);
+      return true;
+    }
+  };
+  return source;
+}
+
+// src/client.js
+var [overlapMs, maxDrainMs] = [250, 5e3];
+var Client = class {
   #env;
   #options;
   #credentials;
+  /** @type {PageMonitor | undefined} */
   #page;
-  #subscribers = new Set();
+  /** @type {Set<Subscriber>} */
+  #subscribers = /* @__PURE__ */ new Set();
+  /** @type {Connection | undefined} */
   #current;
+  /** @type {Connection | undefined} */
   #next;
+  /** @type {Connection | undefined} */
   #draining;
+  /** @type {ClientStatus} */
   #status = statuses.idle;
   #backoff;
   #retryTimer;
-  // The status to report while #retryTimer is pending.
-  #retryStatus;
+  /**
+   * The status to report while #retryTimer is pending.
+   * @type {SubscriptionStatus}
+   */
+  #retryStatus = statuses.waiting;
   // True if the latest attempt got a 401. A second one in a row stops the client.
   #rejected = false;
   #reconcileQueued = false;
   // Aborted when the client ends. The reason is the error for further calls.
   #lifetime = new AbortController();
-
-  /** `env` is for tests. */
+  /**
+   * `env` is for tests.
+   * @param {ClientOptions} options
+   */
   constructor(options = {}, env = browser) {
     this.#env = env;
     this.#options = checkClientOptions(options);
@@ -136,15 +1764,17 @@ export class Client {
     this.#backoff = new Backoff(env);
     this.#retryTimer = new Timer(env);
   }
-
   get status() {
     return this.#status;
   }
-
   close() {
     this.#finish();
   }
-
+  /**
+   * @param {StreamName} stream
+   * @param {SubscribeOptions} options
+   * @returns {Subscription}
+   */
   subscribe(stream, options = {}) {
     const subscriber = new Subscriber(this.#env, stream, options, () => this.#queueReconcile());
     subscriber.priorCredentials = this.#credentials.requests;
@@ -152,45 +1782,61 @@ export class Client {
     this.#queueReconcile();
     return subscriber.handle;
   }
-
+  /**
+   * @param {FrameInput} frame
+   * @param {PublishOptions} options
+   */
   publish(frame, options = {}) {
     return publish(this.#env, this.#credentials, frame, options, this.#lifetime.signal);
   }
-
+  /**
+   * @param {StreamName} stream
+   * @param {LiveRowsOptions<any>} options
+   */
   liveRows(stream, options) {
     return this.#follow(toStream(stream), rowSource(options), options).handle;
   }
-
+  /**
+   * @param {StreamName} room
+   * @param {PresenceOptions} options
+   */
   presence(room, options = {}) {
     checkSubscribeOptions(options);
     const { channel, scope } = toStream(room);
     const stream = { channel: presencePrefix + channel, scope };
     const view = this.#follow(stream, memberSource(this.#credentials, stream), options);
-    // The join is a separate subscription, so that it outlasts the view's reloads and a
-    // full room can still be watched.
     let membership;
     const update = (join) => {
       membership?.close();
-      view.setJoinError(undefined);
-      if (join !== undefined) {
+      view.setJoinError(void 0);
+      if (join !== void 0) {
         membership = this.subscribe(stream, {
-          from: 'live',
+          from: "live",
           join,
           member: options.member,
           signal: view.signal,
           onclosed: () => update(join),
-          onstatus: ({ state, error }) => (error || state === 'open') && view.setJoinError(error),
+          onstatus: ({ state, error }) => (error || state === "open") && view.setJoinError(error)
         });
       }
     };
     update(options.join);
     return Object.assign(view.handle, { update });
   }
-
+  /**
+   * @param {Stream} stream
+   * @param {Source} source
+   * @param {ViewOptions} options
+   */
   #follow(stream, source, options) {
-    return new LiveView(this.#env, source, options, this.#lifetime.signal, (callbacks) => this.subscribe(stream, callbacks));
+    return new LiveView(
+      this.#env,
+      source,
+      options,
+      this.#lifetime.signal,
+      (callbacks) => this.subscribe(stream, callbacks)
+    );
   }
-
   // Batches the changes of one tick, and keeps callbacks from reentering #reconcile.
   #queueReconcile() {
     if (!this.#reconcileQueued) {
@@ -201,7 +1847,6 @@ export class Client {
       });
     }
   }
-
   // Brings the connections and statuses in line with the subscribers and the page.
   #reconcile() {
     const { aborted, reason } = this.#lifetime.signal;
@@ -232,18 +1877,25 @@ export class Client {
     if (!this.#next && !this.#draining && !this.#retryTimer.pending && this.#needsConnection()) {
       this.#connect();
     }
-    this.#report(this.#retryTimer.pending ? this.#retryStatus : this.#next || this.#current ? statuses.connecting : statuses.waiting);
+    this.#report(
+      this.#retryTimer.pending ? this.#retryStatus : this.#next || this.#current ? statuses.connecting : statuses.waiting
+    );
   }
-
   #needsConnection() {
     const isUnused = (entry) => !entry.ended && !entry.subscribers.some((subscriber) => subscriber.entry === entry);
     return [...this.#subscribers].some(({ needsConnection }) => needsConnection) || this.#current?.expiring || this.#current?.entries.some(isUnused);
   }
-
-  // Reports the status of whatever is not connected.
+  /**
+   * Reports the status of whatever is not connected.
+   * @param {ClientStatus} status
+   */
   #report(status) {
     const subscribers = [...this.#subscribers];
-    subscribers.forEach((subscriber) => subscriber.needsConnection && subscriber.setStatus(status));
+    const pending = (
+      /** @type {SubscriptionStatus} */
+      status
+    );
+    subscribers.forEach((subscriber) => subscriber.needsConnection && subscriber.setStatus(pending));
     if (this.#current) {
       status = subscribers.every(({ handle }) => handle.status.listening) ? statuses.open : statuses.notListening;
     }
@@ -252,7 +1904,6 @@ export class Client {
       notify(this.#env, this.#options.onstatus, status);
     }
   }
-
   // After any change of the page or the network, retrying at once is worthwhile, and the
   // connections may have died unnoticed.
   #handlePageChange() {
@@ -260,12 +1911,11 @@ export class Client {
     [this.#current, this.#next].forEach((connection) => connection?.checkIdle());
     this.#queueReconcile();
   }
-
   async #connect() {
     const connection = new Connection(this.#env, this.#options.maxSilence, {
       start: () => this.#promote(connection),
       event: (entry, type, body) => this.#dispatch(connection, entry, type, body),
-      expiring: () => this.#renew(connection),
+      expiring: () => this.#renew(connection)
     });
     this.#next = connection;
     try {
@@ -277,7 +1927,12 @@ export class Client {
         return;
       }
       const url = await this.#eventsURL(credential, entries, member);
-      await connection.read(credential, entries, withStarts(url, entries), this.#credentials.readInit(credential, resumeHeaders(entries)));
+      await connection.read(
+        credential,
+        entries,
+        withStarts(url, entries),
+        this.#credentials.readInit(credential, resumeHeaders(entries))
+      );
     } catch (error) {
       if (!connection.signal.aborted) {
         this.#handleFailure(connection, FanfareError.from(error));
@@ -286,9 +1941,13 @@ export class Client {
       this.#queueReconcile();
     }
   }
-
-  // One signature covers all streams. If it is refused, each stream is tried alone, so that
-  // the next connection can do without the forbidden ones.
+  /**
+   * One signature covers all streams. If it is refused, each stream is tried alone, so that
+   * the next connection can do without the forbidden ones.
+   * @param {Credential} credential
+   * @param {Entry[]} entries
+   * @param {string | undefined} member
+   */
   async #eventsURL(credential, entries, member) {
     try {
       return await this.#credentials.eventsURL(credential, entries, member);
@@ -297,27 +1956,34 @@ export class Client {
         throw error;
       }
       const endIfDenied = (entry) => (cause) => cause.status === 403 && entry.subscribers.forEach((subscriber) => subscriber.end(cause));
-      await Promise.all(entries.map((entry) => this.#credentials.eventsURL(credential, [entry]).catch(endIfDenied(entry))));
-      throw new FanfareError(error.message); // not final
+      await Promise.all(
+        entries.map((entry) => this.#credentials.eventsURL(credential, [entry]).catch(endIfDenied(entry)))
+      );
+      throw new FanfareError(error.message);
     }
   }
-
+  /** @param {Connection} connection */
   #promote(connection) {
-    [this.#draining, this.#current, this.#next] = [this.#current, connection, undefined];
+    [this.#draining, this.#current, this.#next] = [this.#current, connection, void 0];
     this.#draining?.closeTimer.set(maxDrainMs, () => this.#endDrain(false));
     this.#backoff.reset();
     this.#rejected = false;
   }
-
+  /**
+   * @param {Connection} connection
+   * @param {Entry} entry
+   * @param {string} type
+   * @param {EventBody} body
+   */
   #dispatch(connection, entry, type, body) {
-    const ephemeral = body.ephemeral || body.reason === 'EPHEMERAL_MAYBE_MISSED';
+    const ephemeral = body.ephemeral || body.reason === "EPHEMERAL_MAYBE_MISSED";
     if (connection === this.#draining && !ephemeral) {
       return;
     }
-    if (type === 'fanfare.gap' && !ephemeral) {
-      this.#dropNext(); // it would resume from before the gap
+    if (type === "fanfare.gap" && !ephemeral) {
+      this.#dropNext();
     }
-    const denied = type === 'fanfare.error' && body.reason === 'PERMISSION_DENIED';
+    const denied = type === "fanfare.error" && body.reason === "PERMISSION_DENIED";
     for (const subscriber of entry.subscribers) {
       if (denied && !subscriber.ended && this.#credentials.discardIfOlder(connection.credential, subscriber.priorCredentials)) {
         subscriber.detach();
@@ -325,36 +1991,36 @@ export class Client {
         subscriber.receive(entry, type, body, Boolean(this.#next ?? this.#draining));
       }
     }
-    if (type !== 'message') {
+    if (type !== "message") {
       this.#queueReconcile();
     }
   }
-
   // The subscribers that have moved from the draining connection to the current one.
   get #moved() {
     return this.#draining?.entries.flatMap(({ subscribers }) => subscribers).filter(({ entry }) => entry) ?? [];
   }
-
   #checkDrain() {
     const moved = this.#moved;
-    if (moved.length === 0) {
+    if (!this.#draining || moved.length === 0) {
       this.#endDrain(true);
-    } else if (!this.#draining.overtaken && moved.every(({ entry }) => entry.caughtUp)) {
+    } else if (!this.#draining.overtaken && moved.every(({ entry }) => entry?.caughtUp)) {
       this.#draining.overtaken = true;
       this.#draining.closeTimer.set(overlapMs, () => this.#endDrain(true));
     }
   }
-
+  /** @param {boolean} complete */
   #endDrain(complete) {
     if (this.#draining) {
-      this.#moved.forEach((subscriber) => (subscriber.ephemeralGapDue ||= !complete));
+      this.#moved.forEach((subscriber) => subscriber.ephemeralGapDue ||= !complete);
       this.#draining.close();
-      this.#draining = undefined;
+      this.#draining = void 0;
       this.#queueReconcile();
     }
   }
-
-  // The old credential stays in use until there is a new one.
+  /**
+   * The old credential stays in use until there is a new one.
+   * @param {Connection} connection
+   */
   async #renew(connection) {
     while (!connection.expiring && !connection.signal.aborted) {
       try {
@@ -362,18 +2028,19 @@ export class Client {
         connection.expiring = true;
         this.#queueReconcile();
       } catch {
-        // Credentials backs off before it calls the token callback again.
       }
     }
   }
-
+  /**
+   * @param {Connection} connection
+   * @param {FanfareError} error
+   */
   #handleFailure(connection, error) {
     if (connection === this.#draining) {
-      // An expiry ends the response in order, so everything that was in flight has arrived.
-      this.#endDrain(connection.overtaken && error.reason === 'TOKEN_EXPIRED');
+      this.#endDrain(connection.overtaken && error.reason === "TOKEN_EXPIRED");
       return;
     }
-    if (error.status === 401 || error.reason === 'TOKEN_EXPIRED') {
+    if (error.status === 401 || error.reason === "TOKEN_EXPIRED") {
       this.#credentials.reject(connection.credential, error.retryIn);
     }
     if (connection === this.#current) {
@@ -381,32 +2048,31 @@ export class Client {
     } else {
       this.#dropNext();
     }
-    // A 401 with a retry time follows a revocation, and a later token may be accepted.
-    const rejected = error.status === 401 && error.retryIn === undefined && !this.#current;
+    const rejected = error.status === 401 && error.retryIn === void 0 && !this.#current;
     const permanent = error.status === 401 ? rejected && this.#rejected : error.final && !this.#current;
     this.#rejected = rejected;
     if (permanent) {
       this.#finish(error);
     } else if (!this.#next) {
       const retryIn = Math.round((error.retryIn ?? connection.retryIn) + this.#backoff.next());
-      this.#retryStatus = newStatus('waiting', { error, retryIn });
+      this.#retryStatus = newStatus("waiting", { error, retryIn });
       this.#retryTimer.set(retryIn, () => this.#queueReconcile());
     }
   }
-
   #dropNext() {
     this.#next?.close();
-    this.#next = undefined;
+    this.#next = void 0;
   }
-
   #dropCurrent() {
     this.#endDrain(false);
     this.#current?.close();
-    this.#current = undefined;
+    this.#current = void 0;
     this.#subscribers.forEach((subscriber) => subscriber.entry && subscriber.detach());
   }
-
-  // Closes all connections and forgets earlier failures.
+  /**
+   * Closes all connections and forgets earlier failures.
+   * @param {ClientStatus} status
+   */
   #suspend(status) {
     this.#dropNext();
     this.#dropCurrent();
@@ -416,13 +2082,13 @@ export class Client {
     this.#subscribers.forEach((subscriber) => subscriber.detach());
     this.#report(status);
   }
-
+  /** @param {FanfareError} [error] */
   #finish(error) {
     if (this.#lifetime.signal.aborted) {
       return;
     }
-    this.#status = newStatus('ended', error && { error });
-    this.#lifetime.abort(error ?? new FanfareError('the client is closed', { code: 'CANCELLED' }));
+    this.#status = newStatus("ended", error && { error });
+    this.#lifetime.abort(error ?? new FanfareError("the client is closed", { code: "CANCELLED" }));
     [...this.#subscribers].forEach((subscriber) => subscriber.end(error));
     this.#suspend(this.#status);
     notify(this.#env, this.#options.onstatus, this.#status);
@@ -430,1513 +2096,12 @@ export class Client {
       notify(this.#env, this.#options.onerror, error);
     }
   }
-}
-
-// Groups subscribers into the entries of a request. Subscribers share an entry if they have
-// the same stream, start and join. Those that do not fit into the request are ended.
-function planEntries(subscribers) {
-  const entries = new Map();
-  let member;
-  let queryBytes = 0;
-  for (const subscriber of [...subscribers].filter(({ ended, invalid }) => !ended && !invalid)) {
-    const { stream, start, join, position } = subscriber;
-    const key = JSON.stringify([stream, start, join]);
-    const bytes = entries.has(key) ? 0 : entryQuery(subscriber, entries.size).length + startBytes;
-    if ((!entries.has(key) && entries.size === maxStreams) || queryBytes + bytes > maxQueryBytes) {
-      const message = `too many subscriptions: a client can follow at most ${maxStreams} streams, whose names and joins must fit in a URL of ${maxQueryBytes} bytes`;
-      subscriber.end(new FanfareError(message, { status: 429, code: 'RESOURCE_EXHAUSTED', reason: 'LIMIT_REACHED' }));
-    } else if (member && subscriber.member && subscriber.member !== member) {
-      subscriber.end(invalidField('member', `must be the same in all of a client's subscriptions: ${JSON.stringify(member)}`));
-    } else {
-      member ||= subscriber.member;
-      queryBytes += bytes;
-      entries.set(key, entries.get(key) ?? { stream, start, join, position, subscribers: [], answered: false, caughtUp: false, ended: false });
-      entries.get(key).subscribers.push(subscriber);
-    }
-  }
-  return { entries: [...entries.values()], member };
-}
-
-function entryQuery({ stream, join }, index) {
-  const name = `${encodeURIComponent(stream.channel)}/${encodeURIComponent(stream.scope)}`;
-  return String(new URLSearchParams({ stream: name, ...(join !== undefined && { [`join.${index}`]: join }) }));
-}
-
-// Appends to the URL without re-encoding it, because it may be signed.
-function withStarts(url, entries) {
-  const starts = entries.flatMap(({ start }, i) => Object.entries(start).map(([name, value]) => `&${name}.${i}=${value}`));
-  return `${url}${url.includes('?') ? '&' : '?'}per_stream=true&heartbeat=event${starts.join('')}`;
-}
-
-// Last-Event-ID makes the server report possibly missed ephemeral frames, even on streams
-// where this client has seen none. It applies to all entries, so all must have been interrupted.
-function resumeHeaders(entries) {
-  const interrupted = entries.every(({ subscribers }) => subscribers.every(({ entry, ephemeralGapDue }) => !entry && ephemeralGapDue));
-  return interrupted ? { 'Last-Event-ID': entries.map(({ position }) => position).join(',') } : {};
-}
-
-/** One event stream request. It has started once the server has answered for every entry. */
-class Connection {
-  entries = [];
-  credential;
-  /** The reconnect delay that the server asked for, in milliseconds. */
-  retryIn = 0;
-  /** True once a newer credential is available. */
-  expiring = false;
-  /** True once the replacement has caught up. */
-  overtaken = false;
-  closeTimer;
-  #env;
-  #maxSilence;
-  #on;
-  #controller = new AbortController();
-  // The events received before the start; undefined afterwards.
-  #held = [];
-  #heartbeatMs = defaultHeartbeatMs;
-  #responded = false;
-  // Returns the milliseconds since the request was sent or data last arrived.
-  #idleTime;
-  #idleTimer;
-  #onIdle;
-  #renewalTimer;
-  #renewalScheduled = false;
-
-  constructor(env, maxSilence, on) {
-    this.#env = env;
-    this.#maxSilence = maxSilence;
-    this.#on = on;
-    [this.closeTimer, this.#idleTimer, this.#renewalTimer] = [new Timer(env), new Timer(env), new Timer(env)];
-  }
-
-  get signal() {
-    return this.#controller.signal;
-  }
-
-  close() {
-    this.#controller.abort();
-    [this.closeTimer, this.#idleTimer, this.#renewalTimer].forEach((timer) => timer.clear());
-  }
-
-  /** Sends the request and delivers its events. Always rejects, with the reason for the end. */
-  read(credential, entries, url, init) {
-    this.signal.throwIfAborted();
-    Object.assign(this, { credential, entries });
-    return new Promise((_, reject) => {
-      this.#onIdle = reject;
-      this.#idleTime = stopwatch(this.#env);
-      this.checkIdle();
-      this.#readResponse(url, init).catch(reject);
-    });
-  }
-
-  async #readResponse(url, init) {
-    const response = await this.#env.fetch(url, { ...init, cache: 'no-store', signal: this.signal });
-    if (response.status !== 200) {
-      throw await errorFromResponse(response);
-    }
-    const type = response.headers.get('Content-Type') ?? '';
-    if (!/^text\/event-stream *(;|$)/i.test(type)) {
-      throw new FanfareError(`expected an event stream, got Content-Type ${JSON.stringify(type)}`, { status: 200 });
-    }
-    this.#responded = true;
-    const parser = new EventStreamParser({ event: (event) => this.#handleEvent(event), retry: (milliseconds) => (this.retryIn = milliseconds) });
-    const reader = response.body.getReader();
-    for (;;) {
-      this.#idleTime = stopwatch(this.#env);
-      const { done, value } = await reader.read();
-      if (done) {
-        throw new FanfareError('the server closed the connection');
-      }
-      parser.push(value);
-    }
-  }
-
-  #handleEvent({ type, data }) {
-    this.signal.throwIfAborted();
-    if (type === 'fanfare.heartbeat') {
-      this.#handleHeartbeat(JSON.parse(data));
-    } else if (type === 'fanfare.reconnect') {
-      const { reason, message = reason, retry_in_ms: retryIn } = JSON.parse(data);
-      throw new FanfareError(`the server requested a reconnect: ${message}`, { reason, retryIn: retryIn >= 0 ? retryIn : undefined });
-    } else if (streamEvents.includes(type)) {
-      this.#handleStreamEvent(type, JSON.parse(data));
-    }
-  }
-
-  #handleHeartbeat({ interval_ms: interval, expires_in_ms: expiresIn }) {
-    this.#heartbeatMs = interval > 0 ? interval : defaultHeartbeatMs;
-    this.#idleTime = stopwatch(this.#env);
-    this.checkIdle();
-    if (expiresIn >= 0 && !this.#renewalScheduled) {
-      this.#renewalScheduled = true;
-      // Renew after 50-70% of the remaining lifetime. The credential keeps the earliest such
-      // time, or else frequent replacements would postpone it until the expiry.
-      const now = this.#env.now();
-      const delay = Math.max(minRenewalMs, expiresIn * (0.5 + 0.2 * this.#env.random()));
-      this.credential.renewAt = Math.min(this.credential.renewAt, now + delay);
-      this.#renewalTimer.set(this.credential.renewAt - now, this.#on.expiring);
-    }
-  }
-
-  #handleStreamEvent(type, body) {
-    const entry = this.entries[body.index];
-    if (!entry) {
-      throw new FanfareError(`received an event for unknown stream index ${body.index}; the server may not support per_stream`);
-    }
-    if (body.stream && (body.stream.channel !== entry.stream.channel || body.stream.scope !== entry.stream.scope)) {
-      throw new FanfareError(`received an event for the wrong stream at index ${body.index}; signUrl must sign all streams, in order`);
-    }
-    entry.answered = true;
-    entry.caughtUp ||= type === 'fanfare.caught_up';
-    entry.ended ||= type === 'fanfare.closed' || type === 'fanfare.error';
-    if (!this.#held) {
-      this.#on.event(entry, type, body);
-      return;
-    }
-    this.#held.push([entry, type, body]);
-    if (this.entries.every(({ answered }) => answered)) {
-      const held = this.#held;
-      this.#held = undefined;
-      this.#on.start();
-      held.forEach((event) => this.#on.event(...event));
-    }
-  }
-
-  /** Detects a silently dropped connection. */
-  checkIdle(afterGrace = false) {
-    if (!this.#idleTime) {
-      return; // the request has not been sent
-    }
-    const idleTime = this.#idleTime();
-    const timeout = Math.max(this.#maxSilence ?? defaultIdleHeartbeats * this.#heartbeatMs, minIdleHeartbeats * this.#heartbeatMs);
-    const remaining = timeout - idleTime;
-    if (remaining <= 0 && afterGrace) {
-      this.#onIdle(new FanfareError(`no data received for ${Math.round(idleTime)} ms${this.#responded ? '' : `; ${requestLimitHint}`}`));
-    } else if (remaining < Infinity) {
-      // Timers stop during system sleep, so cap the interval between checks.
-      this.#idleTimer.set(remaining > 0 ? Math.min(remaining, defaultHeartbeatMs) : idleGraceMs, () => this.checkIdle(remaining <= 0));
-    }
-  }
-}
-
-// Other events, such as those added by newer servers, are ignored.
-const streamEvents = ['message', 'fanfare.subscribed', 'fanfare.gap', 'fanfare.caught_up', 'fanfare.status', 'fanfare.closed', 'fanfare.error'];
-
-/** The state of one subscription, which outlasts connections. Applications see only `handle`. */
-class Subscriber {
-  stream;
-  join;
-  member;
-  /** The error to end with if the server would reject the stream, join or member. */
-  invalid;
-  position;
-  /** The entry of the current connection that serves this subscriber, if any. */
-  entry;
-  /** True if ephemeral frames may have been missed and that has not been reported. */
-  ephemeralGapDue = false;
-  /** The number of credentials that were requested before this subscription. */
-  priorCredentials = 0;
-  ended = false;
-  handle;
-  #env;
-  #options;
-  #onChange;
-  #status;
-  #caughtUp = false;
-  // True while a replacement connection repeats frames that its predecessor has delivered.
-  #repeating = false;
-  // The head of the closed stream whose reopening the subscriber awaits.
-  #closedHead;
-  #sawEphemeral = false;
-  // Maps the ephemeral frames received during an overlap to the entry that delivered them.
-  #overlapFrames = new Map();
-  #protocolErrors = 0;
-  #backoff;
-  #retryTimer;
-  #stopListening;
-
-  constructor(env, stream, options, onChange) {
-    this.#env = env;
-    this.#options = checkSubscribeOptions(options);
-    this.#onChange = onChange;
-    // Each retry replaces the connection of all subscribers, so retries are less frequent.
-    this.#backoff = new Backoff(env, 1_000, 30_000);
-    this.#retryTimer = new Timer(env);
-    this.stream = toStream(stream);
-    this.join = options.join;
-    this.member = options.join === undefined ? undefined : options.member;
-    this.invalid = findInvalidField(this);
-    this.position = options.after ? Position.parse(options.after) : undefined;
-    const subscriber = this;
-    this.handle = {
-      get position() {
-        return subscriber.position?.text;
-      },
-      get status() {
-        return subscriber.#status ?? statuses.connecting;
-      },
-      close: () => this.end(),
-    };
-    if (options.signal?.aborted) {
-      this.ended = true;
-      this.#status = newStatus('ended');
-    } else {
-      this.#stopListening = onAbort([options.signal], () => this.end());
-    }
-  }
-
-  /** The start parameter for the next connection. */
-  get start() {
-    return this.position ? { after: this.position.text } : startParams(this.#options);
-  }
-
-  get needsConnection() {
-    return !this.ended && !this.entry && !this.#retryTimer.pending;
-  }
-
-  setStatus(status) {
-    if (status !== this.#status && !this.ended) {
-      this.#status = status;
-      this.#emit('onstatus', status);
-    }
-  }
-
-  /** Records that delivery has been interrupted. */
-  detach() {
-    this.ephemeralGapDue ||= Boolean(this.entry);
-    this.entry = undefined;
-    this.#caughtUp = false;
-    this.#retryTimer.clear();
-  }
-
-  end(error) {
-    if (this.ended) {
-      return;
-    }
-    this.ended = true;
-    this.detach();
-    this.#stopListening();
-    this.#onChange();
-    this.#status = newStatus('ended', error && { error });
-    notify(this.#env, this.#options.onstatus, this.#status, this.handle);
-    if (error) {
-      notify(this.#env, this.#options.onerror, error, this.handle);
-    }
-  }
-
-  /** Handles an event. `overlap` is true while the client has two connections. */
-  receive(entry, type, body, overlap) {
-    if (this.ended) {
-      return;
-    }
-    try {
-      if (type === 'fanfare.error') {
-        this.#handleError(body);
-      } else if (type === 'fanfare.subscribed') {
-        this.#attach(entry, body);
-      } else if (this.entry && body.ephemeral) {
-        this.#handleEphemeral(entry, body, overlap);
-      } else if (this.entry) {
-        this.#handleEvent(type, body);
-      }
-    } catch (error) {
-      if (++this.#protocolErrors < maxProtocolErrors) {
-        this.#retry(FanfareError.from(error));
-      } else {
-        this.end(FanfareError.from(error));
-      }
-    }
-  }
-
-  #attach(entry, { position: text, resumed, trimmed }) {
-    const [start, seamless] = [Position.parse(text), Boolean(this.entry)];
-    // The start may change the epoch of a known position. It never advances the sequence,
-    // because that could hide a skipped frame.
-    if (!this.position || (resumed && start.sequence === this.position.sequence)) {
-      this.position = start;
-    }
-    this.entry = entry;
-    this.#repeating = entry.position?.sequence < this.position.sequence;
-    this.#retryTimer.clear();
-    this.setStatus(statuses.open);
-    if (!seamless) {
-      this.#emit('onsubscribed', { stream: this.stream, resumed, trimmed });
-    }
-  }
-
-  #handleEvent(type, body) {
-    switch (type) {
-      case 'message':
-        this.#handleFrame(body);
-        break;
-      case 'fanfare.gap':
-        this.#handleGap(body);
-        break;
-      case 'fanfare.caught_up':
-        this.#checkNotAhead(type, body.position);
-        this.#handleCaughtUp();
-        break;
-      case 'fanfare.status':
-        this.setStatus(body.listening ? statuses.open : statuses.notListening);
-        break;
-      case 'fanfare.closed':
-        this.#checkNotAhead(type, body.last);
-        this.#emit('onclosed', { stream: this.stream, last: body.last, sealed: Boolean(body.sealed) });
-        this.end();
-        break;
-    }
-  }
-
-  #handleFrame(body) {
-    const [position, previous] = [Position.parse(body.position), this.position];
-    // The epoch may change after a database restart, but the sequence stays contiguous. If
-    // the repeats end in another epoch than the originals did, the history has changed.
-    this.#repeating &&= position.sequence < previous.sequence;
-    if (this.#repeating || (position.sequence <= previous.sequence && position.epoch === previous.epoch)) {
-      return;
-    }
-    if (position.sequence !== previous.sequence + 1n) {
-      throw new FanfareError(`received frame ${position} after ${previous} without a gap notice`);
-    }
-    this.position = position;
-    this.#protocolErrors = 0;
-    this.#emit('onframe', new Frame(body));
-  }
-
-  #handleEphemeral(entry, body, overlap) {
-    this.#sawEphemeral = true;
-    // A repeat may arrive just after the overlap, so the frames are kept until a new one does.
-    const key = (overlap || this.#overlapFrames.size > 0) && JSON.stringify({ ...body, index: undefined });
-    if ((this.#overlapFrames.get(key) ?? entry) !== entry) {
-      return;
-    }
-    if (overlap) {
-      this.#overlapFrames.set(key, entry);
-    } else {
-      this.#overlapFrames.clear();
-    }
-    this.#reportEphemeralGap();
-    this.#emit('onframe', new Frame(body));
-  }
-
-  #handleGap({ reason, requested, oldest, head, resume_after: resumeAfter }) {
-    const gap = { stream: this.stream, reason, requested, oldest: BigInt(oldest), head, resumeAfter };
-    if (reason === 'EPHEMERAL_MAYBE_MISSED') {
-      this.ephemeralGapDue = false;
-      this.#emit('ongap', gap);
-      return;
-    }
-    const [position, previous] = [Position.parse(resumeAfter), this.position];
-    if (this.#repeating && reason !== 'TRIMMED') {
-      throw new FanfareError(`received a gap at ${requested} after frame ${previous}`);
-    }
-    if (this.#repeating && position.sequence <= previous.sequence) {
-      this.#repeating = position.sequence < previous.sequence;
-      return; // the trimmed frames have been delivered
-    }
-    // A subscription that waits for a closed stream to reopen is at position 0-0, so the
-    // server sends a gap on every reconnect. If the head is unchanged, no frame was missed.
-    const stillClosed = resumeAfter === '0-0' && previous.text === '0-0' && this.#closedHead === head;
-    this.#closedHead = resumeAfter === '0-0' ? head : undefined;
-    this.position = position;
-    this.#repeating = false;
-    if (!stillClosed) {
-      this.#caughtUp = false;
-      this.#emit('ongap', gap);
-    }
-  }
-
-  #handleCaughtUp() {
-    this.#backoff.reset();
-    if (this.#sawEphemeral) {
-      this.#reportEphemeralGap();
-    }
-    if (!this.#caughtUp) {
-      this.#caughtUp = true;
-      this.#emit('oncaughtup', { stream: this.stream, position: this.position.text });
-    }
-  }
-
-  // Reports an interruption that the server has not reported; see resumeHeaders.
-  #reportEphemeralGap() {
-    if (this.ephemeralGapDue) {
-      const { text } = this.position;
-      this.#handleGap({ reason: 'EPHEMERAL_MAYBE_MISSED', requested: text, oldest: 0, head: text, resume_after: text });
-    }
-  }
-
-  #checkNotAhead(type, text) {
-    if (Position.parse(text).sequence > this.position.sequence) {
-      throw new FanfareError(`${type} position ${text} is ahead of ${this.position}`);
-    }
-  }
-
-  #handleError({ code, reason, message, field }) {
-    const status = { PERMISSION_DENIED: 403, INVALID_FIELD: 400 }[reason];
-    const error = new FanfareError(message, { status, code: code?.toUpperCase(), reason, field });
-    if (status) {
-      this.end(error);
-    } else {
-      this.#retry(error);
-    }
-  }
-
-  #retry(error) {
-    const retryIn = Math.round(this.#backoff.next());
-    this.detach();
-    this.#retryTimer.set(retryIn, this.#onChange);
-    this.#onChange();
-    this.setStatus(newStatus('waiting', { error, retryIn }));
-  }
-
-  #emit(name, event) {
-    if (!this.ended) {
-      notify(this.#env, this.#options[name], event, this.handle);
-    }
-  }
-}
-
-/**
- * Obtains and caches the credential that all of a client's requests share. With cookies or
- * signed URLs, a credential has no token and serves only to time renewals.
- */
-class Credentials {
-  /** The number of credentials requested so far. */
-  requests = 0;
-  #env;
-  #options;
-  #signal;
-  #stop;
-  #cached;
-  #pending;
-  #refresh = false;
-  // The earliest time at which to ask for a new credential.
-  #notBefore = 0;
-  #backoff;
-  // Maps a stream to the time when a new token was denied a publish to it.
-  #denials = new Map();
-
-  constructor(env, options, signal, stop) {
-    this.#env = env;
-    this.#options = options;
-    this.#signal = signal;
-    this.#stop = stop;
-    this.#backoff = new Backoff(env);
-  }
-
-  get hasToken() {
-    return Boolean(this.#options.token);
-  }
-
-  async get() {
-    return this.#cached ?? this.#load();
-  }
-
-  /** Replaces a credential, unless that has already happened. */
-  async renew(credential) {
-    return credential === this.#cached ? this.#load() : this.get();
-  }
-
-  /** Discards a credential. A token issued within retryIn milliseconds would be revoked too. */
-  reject(credential, retryIn = 0) {
-    if (credential === this.#cached) {
-      this.#cached = undefined;
-      this.#notBefore = this.#env.now() + retryIn;
-    }
-  }
-
-  /**
-   * Handles a denied permission, and reports whether to try again. `requests` is the value of
-   * that field when the operation began. An older token may lack a permission that the
-   * application has granted since, so it is discarded.
-   */
-  discardIfOlder(credential, requests) {
-    const older = this.hasToken && credential.number <= requests;
-    if (older) {
-      this.reject(credential);
-    }
-    return older;
-  }
-
-  /** Like discardIfOlder, for a publish. A page may publish to a forbidden stream on every keystroke. */
-  discardForPublish(credential, requests, { channel, scope }) {
-    const [key, now] = [JSON.stringify([channel, scope]), this.#env.now()];
-    this.#denials.forEach((time, denied) => now - time >= denialMs && this.#denials.delete(denied));
-    if (this.#denials.has(key)) {
-      return false;
-    }
-    const older = this.discardIfOlder(credential, requests);
-    if (!older) {
-      this.#denials.set(key, now);
-    }
-    return older;
-  }
-
-  requestInit({ token }, headers = {}) {
-    return { credentials: this.#options.credentials ?? 'same-origin', headers: token ? { ...headers, Authorization: `Bearer ${token}` } : headers };
-  }
-
-  /** Like requestInit, for events and members. A signed URL needs no token, and may name any host. */
-  readInit(credential, headers) {
-    return this.requestInit(this.#options.signUrl ? {} : credential, headers);
-  }
-
-  /** Sends a request and parses the response. A 401 discards the credential. */
-  async fetchJSON(credential, url, init) {
-    try {
-      return await readJSON(await this.#env.fetch(url, init));
-    } catch (error) {
-      if (error.status === 401) {
-        this.reject(credential, error.retryIn);
-      }
-      throw error;
-    }
-  }
-
-  /** Returns the URL of a path on the server, which may have a path prefix. */
-  url(path) {
-    const { server = this.#env.server ?? '' } = this.#options;
-    return new URL(String(server).replace(/\/$/, '') + path, this.#env.base).href;
-  }
-
-  /** Returns the URL that names the entries' streams and joins. */
-  async eventsURL(credential, entries, member) {
-    if (this.#options.signUrl) {
-      return this.#sign(credential, entries.map(({ stream, join }) => (join === undefined ? { ...stream } : { ...stream, join })));
-    }
-    const query = [...(member ? [new URLSearchParams({ member })] : []), ...entries.map(entryQuery)];
-    return this.url(`/v1/events?${query.join('&')}`);
-  }
-
-  /** Returns the URL of the members whose changes the stream carries. */
-  async presenceURL(credential, stream) {
-    const signed = this.#options.signUrl && (await this.#sign(credential, [{ ...stream }]));
-    const query = new URLSearchParams({ channel: stream.channel.slice(presencePrefix.length), scope: stream.scope });
-    return signed ? signed.replace('/v1/events?', '/v1/presence?') : this.url(`/v1/presence?${query}`);
-  }
-
-  async #sign(credential, streams) {
-    const result = await this.#call('signUrl', { streams, refresh: credential.refresh });
-    if (result === false) {
-      throw new FanfareError('permission denied: the signUrl callback returned false', { status: 403, code: 'PERMISSION_DENIED', reason: 'PERMISSION_DENIED' });
-    }
-    credential.refresh = false;
-    const address = String(result);
-    // A server behind a proxy may not know its path prefix, so the prefix is added here.
-    return address.startsWith('/v1/events') ? this.url(address) : new URL(address, address.startsWith('/') ? this.url('/') : this.#env.base).href;
-  }
-
-  #load() {
-    return (this.#pending ??= this.#request().finally(() => (this.#pending = undefined)));
-  }
-
-  async #request() {
-    const [refresh, delay] = [this.#refresh, this.#notBefore - this.#env.now()];
-    if (delay > 0) {
-      await sleep(this.#env, delay, this.#signal);
-    }
-    const number = ++this.requests;
-    try {
-      const token = this.#options.token && (await this.#call('token', { refresh }));
-      // fetch would refuse such a token without asking the server, so it would stay cached.
-      if (token && !/^[!-~]+\s*$/.test(token)) {
-        throw new FanfareError('invalid token: the token callback must return visible ASCII characters, or null');
-      }
-      this.#backoff.reset();
-      this.#refresh = true;
-      return (this.#cached = { token, refresh, number, renewAt: Infinity });
-    } catch (error) {
-      this.#notBefore = this.#env.now() + this.#backoff.next();
-      throw error;
-    }
-  }
-
-  async #call(name, request) {
-    const result = await withTimeout(this.#env, `${name} callback`, this.#signal, () => this.#options[name](request)).catch((cause) => {
-      throw new FanfareError(cause?.message ?? String(cause), { cause }); // never final
-    });
-    if (result === null) {
-      this.#stop(new FanfareError(`not authenticated: the ${name} callback returned null`, { status: 401, code: 'UNAUTHENTICATED', reason: 'UNAUTHENTICATED' }));
-    }
-    this.#signal.throwIfAborted();
-    return result;
-  }
-}
-
-/**
- * Decides when the page must give up its connection. Over HTTP/1.1, all tabs share six.
- *
- * A hidden tab pauses when it hears from a visible one. A tab announces that it is visible
- * when it becomes so, and again whenever another tab becomes hidden. The order in which two
- * tabs learn of a switch therefore does not matter.
- */
-class PageMonitor {
-  #env;
-  #pauseWhenHidden;
-  #onChange;
-  #channel;
-  // True while the page is frozen or in the back/forward cache.
-  #frozen = false;
-  // False from the time the page yields to other tabs until it is visible again.
-  #entitled = false;
-
-  constructor(env, { pauseWhenHidden = true }, signal, onChange) {
-    const { document, window } = env;
-    this.#env = env;
-    this.#pauseWhenHidden = pauseWhenHidden;
-    this.#onChange = onChange;
-    const on = (target, type, f) => target?.addEventListener?.(type, f, { signal });
-    on(window, 'online', onChange);
-    if (!document) {
-      this.#entitled = true; // running in a worker or on a server
-      return;
-    }
-    on(window, 'pagehide', () => this.#update(true));
-    on(window, 'pageshow', () => this.#update(false));
-    on(document, 'freeze', () => this.#update(true));
-    on(document, 'resume', () => this.#update(false));
-    on(document, 'visibilitychange', () => this.#update(this.#frozen && !this.#visible));
-    onAbort([signal], () => this.#closeChannel());
-    this.#update(false);
-  }
-
-  get paused() {
-    return this.#frozen || (this.#pauseWhenHidden && !this.#entitled);
-  }
-
-  get #visible() {
-    return this.#env.document.visibilityState !== 'hidden';
-  }
-
-  #update(frozen) {
-    const wasPaused = this.paused;
-    this.#frozen = frozen;
-    if (frozen) {
-      this.#closeChannel(); // a message would evict the page from the back/forward cache
-    } else {
-      this.#openChannel();
-    }
-    this.#entitled = !frozen && (this.#visible || (this.#entitled && Boolean(this.#channel)));
-    this.#channel?.postMessage(this.#visible ? 'visible' : 'hidden');
-    if (this.#visible || this.paused !== wasPaused) {
-      this.#onChange();
-    }
-  }
-
-  #openChannel() {
-    if (!this.#channel && this.#env.BroadcastChannel) {
-      this.#channel = new this.#env.BroadcastChannel('fanfare.visibility');
-      this.#channel.onmessage = ({ data }) => this.#handleMessage(data);
-      this.#channel.unref?.(); // Node.js with a simulated DOM
-    }
-  }
-
-  #closeChannel() {
-    this.#channel?.close();
-    this.#channel = undefined;
-  }
-
-  #handleMessage(message) {
-    if (message === 'hidden' && this.#visible) {
-      this.#channel?.postMessage('visible');
-    } else if (message === 'visible' && !this.#visible && this.#entitled) {
-      this.#entitled = false;
-      this.#onChange();
-    }
-  }
-}
-
-/**
- * Loads a snapshot, follows a stream from the snapshot's position, and reloads when the
- * stream no longer suffices. Applications see only `handle`. The source provides:
- *
- * - `field`, the name of the items in the state;
- * - `load(signal)`, which resolves to a position and a Map of items;
- * - `apply(items, frame)`, which returns false if the frame calls for a reload;
- * - `isPermanent(error)`, which tells whether to give up after a failed load.
- */
-class LiveView {
-  handle;
-  #env;
-  #source;
-  #onchange;
-  #subscribe;
-  #controller = new AbortController();
-  #state;
-  #items;
-  #itemsChanged = false;
-  #error;
-  #joinError;
-  #subscription;
-  // True from the request for a load until it has finished. Further requests are redundant,
-  // because the next subscription repeats whatever the snapshot lacks.
-  #loading = true;
-  #loadedAt;
-  #backoff;
-  #batchTimer;
-
-  constructor(env, source, { onchange, signal }, clientSignal, subscribe) {
-    this.#env = env;
-    this.#source = source;
-    this.#onchange = onchange;
-    this.#subscribe = subscribe;
-    this.#backoff = new Backoff(env);
-    this.#batchTimer = new Timer(env);
-    this.#state = Object.freeze({ [source.field]: Object.freeze([]), loading: true });
-    const view = this;
-    this.handle = {
-      get state() {
-        return view.#state;
-      },
-      close: () => this.#close(),
-    };
-    // No callback may run before the application has the handle.
-    queueMicrotask(() => {
-      const stopListening = onAbort([clientSignal], () => this.#fail(clientSignal.reason));
-      onAbort([this.signal], stopListening);
-      this.#load();
-    });
-    onAbort([this.signal], onAbort([signal], this.handle.close));
-  }
-
-  /** Aborted when the view ends. */
-  get signal() {
-    return this.#controller.signal;
-  }
-
-  setJoinError(error) {
-    this.#joinError = error;
-    this.#queueReport();
-  }
-
-  async #load() {
-    try {
-      const { items, position } = await withTimeout(this.#env, 'snapshot', this.signal, this.#source.load);
-      this.#follow(Position.parse(position).text);
-      [this.#items, this.#itemsChanged, this.#error] = [items, true, undefined];
-      [this.#loading, this.#loadedAt] = [false, this.#env.now()];
-      this.#report();
-    } catch (error) {
-      [this.#loading, this.#loadedAt] = [false, undefined];
-      if (this.#source.isPermanent(error)) {
-        this.#fail(error);
-      } else {
-        this.#reload(error instanceof Error ? error : FanfareError.from(error));
-      }
-    }
-  }
-
-  // The previous subscription has kept the old items as current as it could until now.
-  #follow(after) {
-    this.#subscription?.close();
-    this.#subscription = this.#subscribe({
-      after,
-      signal: this.signal,
-      onframe: (frame) => frame.ephemeral || this.#apply(frame),
-      ongap: ({ reason }) => reason === 'EPHEMERAL_MAYBE_MISSED' || this.#reload(),
-      onclosed: ({ sealed }) => sealed || this.#reload(),
-      onerror: (error) => this.#fail(error),
-    });
-  }
-
-  #apply(frame) {
-    try {
-      if (this.#source.apply(this.#items, frame)) {
-        this.#itemsChanged = true;
-        this.#queueReport();
-      } else {
-        this.#reload();
-      }
-    } catch (error) {
-      this.#reload(error);
-    }
-  }
-
-  async #reload(error) {
-    if (error) {
-      this.#error = error;
-      this.#queueReport();
-    }
-    if (this.#loading || this.signal.aborted) {
-      return;
-    }
-    this.#loading = true;
-    if (this.#env.now() - this.#loadedAt >= stableViewMs) {
-      this.#backoff.reset();
-    }
-    await sleep(this.#env, (error?.retryIn ?? 0) + this.#backoff.next(), this.signal);
-    this.#load();
-  }
-
-  #queueReport() {
-    if (!this.#batchTimer.pending && !this.signal.aborted) {
-      this.#batchTimer.set(batchMs, () => this.#report());
-    }
-  }
-
-  #report(loading = !this.#items) {
-    const { field } = this.#source;
-    const error = this.#error ?? this.#joinError;
-    if (this.signal.aborted || (!this.#itemsChanged && error === this.#state.error && loading === this.#state.loading)) {
-      return;
-    }
-    const items = this.#itemsChanged ? Object.freeze([...this.#items.values()]) : this.#state[field];
-    this.#itemsChanged = false;
-    this.#state = Object.freeze({ [field]: items, loading, ...(error && { error }) });
-    notify(this.#env, this.#onchange, this.#state);
-  }
-
-  #fail(error) {
-    this.#error = error;
-    this.#report(false);
-    this.#close();
-  }
-
-  #close() {
-    this.#controller.abort();
-    this.#batchTimer.clear();
-  }
-}
-
-// Returns the LiveView source for a table whose changes fanfare.send_row publishes.
-function rowSource({ snapshot, key = 'id' } = {}) {
-  const columns = [key].flat();
-  if (typeof snapshot !== 'function') {
-    throw new TypeError('option "snapshot" must be a function');
-  }
-  if (columns.length === 0 || columns.some((column) => typeof column !== 'string')) {
-    throw new TypeError('option "key" must be a column name or a non-empty array of column names');
-  }
-  // Keys are compared as text, because a database driver may return "5" where the trigger sends 5.
-  const keyOf = (row) => {
-    const missing = columns.find((column) => row[column] === undefined);
-    if (missing !== undefined) {
-      throw new TypeError(`row has no key column "${missing}"; check the option "key" and the columns of the snapshot and the trigger`);
-    }
-    return JSON.stringify(columns.map((column) => String(row[column])));
-  };
-  return {
-    field: 'rows',
-    isPermanent: () => false,
-    async load(signal) {
-      const result = await snapshot({ signal });
-      const { rows, position } = (typeof result?.text === 'function' ? await readJSON(result) : result) ?? {};
-      // json_agg returns null if there are no rows.
-      if (!(rows === null || Array.isArray(rows)) || typeof position !== 'string') {
-        throw new TypeError('invalid snapshot: expected { rows: array, position: string }');
-      }
-      return { items: new Map(rows?.map((row) => [keyOf(row), row])), position };
-    },
-    // The snapshot may already contain a change. Applying it again by key is harmless,
-    // because all later changes follow.
-    apply(rows, frame) {
-      const change = frame.json();
-      if (change.truncated || !['insert', 'update', 'delete'].includes(change.op)) {
-        return false;
-      }
-      const [oldKey, newKey] = [change.old, change.new].map((row) => row && keyOf(row));
-      if (oldKey !== newKey) {
-        if (oldKey && rows.has(newKey)) {
-          return false; // a deferrable key can be in use twice until the end of the transaction
-        }
-        rows.delete(oldKey);
-      }
-      if (newKey) {
-        rows.set(newKey, change.new);
-      }
-      return true;
-    },
-  };
-}
-
-// Returns the LiveView source for a stream of presence changes.
-function memberSource(credentials, stream) {
-  const store = (members, list) => list.reduce((map, { name, info = '' }) => map.set(name, { name, info }), members);
-  const priorCredentials = credentials.requests;
-  const source = {
-    field: 'members',
-    isPermanent: (error) => error.final && error.status !== 401,
-    async load(signal) {
-      const invalid = findInvalidField({ stream });
-      if (invalid) {
-        throw invalid;
-      }
-      const credential = await credentials.get();
-      const url = await credentials.presenceURL(credential, stream);
-      try {
-        const { members = [], position } = await credentials.fetchJSON(credential, url, { ...credentials.readInit(credential), cache: 'no-store', signal });
-        return { items: store(new Map(), members), position };
-      } catch (error) {
-        if (error.status === 403 && credentials.discardIfOlder(credential, priorCredentials)) {
-          return source.load(signal);
-        }
-        throw error;
-      }
-    },
-    apply(members, frame) {
-      const { joined, updated, left } = frame.json();
-      left.forEach((name) => members.delete(name));
-      store(members, [...joined, ...updated]);
-      return true;
-    },
-  };
-  return source;
-}
-
-// Publishes a frame, and returns when it is committed.
-async function publish(env, credentials, frame, { signal, timeout = 30_000 }, clientSignal) {
-  const body = buildPublishRequest(frame);
-  const controller = new AbortController();
-  const abort = () => controller.abort();
-  const timer = new Timer(env);
-  timer.set(timeout, abort);
-  const keyExpiry = body.frame.generated_key ? watchKeyExpiry(env, abort) : undefined;
-  const stopListening = onAbort([signal, clientSignal], abort);
-  const backoff = new Backoff(env);
-  // Once an attempt may have succeeded, retrying requires an idempotency key.
-  let maybePublished = false;
-  // True if the latest request got a 401 without a retry time. A second one is final.
-  let rejected = false;
-  const priorCredentials = credentials.requests;
-  try {
-    for (;;) {
-      let credential;
-      let failure;
-      let sent = false;
-      try {
-        controller.signal.throwIfAborted();
-        credential = await abortable(controller.signal, credentials.get());
-        keyExpiry?.check();
-        controller.signal.throwIfAborted();
-        sent = true;
-        return await post(credentials, credential, body, controller.signal);
-      } catch (error) {
-        failure = FanfareError.from(error);
-      }
-      const canRefresh =
-        (failure.status === 401 && credentials.hasToken && (!rejected || failure.retryIn !== undefined)) ||
-        (failure.status === 403 && credentials.discardForPublish(credential, priorCredentials, body.frame));
-      if (sent) {
-        rejected = failure.status === 401 && failure.retryIn === undefined;
-      }
-      // An error with any reason other than these three guarantees that nothing was stored.
-      maybePublished ||= sent && !failure.final && ['', 'OUTCOME_UNKNOWN', 'INTERNAL'].includes(failure.reason);
-      const permanent = !canRefresh && (failure.final || (maybePublished && !body.frame.idempotency_key));
-      if (!canRefresh && !permanent) {
-        await sleep(env, (failure.retryIn ?? 0) + backoff.next(), controller.signal);
-      }
-      if (clientSignal.aborted) {
-        throw finalError(clientSignal.reason, maybePublished, false);
-      }
-      if (controller.signal.aborted || permanent) {
-        throw finalError(failure, maybePublished, controller.signal.aborted && !signal?.aborted);
-      }
-    }
-  } finally {
-    timer.clear();
-    keyExpiry?.stop();
-    stopListening();
-  }
-}
-
-// Calls abort after generatedKeyLifetimeMs. It polls, because timers stop while the device sleeps.
-function watchKeyExpiry(env, abort) {
-  const [elapsed, timer] = [stopwatch(env), new Timer(env)];
-  const check = () => (elapsed() >= generatedKeyLifetimeMs ? abort() : timer.set(1000, check));
-  check();
-  return { check, stop: () => timer.clear() };
-}
-
-// Returns the error to throw after the last attempt. KEY_CONFLICT, EXPECTATION_FAILED or
-// STREAM_SEALED proves that no earlier attempt stored the frame either.
-function finalError(failure, maybePublished, timedOut) {
-  if (maybePublished && !['KEY_CONFLICT', 'EXPECTATION_FAILED', 'STREAM_SEALED', 'OUTCOME_UNKNOWN'].includes(failure.reason)) {
-    const problem = timedOut && failure.cause?.name === 'AbortError' ? `publish timed out; ${requestLimitHint}` : failure.message;
-    const message = `${problem}; the frame may or may not have been published`;
-    return new FanfareError(message, { status: failure.status, code: 'UNKNOWN', reason: 'OUTCOME_UNKNOWN', cause: failure });
-  }
-  if (failure.cause?.name === 'AbortError') {
-    const code = timedOut ? 'DEADLINE_EXCEEDED' : 'CANCELLED';
-    return new FanfareError(timedOut ? 'publish timed out' : 'aborted', { code, cause: failure.cause });
-  }
-  return failure;
-}
-
-async function post(credentials, credential, body, signal) {
-  const init = { method: 'POST', headers: { 'Content-Type': 'application/json' }, signal, body: JSON.stringify(body) };
-  const { position, duplicate } = await credentials.fetchJSON(credential, credentials.url('/v1/publish'), { ...init, ...credentials.requestInit(credential, init.headers) });
-  if (!position && !body.frame.ephemeral) {
-    throw new FanfareError('invalid publish response: no position; is this a Fanfare server?', { status: 200 });
-  }
-  return { position, duplicate: Boolean(duplicate) };
-}
-
-function buildPublishRequest({ channel, scope = '', payload, json, contentType, eventType, headers, ephemeral = false, seal, idempotencyKey, expected }) {
-  if (payload !== undefined && json !== undefined) {
-    throw new TypeError('"payload" and "json" are mutually exclusive');
-  }
-  let bytes = payload ?? '';
-  if (json !== undefined) {
-    bytes = JSON.stringify(json);
-    contentType ??= 'application/json';
-  }
-  if (typeof bytes === 'string') {
-    bytes = new TextEncoder().encode(bytes);
-  } else if (bytes instanceof ArrayBuffer) {
-    bytes = new Uint8Array(bytes);
-  } else if (!(bytes instanceof Uint8Array)) {
-    throw new TypeError('payload must be a string, Uint8Array or ArrayBuffer; use the "json" field for other values');
-  }
-  const frame = { channel, scope, payload_base64: encodeBase64(bytes), content_type: contentType, event_type: eventType, headers, ephemeral, seal: seal || undefined };
-  frame.idempotency_key = idempotencyKey ?? undefined;
-  if (frame.idempotency_key === undefined && !ephemeral) {
-    frame.idempotency_key = randomKey();
-    frame.generated_key = true;
-  }
-  if (expected !== undefined) {
-    frame.expected_sequence = String(expected.sequence);
-    frame.expected_epoch = expected.epoch === undefined ? undefined : String(expected.epoch);
-  }
-  return { frame };
-}
-
-function randomKey() {
-  // crypto.randomUUID is unavailable over plain HTTP.
-  return Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, '0')).join('');
-}
-
-/** Exponential backoff with full jitter, so that clients do not retry in lockstep. */
-class Backoff {
-  #env;
-  #minMs;
-  #maxMs;
-  #failures = 0;
-
-  constructor(env, minMs = 100, maxMs = 5_000) {
-    this.#env = env;
-    this.#minMs = minMs;
-    this.#maxMs = maxMs;
-  }
-
-  /** Returns the next delay in milliseconds. */
-  next() {
-    return this.#env.random() * Math.min(this.#maxMs, this.#minMs * 2 ** this.#failures++);
-  }
-
-  reset() {
-    this.#failures = 0;
-  }
-}
-
-/** A timer with at most one pending callback. */
-class Timer {
-  #env;
-  #id;
-
-  constructor(env) {
-    this.#env = env;
-  }
-
-  get pending() {
-    return this.#id !== undefined;
-  }
-
-  set(milliseconds, f) {
-    this.clear();
-    const fire = () => {
-      this.#id = undefined;
-      f();
-    };
-    this.#id = this.#env.setTimeout(fire, Math.max(0, Math.min(milliseconds, maxTimerMs)));
-  }
-
-  clear() {
-    this.#env.clearTimeout(this.#id);
-    this.#id = undefined;
-  }
-}
-
-// Returns a function that gives the milliseconds since this call. It reads two clocks, because
-// the monotonic clock may stop during system sleep, and the wall clock may be set back.
-function stopwatch(env) {
-  const [monotonicStart, wallStart] = [env.now(), env.date()];
-  return () => Math.max(env.now() - monotonicStart, env.date() - wallStart);
-}
-
-// Calls f when any of the optional signals is aborted, or at once if one already is.
-// Returns a function that stops listening.
-function onAbort(signals, f) {
-  signals.forEach((signal) => signal?.addEventListener('abort', f));
-  if (signals.some((signal) => signal?.aborted)) {
-    f();
-  }
-  return () => signals.forEach((signal) => signal?.removeEventListener('abort', f));
-}
-
-// Resolves after the delay, or earlier on abort.
-async function sleep(env, milliseconds, signal) {
-  const timer = new Timer(env);
-  await abortable(signal, new Promise((resolve) => timer.set(milliseconds, resolve))).catch(() => timer.clear());
-}
-
-// Awaits a promise that does not support cancellation, but rejects on abort.
-function abortable(signal, promise) {
-  let stopListening;
-  const aborted = new Promise((_, reject) => (stopListening = onAbort([signal], () => reject(signal.reason))));
-  return Promise.race([aborted, promise]).finally(stopListening);
-}
-
-// Awaits f(signal) for at most callbackTimeoutMs, and only until the parent signal is aborted.
-async function withTimeout(env, name, parent, f) {
-  parent.throwIfAborted();
-  const [controller, timer] = [new AbortController(), new Timer(env)];
-  const stopListening = onAbort([parent], () => controller.abort(parent.reason));
-  timer.set(callbackTimeoutMs, () => controller.abort(new FanfareError(`${name} timed out after ${callbackTimeoutMs} ms`)));
-  try {
-    return await abortable(controller.signal, f(controller.signal));
-  } finally {
-    timer.clear();
-    stopListening();
-  }
-}
-
-// Runs an application callback. Exceptions are reported as for an event listener.
-function notify(env, callback, ...args) {
-  try {
-    callback?.(...args);
-  } catch (error) {
-    env.reportError(error);
-  }
-}
-
-/** Like JSON.parse, but a number that would lose digits becomes a string. */
-export function parseJSON(text) {
-  // Parsing first rejects invalid input, so the scan below can assume valid JSON.
-  const value = JSON.parse(text);
-  if (!/\d[\d.]{15}|\d[eE]/.test(text)) {
-    return value; // any number of up to 15 digits is exact
-  }
-  let inString = false;
-  const quoted = String(text).replace(/\\.|"|-?\d[\d.eE+-]*/g, (token) => {
-    if (token === '"') {
-      inString = !inString;
-      return token;
-    }
-    return inString || isExactNumber(token) ? token : `"${token}"`;
-  });
-  return quoted === text ? value : JSON.parse(quoted);
-}
-
-function isExactNumber(literal) {
-  const number = Number(literal);
-  if (/^-?\d+$/.test(literal)) {
-    return Number.isSafeInteger(number);
-  }
-  const significantDigits = (text) => /[1-9](\d*[1-9])?/.exec(text.split(/e/i)[0].replace('.', ''))?.[0];
-  return significantDigits(literal) === significantDigits(String(number));
-}
-
-/** A position in a stream. Its parts are bigints because they range up to 2^63-1. */
-export class Position {
-  constructor(epoch, sequence) {
-    this.epoch = epoch;
-    this.sequence = sequence;
-  }
-
-  static parse(text) {
-    const parts = /^(0|[1-9][0-9]{0,18})-(0|[1-9][0-9]{0,18})$/.exec(text);
-    if (!parts || parts.slice(1).some((part) => BigInt(part) >= 2n ** 63n)) {
-      throw new TypeError(`invalid position ${JSON.stringify(text)}: expected EPOCH-SEQUENCE, two decimal numbers below 2^63`);
-    }
-    return new Position(BigInt(parts[1]), BigInt(parts[2]));
-  }
-
-  get text() {
-    return `${this.epoch}-${this.sequence}`;
-  }
-
-  toString() {
-    return this.text;
-  }
-
-  toJSON() {
-    return this.text;
-  }
-}
-
-/** A delivered frame. */
-export class Frame {
-  #text;
-  #base64;
-
-  constructor(body) {
-    this.stream = body.stream;
-    this.position = body.position;
-    this.ephemeral = Boolean(body.ephemeral);
-    this.contentType = body.content_type ?? '';
-    this.eventType = body.event_type ?? '';
-    this.headers = body.headers ?? {};
-    this.sender = body.sender ?? '';
-    this.created = new Date(body.created);
-    this.#text = body.payload;
-    this.#base64 = body.payload_base64;
-  }
-
-  get text() {
-    // A byte-order mark is part of the payload.
-    return this.#text ?? new TextDecoder('utf-8', { ignoreBOM: true }).decode(this.payload);
-  }
-
-  get payload() {
-    return this.#base64 === undefined ? new TextEncoder().encode(this.#text) : decodeBase64(this.#base64);
-  }
-
-  json() {
-    return parseJSON(this.text);
-  }
-}
-
-function decodeBase64(base64) {
-  const text = atob(base64);
-  const bytes = new Uint8Array(text.length);
-  // Uint8Array.from is about 20 times slower and would stall the page on large payloads.
-  for (let i = 0; i < text.length; i++) {
-    bytes[i] = text.charCodeAt(i);
-  }
-  return bytes;
-}
-
-function encodeBase64(bytes) {
-  let text = '';
-  // Convert in chunks to stay within the engine's argument limit.
-  for (let i = 0; i < bytes.length; i += 8192) {
-    text += String.fromCharCode(...bytes.subarray(i, i + 8192));
-  }
-  return btoa(text);
-}
-
-// gRPC codes for HTTP errors without a Fanfare body, such as those from a proxy.
-const grpcCodeByStatus = { 400: 'INVALID_ARGUMENT', 401: 'UNAUTHENTICATED', 403: 'PERMISSION_DENIED', 404: 'UNIMPLEMENTED', 429: 'UNAVAILABLE', 502: 'UNAVAILABLE', 503: 'UNAVAILABLE', 504: 'UNAVAILABLE' };
-
-/** The error of a failed subscription or publish. */
-export class FanfareError extends Error {
-  constructor(message, { status = 0, code = '', reason = '', field = '', retryIn, cause } = {}) {
-    super(message, cause === undefined ? undefined : { cause });
-    Object.assign(this, { status, code, reason, field, retryIn });
-  }
-
-  static from(error) {
-    return error instanceof FanfareError ? error : new FanfareError(error?.message ?? String(error), { cause: error });
-  }
-
-  /** True if retrying the same request cannot succeed. */
-  get final() {
-    if (this.code === 'RESOURCE_EXHAUSTED' && this.reason !== '') {
-      // Without a retry delay this is a hard limit, such as the frame size.
-      return this.retryIn === undefined;
-    }
-    return (this.status >= 400 && this.status < 500 && ![408, 425, 429].includes(this.status)) || this.status === 501;
-  }
-}
-Object.defineProperty(FanfareError.prototype, 'name', { value: 'FanfareError' });
-
-// Converts a non-200 response. Fanfare sends a JSON body; a proxy may send anything.
-async function errorFromResponse(response) {
-  const body = await response.text().catch(() => '');
-  let details = {};
-  try {
-    details = Object(JSON.parse(body));
-  } catch {
-    // Fall back to the HTTP status.
-  }
-  const retryIn = details.retry_in_ms ?? 1000 * Number(response.headers.get('Retry-After') || NaN);
-  return new FanfareError(details.message ?? `HTTP ${response.status} ${response.statusText}`.trim(), {
-    status: response.status,
-    code: details.code?.toUpperCase() ?? grpcCodeByStatus[response.status] ?? 'UNKNOWN',
-    reason: details.reason,
-    field: details.field,
-    retryIn: retryIn >= 0 ? Math.round(retryIn) : undefined,
-  });
-}
-
-async function readJSON(response) {
-  if (response.status !== 200) {
-    throw await errorFromResponse(response);
-  }
-  return parseJSON(await response.text());
-}
-
-function checkClientOptions(options) {
-  const { credentials = 'same-origin', maxSilence = 1 } = options;
-  if (!['same-origin', 'include', 'omit'].includes(credentials)) {
-    throw new TypeError(`option "credentials" must be 'same-origin', 'include' or 'omit', got ${JSON.stringify(credentials)}`);
-  }
-  if (!(maxSilence > 0)) {
-    throw new TypeError(`option "maxSilence" must be a positive number of milliseconds, got ${maxSilence}`);
-  }
-  checkTypes(options, { token: 'function', signUrl: 'function', pauseWhenHidden: 'boolean' });
-  return options;
-}
-
-function checkSubscribeOptions(options) {
-  const startOptions = Object.keys(startParams(options));
-  if (startOptions.length > 1) {
-    throw new TypeError(`options "${startOptions.join('" and "')}" are mutually exclusive`);
-  }
-  if (options.from !== undefined && !['oldest', 'live'].includes(options.from)) {
-    throw new TypeError(`option "from" must be 'oldest' or 'live', got ${JSON.stringify(options.from)}`);
-  }
-  if (options.last !== undefined && !(Number.isSafeInteger(options.last) && options.last >= 0)) {
-    throw new TypeError(`option "last" must be a non-negative integer, got ${options.last}`);
-  }
-  checkTypes(options, { join: 'string', member: 'string' });
-  return options;
-}
-
-function checkTypes(options, types) {
-  for (const [name, type] of Object.entries(types)) {
-    if (options[name] !== undefined && typeof options[name] !== type) {
-      throw new TypeError(`option "${name}" must be a ${type}, got ${typeof options[name]}`);
-    }
-  }
-}
-
-// Returns the start options that are set. An `after` of null or '' counts as unset,
-// since it often comes from empty storage or an empty attribute.
-function startParams({ after, last, from }) {
-  return Object.fromEntries(Object.entries({ after: after || undefined, last, from }).filter(([, value]) => value !== undefined));
-}
-
-function toStream(name) {
-  if (typeof name?.channel !== 'string' || typeof (name.scope ?? '') !== 'string') {
-    throw new TypeError('stream must be { channel: string, scope?: string }');
-  }
-  return Object.freeze({ channel: name.channel, scope: name.scope ?? '' });
-}
-
-// Applies the server's rules, so that one subscription cannot fail the request of all. Names
-// often come from user input, so the error is returned for onerror rather than thrown.
-function findInvalidField({ stream, join = '', member = '' }) {
-  // The presence prefix does not count towards the limits, also where a feed's scope names a channel.
-  const unprefixed = (name) => (name.startsWith(presencePrefix) ? name.slice(presencePrefix.length) : name);
-  const isFeed = stream.channel === 'fanfare.feed';
-  const [channel, scope] = [unprefixed(stream.channel), isFeed ? unprefixed(stream.scope) : stream.scope];
-  if (channel === '') {
-    return invalidField('channel', `is empty; it must be 1 to ${maxNameBytes} bytes`);
-  }
-  if (channel.startsWith('fanfare.') && !isFeed) {
-    return invalidField('channel', 'must not begin with "fanfare.", which is reserved');
-  }
-  if (isFeed && (scope === '' || scope.startsWith('fanfare.'))) {
-    return invalidField('scope', 'must be the name of the channel whose feed to read');
-  }
-  for (const [field, text] of Object.entries({ channel, scope, member, join })) {
-    const [limit, forbidden] = field === 'join' ? [maxInfoBytes, /[\0\p{Cs}]/u] : [maxNameBytes, /[\p{Cc}\p{Cs}]/u];
-    const { length } = new TextEncoder().encode(text);
-    if (length > limit) {
-      return invalidField(field, `is too long: ${length} bytes; the limit is ${limit}`);
-    }
-    if (forbidden.test(text)) {
-      return invalidField(field, 'contains a control character or an unpaired surrogate');
-    }
-  }
-  return undefined;
-}
-
-function invalidField(field, problem) {
-  return new FanfareError(`${field} ${problem}`, { status: 400, code: 'INVALID_ARGUMENT', reason: 'INVALID_FIELD', field });
-}
-
-/**
- * An incremental text/event-stream parser, per "Interpreting an event stream" in the
- * WHATWG HTML standard. Chunks may be split at any byte.
- */
-export class EventStreamParser {
-  // Replaces invalid UTF-8 with U+FFFD and drops one leading byte-order mark.
-  #decoder = new TextDecoder();
-  #afterCR = false;
-  // The chunks of an incomplete line. Joining them only at the end avoids quadratic
-  // copying.
-  #line = [];
-  #data = [];
-  #type = '';
-  #id;
-  #on;
-
-  /**
-   * @param {object} on
-   * @param {(event: {type: string, data: string, lastEventId: string}) => void} on.event
-   *   called for each event
-   * @param {(lastEventId: string) => void} [on.id] called for each block without data,
-   *   which may still change the last event ID
-   * @param {(milliseconds: number) => void} [on.retry] called for each retry field
-   * @param {string} [lastEventId] the last event ID of the previous connection
-   */
-  constructor(on, lastEventId = '') {
-    this.#on = on;
-    this.#id = lastEventId;
-  }
-
-  /** @param {Uint8Array} bytes */
-  push(bytes) {
-    const text = this.#decoder.decode(bytes, { stream: true });
-    let from = 0;
-    if (this.#afterCR && text !== '') {
-      this.#afterCR = false;
-      from = text[0] === '\n' ? 1 : 0;
-    }
-    const lineEnding = /\r\n?|\n/g;
-    lineEnding.lastIndex = from;
-    for (let end = lineEnding.exec(text); end; end = lineEnding.exec(text)) {
-      this.#line.push(text.slice(from, end.index));
-      from = lineEnding.lastIndex;
-      // The LF of a CRLF may arrive in the next chunk.
-      this.#afterCR = end[0] === '\r' && from === text.length;
-      const line = this.#line.join('');
-      this.#line = [];
-      this.#parseLine(line);
-    }
-    if (from < text.length) {
-      this.#line.push(text.slice(from));
-    }
-  }
-
-  #parseLine(line) {
-    if (line === '') {
-      this.#dispatch();
-      return;
-    }
-    const colon = line.indexOf(':');
-    const field = colon < 0 ? line : line.slice(0, colon);
-    const value = colon < 0 ? '' : line.slice(line[colon + 1] === ' ' ? colon + 2 : colon + 1);
-    switch (field) {
-      case 'event':
-        this.#type = value;
-        break;
-      case 'data':
-        this.#data.push(value);
-        break;
-      case 'id':
-        if (!value.includes('\0')) {
-          this.#id = value;
-        }
-        break;
-      case 'retry':
-        if (/^[0-9]+$/.test(value)) {
-          this.#on.retry?.(Number(value));
-        }
-        break;
-    }
-  }
-
-  #dispatch() {
-    const [type, data] = [this.#type || 'message', this.#data];
-    this.#type = '';
-    this.#data = [];
-    if (data.length > 0) {
-      this.#on.event({ type, data: data.join('\n'), lastEventId: this.#id });
-    } else {
-      this.#on.id?.(this.#id);
-    }
-  }
-}
+};
+export {
+  Client,
+  EventStreamParser,
+  FanfareError,
+  Frame,
+  Position,
+  parseJSON
+};

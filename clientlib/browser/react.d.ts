@@ -10,7 +10,17 @@
 
 import type { ReactElement, ReactNode } from 'react';
 
-import type { Client, FanfareError, Frame, Gap, LiveRowsOptions, PresenceOptions, PresenceState, RowsState, StreamName } from './fanfare.js';
+import type {
+  Client,
+  FanfareError,
+  Frame,
+  Gap,
+  LiveRowsOptions,
+  PresenceOptions,
+  PresenceState,
+  RowsState,
+  StreamName,
+} from './fanfare.js';
 
 /** Makes a client available to the hooks. Unmounting the provider does not close the client. */
 export function FanfareProvider(props: { client: Client; children?: ReactNode }): ReactElement;
@@ -82,4 +92,7 @@ export function useLiveRows<Row = Record<string, any>>(
  * Returns the members of a stream, and joins it if `join` is set. See {@link Client.presence}.
  * A new value of `join` updates the member's info without a leave.
  */
-export function usePresence(stream: StreamName | null | undefined, options?: Pick<PresenceOptions, 'join' | 'member'>): PresenceState;
+export function usePresence(
+  stream: StreamName | null | undefined,
+  options?: Pick<PresenceOptions, 'join' | 'member'>,
+): PresenceState;

@@ -4,13 +4,35 @@
 
 import { createContext, createElement, useContext, useEffect, useMemo, useSyncExternalStore } from 'react';
 
+/** @import { Client, Frame, LiveRowsOptions, Presence, PresenceOptions } from './fanfare.js' */
+/** @import { PresenceState, RowsState, StreamName } from './fanfare.js' */
+/** @import { StreamState, UseStreamOptions } from './react.js' */
+/** @import { ReactNode } from 'react' */
+
+/**
+ * @template State, Options
+ * @typedef {object} Store
+ * @property {Client} client
+ * @property {StreamName} stream
+ * @property {Options} options the options of the latest committed render
+ * @property {State} state
+ * @property {() => State} getSnapshot
+ * @property {() => State} getServerSnapshot
+ * @property {(notify: () => void) => () => void} subscribe
+ * @property {string} [position] where useStream resumes
+ * @property {Presence} [presence]
+ * @property {string} [info] the latest `join` that was passed to `presence`
+ */
+
 const defaultLimit = 1000;
 // The longest delay that setTimeout accepts, in milliseconds.
 const maxTimerMs = 2 ** 31 - 1;
+/** @type {readonly never[]} */
 const empty = Object.freeze([]);
 
-const ClientContext = createContext(undefined);
+const ClientContext = createContext(/** @type {Client | undefined} */ (undefined));
 
+/** @param {{ client: Client, children?: ReactNode }} props */
 export function FanfareProvider({ client, children }) {
   return createElement(ClientContext.Provider, { value: client }, children);
 }
@@ -21,18 +43,34 @@ export function useClient() {
   return client;
 }
 
+/**
+ * @param {StreamName | null | undefined} stream
+ * @param {UseStreamOptions} options
+ * @returns {StreamState}
+ */
 export function useStream(stream, options = {}) {
   const { after, last, from, limit = Math.max(defaultLimit, last ?? 0), maxAge = Infinity } = options;
   if (!(limit >= 0)) throw new TypeError(`invalid limit ${limit}; it must be 0 or more`);
   if (!(maxAge > 0)) throw new TypeError(`invalid maxAge ${maxAge}; it must be a positive number of milliseconds`);
+  /** @type {Omit<StreamState, 'loading'>} */
   const initial = { frames: empty, status: stream ? 'connecting' : 'idle' };
   return useStore(stream, [after || null, last, from], { ...options, limit, maxAge }, initial, followStream).state;
 }
 
+/**
+ * @param {StreamName | null | undefined} stream
+ * @param {Pick<LiveRowsOptions<any>, 'snapshot' | 'key'>} options
+ * @returns {RowsState<any>}
+ */
 export function useLiveRows(stream, options) {
   return useStore(stream, [options.key], options, { rows: empty }, followRows).state;
 }
 
+/**
+ * @param {StreamName | null | undefined} stream
+ * @param {PresenceOptions} options
+ * @returns {PresenceState}
+ */
 export function usePresence(stream, options = {}) {
   const { join, member } = options;
   const { state, store } = useStore(stream, [member], options, { members: empty }, followPresence);
@@ -51,15 +89,23 @@ export function usePresence(stream, options = {}) {
  *
  * `follow(store, update)` runs while the component is mounted, and returns a function that
  * stops it. It can run again for the same store, under StrictMode or <Activity>.
+ * @template {{ loading: boolean }} State
+ * @template Options
+ * @param {StreamName | null | undefined} stream
+ * @param {unknown[]} restartOn
+ * @param {Options} options
+ * @param {Omit<State, 'loading'>} initial
+ * @param {(store: Store<State, Options>, update: (state: State) => void) => () => void} follow
  */
 function useStore(stream, restartOn, options, initial, follow) {
   const client = useClient();
   const key = stream ? JSON.stringify([stream.channel, stream.scope ?? '', restartOn]) : null;
   const store = useMemo(() => {
-    const first = { ...initial, loading: Boolean(stream) };
+    const first = /** @type {State} */ ({ ...initial, loading: Boolean(stream) });
+    /** @type {Store<State, Options>} */
     const store = {
       client,
-      stream: stream && { channel: stream.channel, scope: stream.scope },
+      stream: { channel: stream?.channel ?? '', scope: stream?.scope },
       options,
       state: first,
       getSnapshot: () => store.state,
@@ -85,20 +131,31 @@ function useStore(stream, restartOn, options, initial, follow) {
 // When each frame arrived, by this machine's clock. frame.created uses the database's clock.
 const arrivals = new WeakMap();
 
+/**
+ * @param {Store<StreamState, UseStreamOptions & { limit: number, maxAge: number }>} store
+ * @param {(state: StreamState) => void} update
+ */
 function followStream(store, update) {
+  /** @param {Partial<StreamState>} changes */
   const set = (changes) => update({ ...store.state, ...changes });
+  /** @type {number | undefined} */
   let timer;
 
-  // Stores the frames that are within the limits, and schedules the next expiry.
+  /**
+   * Stores the frames that are within the limits, and schedules the next expiry.
+   * @param {readonly Frame[]} frames
+   */
   function retain(frames) {
     const { limit, maxAge } = store.options;
     const now = Date.now();
+    /** @param {Frame} frame */
     const remaining = (frame) => arrivals.get(frame) + maxAge - now;
     frames = frames.slice(Math.max(0, frames.length - limit));
     clearTimeout(timer);
     if (maxAge !== Infinity) {
       frames = frames.filter((frame) => remaining(frame) > 0);
-      if (frames.length > 0) timer = setTimeout(() => retain(store.state.frames), Math.min(remaining(frames[0]), maxTimerMs));
+      if (frames.length > 0)
+        timer = setTimeout(() => retain(store.state.frames), Math.min(remaining(frames[0]), maxTimerMs));
     }
     const previous = store.state.frames;
     if (frames.length !== previous.length || frames.at(-1) !== previous.at(-1)) set({ frames });
@@ -106,6 +163,7 @@ function followStream(store, update) {
 
   retain(store.state.frames);
   if (store.state.closed) return () => clearTimeout(timer);
+  /** @type {UseStreamOptions} */
   const { after, last, from } = store.position ? { after: store.position } : store.options;
   let stopped = false;
   const subscription = store.client.subscribe(store.stream, {
@@ -144,6 +202,10 @@ function followStream(store, update) {
   };
 }
 
+/**
+ * @param {Store<RowsState<any>, LiveRowsOptions<any>>} store
+ * @param {(state: RowsState<any>) => void} update
+ */
 function followRows(store, update) {
   const live = store.client.liveRows(store.stream, {
     key: store.options.key,
@@ -153,9 +215,13 @@ function followRows(store, update) {
   return () => live.close();
 }
 
+/**
+ * @param {Store<PresenceState, PresenceOptions>} store
+ * @param {(state: PresenceState) => void} update
+ */
 function followPresence(store, update) {
   const { join, member } = store.options;
   store.info = join;
   store.presence = store.client.presence(store.stream, { join, member, onchange: update });
-  return () => store.presence.close();
+  return () => store.presence?.close();
 }

@@ -1,0 +1,225 @@
+import { stopwatch, Timer } from './async.js';
+import { errorFromResponse, FanfareError, requestLimitHint } from './errors.js';
+import { EventStreamParser } from './parser.js';
+
+/** @import { Credential, Entry, Env, EventBody } from './types.js' */
+
+// The heartbeat interval to assume until the server reports its own.
+const defaultHeartbeatMs = 15_000;
+
+// The default and minimum idle timeouts, in heartbeats. The minimum keeps a small
+// maxSilence from causing a reconnect loop.
+const [defaultIdleHeartbeats, minIdleHeartbeats] = [3, 2];
+
+// The extra time to wait after the idle timeout before a connection is considered dead. It
+// lets a page that was suspended process the data that arrived in the meantime.
+const idleGraceMs = 500;
+
+// The minimum time between renewals, in case they keep yielding the same expiry.
+const minRenewalMs = 500;
+
+// Other events, such as those added by newer servers, are ignored.
+const streamEvents = [
+  'message',
+  'fanfare.subscribed',
+  'fanfare.gap',
+  'fanfare.caught_up',
+  'fanfare.status',
+  'fanfare.closed',
+  'fanfare.error',
+];
+
+/** One event stream request. It has started once the server has answered for every entry. */
+export class Connection {
+  /** @type {Entry[]} */
+  entries = [];
+  /** @type {Credential | undefined} */
+  credential;
+  /** The reconnect delay that the server asked for, in milliseconds. */
+  retryIn = 0;
+  /** True once a newer credential is available. */
+  expiring = false;
+  /** True once the replacement has caught up. */
+  overtaken = false;
+  closeTimer;
+  #env;
+  #maxSilence;
+  #on;
+  #controller = new AbortController();
+  /**
+   * The events received before the start; undefined afterwards.
+   * @type {[Entry, string, EventBody][] | undefined}
+   */
+  #held = [];
+  #heartbeatMs = defaultHeartbeatMs;
+  #responded = false;
+  /**
+   * Returns the milliseconds since the request was sent or data last arrived.
+   * @type {(() => number) | undefined}
+   */
+  #idleTime;
+  #idleTimer;
+  /** @type {((error: FanfareError) => void) | undefined} */
+  #onIdle;
+  #renewalTimer;
+  #renewalScheduled = false;
+
+  /**
+   * @param {Env} env
+   * @param {number | undefined} maxSilence
+   * @param {{ start(): void, event(entry: Entry, type: string, body: EventBody): void, expiring(): void }} on
+   */
+  constructor(env, maxSilence, on) {
+    this.#env = env;
+    this.#maxSilence = maxSilence;
+    this.#on = on;
+    this.closeTimer = new Timer(env);
+    this.#idleTimer = new Timer(env);
+    this.#renewalTimer = new Timer(env);
+  }
+
+  get signal() {
+    return this.#controller.signal;
+  }
+
+  close() {
+    this.#controller.abort();
+    [this.closeTimer, this.#idleTimer, this.#renewalTimer].forEach((timer) => timer.clear());
+  }
+
+  /**
+   * Sends the request and delivers its events. Always rejects, with the reason for the end.
+   * @param {Credential} credential
+   * @param {Entry[]} entries
+   * @param {string} url
+   * @param {RequestInit} init
+   */
+  read(credential, entries, url, init) {
+    this.signal.throwIfAborted();
+    Object.assign(this, { credential, entries });
+    return new Promise((_, reject) => {
+      this.#onIdle = reject;
+      this.#idleTime = stopwatch(this.#env);
+      this.checkIdle();
+      this.#readResponse(url, init).catch(reject);
+    });
+  }
+
+  /**
+   * @param {string} url
+   * @param {RequestInit} init
+   */
+  async #readResponse(url, init) {
+    const response = await this.#env.fetch(url, { ...init, cache: 'no-store', signal: this.signal });
+    if (response.status !== 200) {
+      throw await errorFromResponse(response);
+    }
+    const type = response.headers.get('Content-Type') ?? '';
+    if (!/^text\/event-stream *(;|$)/i.test(type)) {
+      throw new FanfareError(`expected an event stream, got Content-Type ${JSON.stringify(type)}`, { status: 200 });
+    }
+    this.#responded = true;
+    const parser = new EventStreamParser({
+      event: (event) => this.#handleEvent(event),
+      retry: (milliseconds) => (this.retryIn = milliseconds),
+    });
+    const reader = /** @type {ReadableStream<Uint8Array>} */ (response.body).getReader();
+    for (;;) {
+      this.#idleTime = stopwatch(this.#env);
+      const { done, value } = await reader.read();
+      if (done) {
+        throw new FanfareError('the server closed the connection');
+      }
+      parser.push(value);
+    }
+  }
+
+  /** @param {{ type: string, data: string }} event */
+  #handleEvent({ type, data }) {
+    this.signal.throwIfAborted();
+    if (type === 'fanfare.heartbeat') {
+      this.#handleHeartbeat(JSON.parse(data));
+    } else if (type === 'fanfare.reconnect') {
+      const { reason, message = reason, retry_in_ms: retryIn } = JSON.parse(data);
+      throw new FanfareError(`the server requested a reconnect: ${message}`, {
+        reason,
+        retryIn: retryIn >= 0 ? retryIn : undefined,
+      });
+    } else if (streamEvents.includes(type)) {
+      this.#handleStreamEvent(type, JSON.parse(data));
+    }
+  }
+
+  /** @param {EventBody} body */
+  #handleHeartbeat({ interval_ms: interval, expires_in_ms: expiresIn }) {
+    this.#heartbeatMs = interval > 0 ? interval : defaultHeartbeatMs;
+    this.#idleTime = stopwatch(this.#env);
+    this.checkIdle();
+    if (expiresIn >= 0 && this.credential && !this.#renewalScheduled) {
+      this.#renewalScheduled = true;
+      // Renew after 50-70% of the remaining lifetime. The credential keeps the earliest such
+      // time, or else frequent replacements would postpone it until the expiry.
+      const now = this.#env.now();
+      const delay = Math.max(minRenewalMs, expiresIn * (0.5 + 0.2 * this.#env.random()));
+      this.credential.renewAt = Math.min(this.credential.renewAt, now + delay);
+      this.#renewalTimer.set(this.credential.renewAt - now, this.#on.expiring);
+    }
+  }
+
+  /**
+   * @param {string} type
+   * @param {EventBody} body
+   */
+  #handleStreamEvent(type, body) {
+    const entry = this.entries[body.index];
+    if (!entry) {
+      throw new FanfareError(
+        `received an event for unknown stream index ${body.index}; the server may not support per_stream`,
+      );
+    }
+    if (body.stream && (body.stream.channel !== entry.stream.channel || body.stream.scope !== entry.stream.scope)) {
+      throw new FanfareError(
+        `received an event for the wrong stream at index ${body.index}; signUrl must sign all streams, in order`,
+      );
+    }
+    entry.answered = true;
+    entry.caughtUp ||= type === 'fanfare.caught_up';
+    entry.ended ||= type === 'fanfare.closed' || type === 'fanfare.error';
+    if (!this.#held) {
+      this.#on.event(entry, type, body);
+      return;
+    }
+    this.#held.push([entry, type, body]);
+    if (this.entries.every(({ answered }) => answered)) {
+      const held = this.#held;
+      this.#held = undefined;
+      this.#on.start();
+      held.forEach((event) => this.#on.event(...event));
+    }
+  }
+
+  /** Detects a silently dropped connection. */
+  checkIdle(afterGrace = false) {
+    if (!this.#idleTime) {
+      return; // the request has not been sent
+    }
+    const idleTime = this.#idleTime();
+    const timeout = Math.max(
+      this.#maxSilence ?? defaultIdleHeartbeats * this.#heartbeatMs,
+      minIdleHeartbeats * this.#heartbeatMs,
+    );
+    const remaining = timeout - idleTime;
+    if (remaining <= 0 && afterGrace) {
+      this.#onIdle?.(
+        new FanfareError(
+          `no data received for ${Math.round(idleTime)} ms${this.#responded ? '' : `; ${requestLimitHint}`}`,
+        ),
+      );
+    } else if (remaining < Infinity) {
+      // Timers stop during system sleep, so cap the interval between checks.
+      this.#idleTimer.set(remaining > 0 ? Math.min(remaining, defaultHeartbeatMs) : idleGraceMs, () =>
+        this.checkIdle(remaining <= 0),
+      );
+    }
+  }
+}

@@ -1,0 +1,91 @@
+import { parseJSON } from './json.js';
+
+// Browsers silently queue requests beyond their concurrency limit. A page cannot detect
+// this, so timeout errors mention it as a possible cause.
+export const requestLimitHint =
+  'the server is unresponsive, or the browser has reached its limit on concurrent requests (6 over HTTP/1.1, often 100 over HTTP/2)';
+
+/**
+ * gRPC codes for HTTP errors without a Fanfare body, such as those from a proxy.
+ * @type {Record<number, string>}
+ */
+const grpcCodeByStatus = {
+  400: 'INVALID_ARGUMENT',
+  401: 'UNAUTHENTICATED',
+  403: 'PERMISSION_DENIED',
+  404: 'UNIMPLEMENTED',
+  429: 'UNAVAILABLE',
+  502: 'UNAVAILABLE',
+  503: 'UNAVAILABLE',
+  504: 'UNAVAILABLE',
+};
+
+/** The error of a failed subscription or publish. */
+export class FanfareError extends Error {
+  /**
+   * @param {string} message
+   * @param {{ status?: number, code?: string, reason?: string, field?: string, retryIn?: number, cause?: unknown }} options
+   */
+  constructor(message, { status = 0, code = '', reason = '', field = '', retryIn, cause } = {}) {
+    super(message, cause === undefined ? undefined : { cause });
+    this.status = status;
+    this.code = code;
+    this.reason = reason;
+    this.field = field;
+    this.retryIn = retryIn;
+  }
+
+  /** @param {any} error */
+  static from(error) {
+    return error instanceof FanfareError ? error : new FanfareError(error?.message ?? String(error), { cause: error });
+  }
+
+  /** True if retrying the same request cannot succeed. */
+  get final() {
+    if (this.code === 'RESOURCE_EXHAUSTED' && this.reason !== '') {
+      // Without a retry delay this is a hard limit, such as the frame size.
+      return this.retryIn === undefined;
+    }
+    return (this.status >= 400 && this.status < 500 && ![408, 425, 429].includes(this.status)) || this.status === 501;
+  }
+}
+Object.defineProperty(FanfareError.prototype, 'name', { value: 'FanfareError' });
+
+/**
+ * Converts a non-200 response. Fanfare sends a JSON body; a proxy may send anything.
+ * @param {Response} response
+ */
+export async function errorFromResponse(response) {
+  const body = await response.text().catch(() => '');
+  /** @type {Record<string, any>} */
+  let details = {};
+  try {
+    details = Object(JSON.parse(body));
+  } catch {
+    // Fall back to the HTTP status.
+  }
+  const retryIn = details.retry_in_ms ?? 1000 * Number(response.headers.get('Retry-After') || NaN);
+  return new FanfareError(details.message ?? `HTTP ${response.status} ${response.statusText}`.trim(), {
+    status: response.status,
+    code: details.code?.toUpperCase() ?? grpcCodeByStatus[response.status] ?? 'UNKNOWN',
+    reason: details.reason,
+    field: details.field,
+    retryIn: retryIn >= 0 ? Math.round(retryIn) : undefined,
+  });
+}
+
+/** @param {Response} response */
+export async function readJSON(response) {
+  if (response.status !== 200) {
+    throw await errorFromResponse(response);
+  }
+  return parseJSON(await response.text());
+}
+
+/**
+ * Returns the result of an application's callback, or its JSON body if it is a Response.
+ * @param {any} result
+ */
+export async function readResult(result) {
+  return typeof result?.text === 'function' ? readJSON(result) : result;
+}

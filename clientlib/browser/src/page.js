@@ -1,0 +1,97 @@
+import { onAbort } from './async.js';
+
+/** @import { ClientOptions } from '../fanfare.js' */
+/** @import { Env } from './types.js' */
+
+/**
+ * Decides when the page must give up its connection. Over HTTP/1.1, all tabs share six.
+ *
+ * A hidden tab pauses when it hears from a visible one. A tab announces that it is visible
+ * when it becomes so, and again whenever another tab becomes hidden. The order in which two
+ * tabs learn of a switch therefore does not matter.
+ */
+export class PageMonitor {
+  #env;
+  #pauseWhenHidden;
+  #onChange;
+  /** @type {(BroadcastChannel & { unref?(): void }) | undefined} */
+  #channel;
+  // True while the page is frozen or in the back/forward cache.
+  #frozen = false;
+  // False from the time the page yields to other tabs until it is visible again.
+  #entitled = false;
+
+  /**
+   * @param {Env} env
+   * @param {ClientOptions} options
+   * @param {AbortSignal} signal
+   * @param {() => void} onChange
+   */
+  constructor(env, { pauseWhenHidden = true }, signal, onChange) {
+    const { document, window } = env;
+    this.#env = env;
+    this.#pauseWhenHidden = pauseWhenHidden;
+    this.#onChange = onChange;
+    /** @type {(target: EventTarget | undefined, type: string, f: () => void) => void} */
+    const on = (target, type, f) => target?.addEventListener?.(type, f, { signal });
+    on(window, 'online', onChange);
+    if (!document) {
+      this.#entitled = true; // running in a worker or on a server
+      return;
+    }
+    on(window, 'pagehide', () => this.#update(true));
+    on(window, 'pageshow', () => this.#update(false));
+    on(document, 'freeze', () => this.#update(true));
+    on(document, 'resume', () => this.#update(false));
+    on(document, 'visibilitychange', () => this.#update(this.#frozen && !this.#visible));
+    onAbort([signal], () => this.#closeChannel());
+    this.#update(false);
+  }
+
+  get paused() {
+    return this.#frozen || (this.#pauseWhenHidden && !this.#entitled);
+  }
+
+  get #visible() {
+    return this.#env.document.visibilityState !== 'hidden';
+  }
+
+  /** @param {boolean} frozen */
+  #update(frozen) {
+    const wasPaused = this.paused;
+    this.#frozen = frozen;
+    if (frozen) {
+      this.#closeChannel(); // a message would evict the page from the back/forward cache
+    } else {
+      this.#openChannel();
+    }
+    this.#entitled = !frozen && (this.#visible || (this.#entitled && Boolean(this.#channel)));
+    this.#channel?.postMessage(this.#visible ? 'visible' : 'hidden');
+    if (this.#visible || this.paused !== wasPaused) {
+      this.#onChange();
+    }
+  }
+
+  #openChannel() {
+    if (!this.#channel && this.#env.BroadcastChannel) {
+      this.#channel = new this.#env.BroadcastChannel('fanfare.visibility');
+      this.#channel.onmessage = ({ data }) => this.#handleMessage(data);
+      this.#channel.unref?.(); // Node.js with a simulated DOM
+    }
+  }
+
+  #closeChannel() {
+    this.#channel?.close();
+    this.#channel = undefined;
+  }
+
+  /** @param {string} message */
+  #handleMessage(message) {
+    if (message === 'hidden' && this.#visible) {
+      this.#channel?.postMessage('visible');
+    } else if (message === 'visible' && !this.#visible && this.#entitled) {
+      this.#entitled = false;
+      this.#onChange();
+    }
+  }
+}

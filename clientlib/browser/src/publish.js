@@ -1,0 +1,201 @@
+import { abortable, Backoff, onAbort, sleep, stopwatch, Timer } from './async.js';
+import { FanfareError, requestLimitHint } from './errors.js';
+
+/** @import { FrameInput, PublishOptions, PublishResult, Stream } from '../fanfare.js' */
+/** @import { Credentials } from './credentials.js' */
+/** @import { Credential, Env } from './types.js' */
+
+// How long publish may retry with an idempotency key that it generated. This is safely
+// below the 15 minutes for which the server keeps such a key. A later retry could store
+// the frame twice.
+const generatedKeyLifetimeMs = 600_000;
+
+/**
+ * Publishes a frame, and returns when it is committed.
+ * @param {Env} env
+ * @param {Credentials} credentials
+ * @param {FrameInput} frame
+ * @param {PublishOptions} options
+ * @param {AbortSignal} clientSignal
+ * @returns {Promise<PublishResult>}
+ */
+export async function publish(env, credentials, frame, { signal, timeout = 30_000 }, clientSignal) {
+  const body = buildPublishRequest(frame);
+  const controller = new AbortController();
+  const abort = () => controller.abort();
+  const timer = new Timer(env);
+  timer.set(timeout, abort);
+  const keyExpiry = body.frame.generated_key ? watchKeyExpiry(env, abort) : undefined;
+  const stopListening = onAbort([signal, clientSignal], abort);
+  const backoff = new Backoff(env);
+  // Once an attempt may have succeeded, retrying requires an idempotency key.
+  let maybePublished = false;
+  // True if the latest request got a 401 without a retry time. A second one is final.
+  let rejected = false;
+  const priorCredentials = credentials.requests;
+  try {
+    for (;;) {
+      let credential;
+      let failure;
+      let sent = false;
+      try {
+        controller.signal.throwIfAborted();
+        credential = await abortable(controller.signal, credentials.get());
+        keyExpiry?.check();
+        controller.signal.throwIfAborted();
+        sent = true;
+        return await post(credentials, credential, body, controller.signal);
+      } catch (error) {
+        failure = FanfareError.from(error);
+      }
+      const canRefresh =
+        (failure.status === 401 && credentials.hasToken && (!rejected || failure.retryIn !== undefined)) ||
+        (failure.status === 403 && credentials.discardForPublish(credential, priorCredentials, body.frame));
+      if (sent) {
+        rejected = failure.status === 401 && failure.retryIn === undefined;
+      }
+      // An error with any reason other than these three guarantees that nothing was stored.
+      maybePublished ||= sent && !failure.final && ['', 'OUTCOME_UNKNOWN', 'INTERNAL'].includes(failure.reason);
+      const permanent = !canRefresh && (failure.final || (maybePublished && !body.frame.idempotency_key));
+      if (!canRefresh && !permanent) {
+        await sleep(env, (failure.retryIn ?? 0) + backoff.next(), controller.signal);
+      }
+      if (clientSignal.aborted) {
+        throw finalError(clientSignal.reason, maybePublished, false);
+      }
+      if (controller.signal.aborted || permanent) {
+        throw finalError(failure, maybePublished, controller.signal.aborted && !signal?.aborted);
+      }
+    }
+  } finally {
+    timer.clear();
+    keyExpiry?.stop();
+    stopListening();
+  }
+}
+
+/**
+ * Calls abort after generatedKeyLifetimeMs. It polls, because timers stop while the device sleeps.
+ * @param {Env} env
+ * @param {() => void} abort
+ */
+function watchKeyExpiry(env, abort) {
+  const [elapsed, timer] = [stopwatch(env), new Timer(env)];
+  const check = () => (elapsed() >= generatedKeyLifetimeMs ? abort() : timer.set(1000, check));
+  check();
+  return { check, stop: () => timer.clear() };
+}
+
+/**
+ * Returns the error to throw after the last attempt. KEY_CONFLICT, EXPECTATION_FAILED or
+ * STREAM_SEALED proves that no earlier attempt stored the frame either.
+ * @param {FanfareError} failure
+ * @param {boolean} maybePublished
+ * @param {boolean} timedOut
+ */
+function finalError(failure, maybePublished, timedOut) {
+  const aborted = /** @type {Error | undefined} */ (failure.cause)?.name === 'AbortError';
+  if (
+    maybePublished &&
+    !['KEY_CONFLICT', 'EXPECTATION_FAILED', 'STREAM_SEALED', 'OUTCOME_UNKNOWN'].includes(failure.reason)
+  ) {
+    const problem = timedOut && aborted ? `publish timed out; ${requestLimitHint}` : failure.message;
+    const message = `${problem}; the frame may or may not have been published`;
+    return new FanfareError(message, {
+      status: failure.status,
+      code: 'UNKNOWN',
+      reason: 'OUTCOME_UNKNOWN',
+      cause: failure,
+    });
+  }
+  if (aborted) {
+    const code = timedOut ? 'DEADLINE_EXCEEDED' : 'CANCELLED';
+    return new FanfareError(timedOut ? 'publish timed out' : 'aborted', { code, cause: failure.cause });
+  }
+  return failure;
+}
+
+/**
+ * @param {Credentials} credentials
+ * @param {Credential} credential
+ * @param {ReturnType<typeof buildPublishRequest>} body
+ * @param {AbortSignal} signal
+ */
+async function post(credentials, credential, body, signal) {
+  const init = { method: 'POST', headers: { 'Content-Type': 'application/json' }, signal, body: JSON.stringify(body) };
+  const { position, duplicate } = await credentials.fetchJSON(credential, credentials.url('/v1/publish'), {
+    ...init,
+    ...credentials.requestInit(credential, init.headers),
+  });
+  if (!position && !body.frame.ephemeral) {
+    throw new FanfareError('invalid publish response: no position; is this a Fanfare server?', { status: 200 });
+  }
+  return { position, duplicate: Boolean(duplicate) };
+}
+
+/** @param {FrameInput} frame */
+function buildPublishRequest({
+  channel,
+  scope = '',
+  payload,
+  json,
+  contentType,
+  eventType,
+  headers,
+  ephemeral = false,
+  seal,
+  idempotencyKey,
+  expected,
+}) {
+  if (payload !== undefined && json !== undefined) {
+    throw new TypeError('"payload" and "json" are mutually exclusive');
+  }
+  let bytes = payload ?? '';
+  if (json !== undefined) {
+    bytes = JSON.stringify(json);
+    contentType ??= 'application/json';
+  }
+  if (typeof bytes === 'string') {
+    bytes = new TextEncoder().encode(bytes);
+  } else if (bytes instanceof ArrayBuffer) {
+    bytes = new Uint8Array(bytes);
+  } else if (!(bytes instanceof Uint8Array)) {
+    throw new TypeError('payload must be a string, Uint8Array or ArrayBuffer; use the "json" field for other values');
+  }
+  /** @type {Stream & Record<string, unknown>} */
+  const frame = {
+    channel,
+    scope,
+    payload_base64: encodeBase64(bytes),
+    content_type: contentType,
+    event_type: eventType,
+    headers,
+    ephemeral,
+    seal: seal || undefined,
+  };
+  frame.idempotency_key = idempotencyKey ?? undefined;
+  if (frame.idempotency_key === undefined && !ephemeral) {
+    frame.idempotency_key = randomKey();
+    frame.generated_key = true;
+  }
+  if (expected !== undefined) {
+    frame.expected_sequence = String(expected.sequence);
+    frame.expected_epoch = expected.epoch === undefined ? undefined : String(expected.epoch);
+  }
+  return { frame };
+}
+
+function randomKey() {
+  // crypto.randomUUID is unavailable over plain HTTP.
+  return Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, '0')).join('');
+}
+
+/** @param {Uint8Array} bytes */
+function encodeBase64(bytes) {
+  let text = '';
+  // Convert in chunks to stay within the engine's argument limit.
+  for (let i = 0; i < bytes.length; i += 8192) {
+    text += String.fromCharCode(...bytes.subarray(i, i + 8192));
+  }
+  return btoa(text);
+}

@@ -1,0 +1,356 @@
+import { Backoff, notify, onAbort, Timer } from './async.js';
+import { FanfareError } from './errors.js';
+import { Frame, Position } from './frame.js';
+import { checkSubscribeOptions, findInvalidField, startParams, toStream } from './options.js';
+
+/** @import { ClientStatus, StreamName, SubscribeOptions, Subscription, SubscriptionStatus } from '../fanfare.js' */
+/** @import { Entry, Env, EventBody } from './types.js' */
+
+// A subscription fails after this many consecutive skipped frames or malformed events.
+const maxProtocolErrors = 5;
+
+// Statuses without an error are shared, so that a change can be detected by identity.
+export const statuses = {
+  idle: newStatus('idle'),
+  connecting: newStatus('connecting'),
+  open: newStatus('open'),
+  notListening: newStatus('open', { listening: false }),
+  waiting: newStatus('waiting'),
+  paused: newStatus('paused'),
+};
+
+/**
+ * @template {ClientStatus['state']} State
+ * @param {State} state
+ * @param {Partial<Omit<ClientStatus, 'state'>>} [details]
+ */
+export function newStatus(state, details) {
+  return Object.freeze({ state, listening: true, ...details });
+}
+
+/** The state of one subscription, which outlasts connections. Applications see only `handle`. */
+export class Subscriber {
+  stream;
+  join;
+  member;
+  /** The error to end with if the server would reject the stream, join or member. */
+  invalid;
+  position;
+  /**
+   * The entry of the current connection that serves this subscriber, if any.
+   * @type {Entry | undefined}
+   */
+  entry;
+  /** True if ephemeral frames may have been missed and that has not been reported. */
+  ephemeralGapDue = false;
+  /** The number of credentials that were requested before this subscription. */
+  priorCredentials = 0;
+  ended = false;
+  /** @type {Subscription} */
+  handle;
+  #env;
+  #options;
+  #onChange;
+  /** @type {SubscriptionStatus | undefined} */
+  #status;
+  #caughtUp = false;
+  // True while a replacement connection repeats frames that its predecessor has delivered.
+  #repeating = false;
+  /**
+   * The head of the closed stream whose reopening the subscriber awaits.
+   * @type {string | undefined}
+   */
+  #closedHead;
+  #sawEphemeral = false;
+  // Maps the ephemeral frames received during an overlap to the entry that delivered them.
+  #overlapFrames = new Map();
+  #protocolErrors = 0;
+  #backoff;
+  #retryTimer;
+  #stopListening;
+
+  /**
+   * @param {Env} env
+   * @param {StreamName} stream
+   * @param {SubscribeOptions} options
+   * @param {() => void} onChange
+   */
+  constructor(env, stream, options, onChange) {
+    this.#env = env;
+    this.#options = checkSubscribeOptions(options);
+    this.#onChange = onChange;
+    // Each retry replaces the connection of all subscribers, so retries are less frequent.
+    this.#backoff = new Backoff(env, 1_000, 30_000);
+    this.#retryTimer = new Timer(env);
+    this.stream = toStream(stream);
+    this.join = options.join;
+    this.member = options.join === undefined ? undefined : options.member;
+    this.invalid = findInvalidField(this);
+    this.position = options.after ? Position.parse(options.after) : undefined;
+    const subscriber = this;
+    this.handle = {
+      get position() {
+        return subscriber.position?.text;
+      },
+      get status() {
+        return subscriber.#status ?? statuses.connecting;
+      },
+      close: () => this.end(),
+    };
+    if (options.signal?.aborted) {
+      this.ended = true;
+      this.#status = newStatus('ended');
+    } else {
+      this.#stopListening = onAbort([options.signal], () => this.end());
+    }
+  }
+
+  /** The start parameter for the next connection. */
+  get start() {
+    return this.position ? { after: this.position.text } : startParams(this.#options);
+  }
+
+  // The position, which is known once the server has acknowledged the subscription.
+  get #reached() {
+    return /** @type {Position} */ (this.position);
+  }
+
+  get needsConnection() {
+    return !this.ended && !this.entry && !this.#retryTimer.pending;
+  }
+
+  /** @param {SubscriptionStatus} status */
+  setStatus(status) {
+    if (status !== this.#status && !this.ended) {
+      this.#status = status;
+      this.#emit('onstatus', status);
+    }
+  }
+
+  /** Records that delivery has been interrupted. */
+  detach() {
+    this.ephemeralGapDue ||= Boolean(this.entry);
+    this.entry = undefined;
+    this.#caughtUp = false;
+    this.#retryTimer.clear();
+  }
+
+  /** @param {FanfareError} [error] */
+  end(error) {
+    if (this.ended) {
+      return;
+    }
+    this.ended = true;
+    this.detach();
+    this.#stopListening?.();
+    this.#onChange();
+    this.#status = newStatus('ended', error && { error });
+    notify(this.#env, this.#options.onstatus, this.#status, this.handle);
+    if (error) {
+      notify(this.#env, this.#options.onerror, error, this.handle);
+    }
+  }
+
+  /**
+   * Handles an event. `overlap` is true while the client has two connections.
+   * @param {Entry} entry
+   * @param {string} type
+   * @param {EventBody} body
+   * @param {boolean} overlap
+   */
+  receive(entry, type, body, overlap) {
+    if (this.ended) {
+      return;
+    }
+    try {
+      if (type === 'fanfare.error') {
+        this.#handleError(body);
+      } else if (type === 'fanfare.subscribed') {
+        this.#attach(entry, body);
+      } else if (this.entry && body.ephemeral) {
+        this.#handleEphemeral(entry, body, overlap);
+      } else if (this.entry) {
+        this.#handleEvent(type, body);
+      }
+    } catch (error) {
+      if (++this.#protocolErrors < maxProtocolErrors) {
+        this.#retry(FanfareError.from(error));
+      } else {
+        this.end(FanfareError.from(error));
+      }
+    }
+  }
+
+  /**
+   * @param {Entry} entry
+   * @param {EventBody} body
+   */
+  #attach(entry, { position: text, resumed, trimmed }) {
+    const [start, seamless] = [Position.parse(text), Boolean(this.entry)];
+    // The start may change the epoch of a known position. It never advances the sequence,
+    // because that could hide a skipped frame.
+    if (!this.position || (resumed && start.sequence === this.position.sequence)) {
+      this.position = start;
+    }
+    this.entry = entry;
+    this.#repeating = entry.position !== undefined && entry.position.sequence < this.position.sequence;
+    this.#retryTimer.clear();
+    this.setStatus(statuses.open);
+    if (!seamless) {
+      this.#emit('onsubscribed', { stream: this.stream, resumed, trimmed });
+    }
+  }
+
+  /**
+   * @param {string} type
+   * @param {EventBody} body
+   */
+  #handleEvent(type, body) {
+    switch (type) {
+      case 'message':
+        this.#handleFrame(body);
+        break;
+      case 'fanfare.gap':
+        this.#handleGap(body);
+        break;
+      case 'fanfare.caught_up':
+        this.#checkNotAhead(type, body.position);
+        this.#handleCaughtUp();
+        break;
+      case 'fanfare.status':
+        this.setStatus(body.listening ? statuses.open : statuses.notListening);
+        break;
+      case 'fanfare.closed':
+        this.#checkNotAhead(type, body.last);
+        this.#emit('onclosed', { stream: this.stream, last: body.last, sealed: Boolean(body.sealed) });
+        this.end();
+        break;
+    }
+  }
+
+  /** @param {EventBody} body */
+  #handleFrame(body) {
+    const [position, previous] = [Position.parse(body.position), this.#reached];
+    // The epoch may change after a database restart, but the sequence stays contiguous. If
+    // the repeats end in another epoch than the originals did, the history has changed.
+    this.#repeating &&= position.sequence < previous.sequence;
+    if (this.#repeating || (position.sequence <= previous.sequence && position.epoch === previous.epoch)) {
+      return;
+    }
+    if (position.sequence !== previous.sequence + 1n) {
+      throw new FanfareError(`received frame ${position} after ${previous} without a gap notice`);
+    }
+    this.position = position;
+    this.#protocolErrors = 0;
+    this.#emit('onframe', new Frame(body));
+  }
+
+  /**
+   * @param {Entry} entry
+   * @param {EventBody} body
+   * @param {boolean} overlap
+   */
+  #handleEphemeral(entry, body, overlap) {
+    this.#sawEphemeral = true;
+    // A repeat may arrive just after the overlap, so the frames are kept until a new one does.
+    const key = (overlap || this.#overlapFrames.size > 0) && JSON.stringify({ ...body, index: undefined });
+    if ((this.#overlapFrames.get(key) ?? entry) !== entry) {
+      return;
+    }
+    if (overlap) {
+      this.#overlapFrames.set(key, entry);
+    } else {
+      this.#overlapFrames.clear();
+    }
+    this.#reportEphemeralGap();
+    this.#emit('onframe', new Frame(body));
+  }
+
+  /** @param {EventBody} body */
+  #handleGap({ reason, requested, oldest, head, resume_after: resumeAfter }) {
+    const gap = { stream: this.stream, reason, requested, oldest: BigInt(oldest), head, resumeAfter };
+    if (reason === 'EPHEMERAL_MAYBE_MISSED') {
+      this.ephemeralGapDue = false;
+      this.#emit('ongap', gap);
+      return;
+    }
+    const [position, previous] = [Position.parse(resumeAfter), this.#reached];
+    if (this.#repeating && reason !== 'TRIMMED') {
+      throw new FanfareError(`received a gap at ${requested} after frame ${previous}`);
+    }
+    if (this.#repeating && position.sequence <= previous.sequence) {
+      this.#repeating = position.sequence < previous.sequence;
+      return; // the trimmed frames have been delivered
+    }
+    // A subscription that waits for a closed stream to reopen is at position 0-0, so the
+    // server sends a gap on every reconnect. If the head is unchanged, no frame was missed.
+    const stillClosed = resumeAfter === '0-0' && previous.text === '0-0' && this.#closedHead === head;
+    this.#closedHead = resumeAfter === '0-0' ? head : undefined;
+    this.position = position;
+    this.#repeating = false;
+    if (!stillClosed) {
+      this.#caughtUp = false;
+      this.#emit('ongap', gap);
+    }
+  }
+
+  #handleCaughtUp() {
+    this.#backoff.reset();
+    if (this.#sawEphemeral) {
+      this.#reportEphemeralGap();
+    }
+    if (!this.#caughtUp) {
+      this.#caughtUp = true;
+      this.#emit('oncaughtup', { stream: this.stream, position: this.#reached.text });
+    }
+  }
+
+  // Reports an interruption that the server has not reported; see resumeHeaders.
+  #reportEphemeralGap() {
+    if (this.ephemeralGapDue) {
+      const { text } = this.#reached;
+      this.#handleGap({ reason: 'EPHEMERAL_MAYBE_MISSED', requested: text, oldest: 0, head: text, resume_after: text });
+    }
+  }
+
+  /**
+   * @param {string} type
+   * @param {string} text
+   */
+  #checkNotAhead(type, text) {
+    if (Position.parse(text).sequence > this.#reached.sequence) {
+      throw new FanfareError(`${type} position ${text} is ahead of ${this.position}`);
+    }
+  }
+
+  /** @param {{ code?: string, reason: string, message: string, field?: string }} body */
+  #handleError({ code, reason, message, field }) {
+    const status = { PERMISSION_DENIED: 403, INVALID_FIELD: 400 }[reason];
+    const error = new FanfareError(message, { status, code: code?.toUpperCase(), reason, field });
+    if (status) {
+      this.end(error);
+    } else {
+      this.#retry(error);
+    }
+  }
+
+  /** @param {FanfareError} error */
+  #retry(error) {
+    const retryIn = Math.round(this.#backoff.next());
+    this.detach();
+    this.#retryTimer.set(retryIn, this.#onChange);
+    this.#onChange();
+    this.setStatus(newStatus('waiting', { error, retryIn }));
+  }
+
+  /**
+   * @template {keyof SubscribeOptions & `on${string}`} Name
+   * @param {Name} name
+   * @param {Parameters<Required<SubscribeOptions>[Name]>[0]} event
+   */
+  #emit(name, event) {
+    if (!this.ended) {
+      notify(this.#env, /** @type {(...args: unknown[]) => void} */ (this.#options[name]), event, this.handle);
+    }
+  }
+}
