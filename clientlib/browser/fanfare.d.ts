@@ -18,6 +18,9 @@ export interface StreamName {
   scope?: string;
 }
 
+/** One stream or several. */
+export type Streams = StreamName | readonly StreamName[];
+
 /** Options for {@link Client}. */
 export interface ClientOptions {
   /**
@@ -97,6 +100,27 @@ export class Client {
    * published. After any other failure, the frame was not published.
    */
   publish(frame: FrameInput, options?: PublishOptions): Promise<PublishResult>;
+  /**
+   * Calls `fetch` whenever its result may be out of date: after the streams have been
+   * subscribed to, and after each frame, gap or close. The first call waits at most 300 ms for
+   * the subscriptions. Calls do not overlap, and are throttled as {@link WatchOptions} describes.
+   *
+   * A Response must have status 200, and its body is parsed with {@link parseJSON}. A call that
+   * fails or takes over 45 seconds is retried with backoff. The query must read the primary
+   * database and bypass HTTP caches, or it can miss the change that caused the call.
+   *
+   * @throws TypeError if an argument has the wrong type or an option is out of range.
+   */
+  liveQuery<Data = any>(
+    streams: Streams,
+    fetch: QueryFunction<Data>,
+    options?: LiveQueryOptions<Data>,
+  ): LiveQuery<Data>;
+  /**
+   * Like {@link Client.liveQuery}, for a function that stores the result itself, such as in a
+   * query cache. The promise that `refresh` returns must not resolve before the fetch has finished.
+   */
+  watch(streams: Streams, refresh: QueryFunction<unknown>, options?: WatchOptions): Watch;
   /** Loads a snapshot of rows and keeps it current from a `fanfare.send_row` stream. */
   liveRows<Row = Record<string, any>>(stream: StreamName, options: LiveRowsOptions<Row>): Live<RowsState<Row>>;
   /** Watches a stream's members, and optionally joins them. Joining counts as a second stream. */
@@ -117,6 +141,11 @@ export interface SubscribeOptions {
   join?: string;
   /** The member's name on a server without authentication. All of a client's joins must use the same name. */
   member?: string;
+  /**
+   * Whether a subscription over the client's limits waits for others to end, instead of failing.
+   * Its status is then `waiting`, with `LIMIT_REACHED`. Live values and hooks always wait. Default: false.
+   */
+  waitForCapacity?: boolean;
   /** Ends the subscription. */
   signal?: AbortSignal;
 
@@ -197,18 +226,77 @@ export interface Live<State> {
 export interface LiveState {
   /** True until the first snapshot has loaded or the error is permanent. Reloads keep the old data. */
   readonly loading: boolean;
-  /** The latest failure, until a retry succeeds. A forbidden stream or an ended client is not retried. */
+  /**
+   * The {@link SubscriptionStatus.state} of the stream, or of the least healthy of several, or
+   * `idle` without a stream. Changes arrive only while it is `open`.
+   */
+  readonly status: ClientStatus['state'];
+  /**
+   * The latest failure, until a retry succeeds. A forbidden stream or an ended client is not retried.
+   * A failure to connect is reported until the stream has first opened, and names its likely
+   * causes. Later reconnects show only in `status`. The data may be present beside an error.
+   */
   readonly error?: Error;
 }
 
-/** The state of {@link Client.liveRows}. */
+/** Fetches a result. `signal` is aborted when the result is no longer wanted. */
+export type QueryFunction<Data> = (request: { signal: AbortSignal }) => Response | Data | Promise<Response | Data>;
+
+/** Options for {@link Client.watch}. After each call, the client also rests for as long as the call took. */
+export interface WatchOptions {
+  /**
+   * The longest random wait before a refetch, in milliseconds. Raise it for large audiences, whose
+   * requests would otherwise arrive together. Default: 100.
+   */
+  jitter?: number;
+  /** The minimum time between the starts of two fetches, in milliseconds. Default: 1,000. */
+  interval?: number;
+  /** Receives each new state. */
+  onchange?: (state: LiveState) => void;
+  /** Stops following changes. */
+  signal?: AbortSignal;
+}
+
+/** Options for {@link Client.liveQuery}. */
+export interface LiveQueryOptions<Data> extends Omit<WatchOptions, 'onchange'> {
+  /** Receives each new state. */
+  onchange?: (state: QueryState<Data>) => void;
+}
+
+/**
+ * The state of {@link Client.liveQuery}. If a stream is refused or sealed (`STREAM_SEALED`),
+ * `error` says so and `data` is still fetched, but is no longer kept current.
+ */
+export interface QueryState<Data> extends LiveState {
+  /** The latest successful result; undefined until there is one. */
+  readonly data: Data | undefined;
+}
+
+/** Made by {@link Client.watch}. */
+export interface Watch<State = LiveState> extends Live<State> {
+  /** Fetches now, without throttling. A fetch in progress is aborted and its result discarded. */
+  refetch(): void;
+}
+
+/** Made by {@link Client.liveQuery}. */
+export type LiveQuery<Data> = Watch<QueryState<Data>>;
+
+/**
+ * The state of {@link Client.liveRows}. `error` also reports a snapshot of another stream, a row
+ * without its key, and a reload loop: three snapshots in a row that the stream does not continue.
+ */
 export interface RowsState<Row> extends LiveState {
   /** The rows in the snapshot's order, followed by those inserted since. */
   readonly rows: readonly Row[];
 }
 
-/** Rows, and the result of `fanfare.head` from the same or an earlier SQL statement. */
+/** The result of `fanfare.snapshot`, or rows and the result of `fanfare.head` from the same or an earlier SQL statement. */
 export interface Snapshot<Row> {
+  /** If set, `channel` and `scope` must name the stream that the page follows. */
+  channel?: string;
+  scope?: string;
+  /** The primary key's columns. */
+  key?: readonly string[] | null;
   /** `null`, which `json_agg` returns for no rows, means empty. */
   rows: readonly Row[] | null;
   position: string;
@@ -222,7 +310,7 @@ export interface LiveRowsOptions<Row> {
    * that fails or takes over 45 seconds is retried with backoff.
    */
   snapshot: (request: { signal: AbortSignal }) => Response | Snapshot<Row> | Promise<Response | Snapshot<Row>>;
-  /** The primary key's columns. Values are compared as text. Default: `id`. */
+  /** The primary key's columns. Values are compared as text. Default: the snapshot's `key`, or else `id`. */
   key?: string | readonly string[];
   /** Receives each new state. Changes within 16 ms are reported together. */
   onchange?: (state: RowsState<Row>) => void;

@@ -80,7 +80,7 @@ async function errorFromResponse(response) {
   const retryIn = details.retry_in_ms ?? 1e3 * Number(response.headers.get("Retry-After") || NaN);
   return new FanfareError(details.message ?? `HTTP ${response.status} ${response.statusText}`.trim(), {
     status: response.status,
-    code: details.code?.toUpperCase() ?? grpcCodeByStatus[response.status] ?? "UNKNOWN",
+    code: details.code?.toUpperCase?.() ?? grpcCodeByStatus[response.status] ?? "UNKNOWN",
     reason: details.reason,
     field: details.field,
     retryIn: retryIn >= 0 ? Math.round(retryIn) : void 0
@@ -94,6 +94,14 @@ async function readJSON(response) {
 }
 async function readResult(result) {
   return typeof result?.text === "function" ? readJSON(result) : result;
+}
+function withSetupHint(cause, url, origin) {
+  const error = FanfareError.from(cause);
+  if (error.reason) {
+    return error;
+  }
+  const causes = error.status ? 'the "server" option may be missing or wrong, or a proxy cannot reach Fanfare' : `Fanfare may be down, the "server" option may be wrong, or --http-allowed-origin may lack ${origin ?? "this page's origin"}`;
+  return new FanfareError(`cannot reach Fanfare at ${url.split("?")[0]}: ${error.message}; ${causes}`, error);
 }
 
 // src/async.js
@@ -370,7 +378,7 @@ var Connection = class {
    * @param {string} url
    * @param {RequestInit} init
    */
-  async #readResponse(url, init) {
+  async #request(url, init) {
     const response = await this.#env.fetch(url, { ...init, cache: "no-store", signal: this.signal });
     if (response.status !== 200) {
       throw await errorFromResponse(response);
@@ -379,6 +387,16 @@ var Connection = class {
     if (!/^text\/event-stream *(;|$)/i.test(type)) {
       throw new FanfareError(`expected an event stream, got Content-Type ${JSON.stringify(type)}`, { status: 200 });
     }
+    return response;
+  }
+  /**
+   * @param {string} url
+   * @param {RequestInit} init
+   */
+  async #readResponse(url, init) {
+    const response = await this.#request(url, init).catch((error) => {
+      throw withSetupHint(error, url, this.#env.origin);
+    });
     this.#responded = true;
     const parser = new EventStreamParser({
       event: (event) => this.#handleEvent(event),
@@ -509,8 +527,19 @@ function checkSubscribeOptions(options) {
   if (options.last !== void 0 && !(Number.isSafeInteger(options.last) && options.last >= 0)) {
     throw new TypeError(`option "last" must be a non-negative integer, got ${options.last}`);
   }
-  checkTypes(options, { join: "string", member: "string" });
+  checkTypes(options, { join: "string", member: "string", waitForCapacity: "boolean" });
   return options;
+}
+function checkQueryOptions(fetch2, { jitter = 100, interval = 1e3, onchange }) {
+  if (typeof fetch2 !== "function") {
+    throw new TypeError(`the argument after the streams must be a function, got ${typeof fetch2}`);
+  }
+  for (const [name, value] of Object.entries({ jitter, interval })) {
+    if (!(Number.isFinite(value) && value >= 0)) {
+      throw new TypeError(`option "${name}" must be a non-negative number of milliseconds, got ${value}`);
+    }
+  }
+  return { jitter, interval, onchange };
 }
 function checkTypes(options, types) {
   for (const [name, type] of Object.entries(types)) {
@@ -571,18 +600,22 @@ function planEntries(subscribers) {
   const entries = /* @__PURE__ */ new Map();
   let member;
   let queryBytes = 0;
-  for (const subscriber of [...subscribers].filter(({ ended, invalid }) => !ended && !invalid)) {
+  const candidates = [...subscribers].filter(({ ended, invalid }) => !ended && !invalid);
+  for (const subscriber of candidates.sort((a, b) => Number(a.refused) - Number(b.refused))) {
     const { stream, start, join, position } = subscriber;
     const key = JSON.stringify([stream, start, join]);
     const bytes = entries.has(key) ? 0 : entryQuery(subscriber, entries.size).length + startBytes;
     if (!entries.has(key) && entries.size === maxStreams || queryBytes + bytes > maxQueryBytes) {
       const message = `too many subscriptions: a client can follow at most ${maxStreams} streams, whose names and joins must fit in a URL of ${maxQueryBytes} bytes`;
-      subscriber.end(new FanfareError(message, { status: 429, code: "RESOURCE_EXHAUSTED", reason: "LIMIT_REACHED" }));
+      subscriber.refuse(
+        new FanfareError(message, { status: 429, code: "RESOURCE_EXHAUSTED", reason: "LIMIT_REACHED" })
+      );
     } else if (member && subscriber.member && subscriber.member !== member) {
       subscriber.end(
         invalidField("member", `must be the same in all of a client's subscriptions: ${JSON.stringify(member)}`)
       );
     } else {
+      subscriber.refused = subscriber.awaitsCapacity = false;
       member ||= subscriber.member;
       queryBytes += bytes;
       entries.set(
@@ -865,6 +898,9 @@ var browser = {
   get window() {
     return globalThis;
   },
+  get origin() {
+    return globalThis.location?.origin;
+  },
   get base() {
     return globalThis.document?.baseURI ?? globalThis.location?.href;
   }
@@ -881,6 +917,8 @@ var PageMonitor = class {
   #frozen = false;
   // False from the time the page yields to other tabs until it is visible again.
   #entitled = false;
+  // When the page was last visible. The random fraction breaks ties.
+  #rank;
   /**
    * @param {Env} env
    * @param {ClientOptions} options
@@ -892,6 +930,7 @@ var PageMonitor = class {
     this.#env = env;
     this.#pauseWhenHidden = pauseWhenHidden;
     this.#onChange = onChange;
+    this.#rank = env.random();
     const on = (target, type, f) => target?.addEventListener?.(type, f, { signal });
     on(window, "online", onChange);
     if (!document) {
@@ -915,6 +954,9 @@ var PageMonitor = class {
   /** @param {boolean} frozen */
   #update(frozen) {
     const wasPaused = this.paused;
+    if (this.#entitled) {
+      this.#rank = this.#env.date() + this.#env.random();
+    }
     this.#frozen = frozen;
     if (frozen) {
       this.#closeChannel();
@@ -935,17 +977,34 @@ var PageMonitor = class {
     }
   }
   #closeChannel() {
+    if (this.#entitled) {
+      this.#channel?.postMessage("gone");
+    }
     this.#channel?.close();
     this.#channel = void 0;
   }
-  /** @param {string} message */
+  /** @param {unknown} message */
   #handleMessage(message) {
-    if (message === "hidden" && this.#visible) {
-      this.#channel?.postMessage("visible");
-    } else if (message === "visible" && !this.#visible && this.#entitled) {
-      this.#entitled = false;
-      this.#onChange();
+    if (this.#visible) {
+      if (message === "hidden") {
+        this.#channel?.postMessage("visible");
+      }
+    } else if (!this.#entitled) {
+      if (message === "gone") {
+        this.#setEntitled(true);
+        this.#channel?.postMessage(this.#rank);
+        this.#channel?.postMessage("hidden");
+      }
+    } else if (message === "visible" || typeof message === "number" && message > this.#rank) {
+      this.#setEntitled(false);
+    } else if (typeof message === "number" && message < this.#rank) {
+      this.#channel?.postMessage(this.#rank);
     }
+  }
+  /** @param {boolean} entitled */
+  #setEntitled(entitled) {
+    this.#entitled = entitled;
+    this.#onChange();
   }
 };
 
@@ -1098,6 +1157,245 @@ function encodeBase64(bytes) {
   return btoa(text);
 }
 
+// src/status.js
+var statuses = {
+  idle: newStatus("idle"),
+  connecting: newStatus("connecting"),
+  open: newStatus("open"),
+  notListening: newStatus("open", { listening: false }),
+  waiting: newStatus("waiting"),
+  paused: newStatus("paused")
+};
+function newStatus(state, details) {
+  return Object.freeze({ state, listening: true, ...details });
+}
+var StatusTracker = class {
+  /** @type {SubscriptionStatus['state']} */
+  state = "connecting";
+  /** @type {FanfareError | undefined} */
+  error;
+  #hasOpened = false;
+  /** @param {Pick<SubscriptionStatus, 'state' | 'error'>} status */
+  update({ state, error }) {
+    this.state = state;
+    if (state === "open") {
+      this.#hasOpened = true;
+      this.error = void 0;
+    } else if (error && (!this.#hasOpened || state === "ended" || error.reason === "LIMIT_REACHED")) {
+      this.error = error;
+    }
+  }
+};
+
+// src/query.js
+var firstFetchMs = 300;
+var statesByPriority = (
+  /** @type {const} */
+  ["ended", "paused", "waiting", "connecting", "open"]
+);
+var Query = class {
+  /** @type {LiveQuery<any>} */
+  handle;
+  #env;
+  #fetch;
+  #options;
+  #subscribe;
+  #controller = new AbortController();
+  #trackers;
+  // The streams that the first fetch waits for; undefined once that wait is over.
+  /** @type {Set<StatusTracker> | undefined} */
+  #unanswered;
+  // True if the result may lack a change, and no fetch has started since.
+  #dirty = true;
+  /** @type {AbortController | undefined} */
+  #running;
+  // Starts the next fetch.
+  #timer;
+  // The earliest time for the next fetch, unless refetch() asks for it.
+  #notBefore = 0;
+  #backoff;
+  /** @type {{ data: unknown } | undefined} */
+  #result;
+  /** @type {Error | undefined} */
+  #error;
+  /** @type {QueryState<any>} */
+  #state;
+  /**
+   * @param {Env} env
+   * @param {Streams} streams
+   * @param {(request: { signal: AbortSignal }) => unknown} fetch
+   * @param {LiveQueryOptions<any>} options
+   * @param {AbortSignal} clientSignal
+   * @param {(stream: Stream, options: SubscribeOptions) => Subscription} subscribe
+   */
+  constructor(env, streams, fetch2, options, clientSignal, subscribe) {
+    const names = [streams].flat().map(toStream);
+    this.#env = env;
+    this.#fetch = fetch2;
+    this.#options = checkQueryOptions(fetch2, options);
+    this.#subscribe = subscribe;
+    this.#timer = new Timer(env);
+    this.#backoff = new Backoff(env);
+    this.#trackers = names.map(() => new StatusTracker());
+    this.#unanswered = new Set(this.#trackers);
+    this.#state = this.#currentState();
+    const query = this;
+    this.handle = {
+      get state() {
+        return query.#state;
+      },
+      refetch: () => this.#refetch(),
+      close: () => this.#controller.abort()
+    };
+    const { signal } = this.#controller;
+    this.#timer.set(names.length > 0 ? firstFetchMs : 0, () => this.#run());
+    names.forEach((stream, i) => this.#follow(stream, this.#trackers[i]));
+    onAbort([signal], () => this.#cancel());
+    onAbort([signal], onAbort([options.signal], this.handle.close));
+    queueMicrotask(() => {
+      const stopListening = onAbort([clientSignal], () => this.#handleClientEnd(clientSignal.reason));
+      onAbort([signal], stopListening);
+    });
+  }
+  /**
+   * @param {Stream} stream
+   * @param {StatusTracker} tracker
+   */
+  #follow(stream, tracker) {
+    let closed = false;
+    let sawEphemeral = false;
+    this.#subscribe(stream, {
+      from: "live",
+      waitForCapacity: true,
+      signal: this.#controller.signal,
+      onsubscribed: ({ resumed }) => {
+        if (!resumed) {
+          this.#markDirty();
+        }
+        this.#handleAnswer(tracker);
+      },
+      onframe: ({ ephemeral }) => {
+        sawEphemeral ||= ephemeral;
+        this.#markDirty();
+      },
+      ongap: ({ reason }) => {
+        if (reason !== "EPHEMERAL_MAYBE_MISSED" || sawEphemeral) {
+          this.#markDirty();
+        }
+      },
+      onclosed: ({ sealed }) => {
+        closed = true;
+        this.#markDirty();
+        if (sealed) {
+          const message = `stream ${JSON.stringify(stream)} is sealed, so the result is no longer kept current`;
+          const error = new FanfareError(message, { code: "FAILED_PRECONDITION", reason: "STREAM_SEALED" });
+          tracker.update({ state: "ended", error });
+          this.#report();
+        } else {
+          this.#follow(stream, tracker);
+        }
+      },
+      onstatus: (status) => {
+        if (!closed) {
+          tracker.update(status);
+          this.#report();
+        }
+      }
+    });
+  }
+  /** @param {StatusTracker} tracker */
+  #handleAnswer(tracker) {
+    if (this.#unanswered?.delete(tracker) && this.#unanswered.size === 0) {
+      this.#refetch();
+    }
+  }
+  /**
+   * A client that has failed does not stop the query, because the application's API may still work.
+   * @param {FanfareError} error
+   */
+  #handleClientEnd(error) {
+    if (error.code === "CANCELLED") {
+      this.#error = error;
+      this.#trackers.forEach((tracker) => tracker.update({ state: "ended" }));
+      this.#result ??= { data: void 0 };
+      this.#report();
+      this.#controller.abort();
+    }
+  }
+  #markDirty() {
+    this.#dirty = true;
+    this.#schedule();
+  }
+  #schedule() {
+    if (this.#dirty && !this.#running && !this.#timer.pending && !this.#controller.signal.aborted) {
+      const delay = Math.max(this.#env.random() * this.#options.jitter, this.#notBefore - this.#env.now());
+      this.#timer.set(delay, () => this.#run());
+    }
+  }
+  // Starts a fetch without the usual waits. The calls of one tick share it.
+  #refetch() {
+    this.#cancel();
+    const request = this.#running = new AbortController();
+    queueMicrotask(() => request.signal.aborted || this.#controller.signal.aborted || this.#run(request));
+  }
+  #cancel() {
+    this.#timer.clear();
+    this.#running?.abort();
+    this.#running = void 0;
+  }
+  async #run(request = new AbortController()) {
+    this.#running = request;
+    this.#unanswered = void 0;
+    this.#dirty = false;
+    const start = this.#env.now();
+    let data, error;
+    try {
+      data = await withTimeout(
+        this.#env,
+        "query",
+        request.signal,
+        async (signal) => readResult(await this.#fetch({ signal }))
+      );
+    } catch (cause) {
+      error = cause instanceof Error ? cause : FanfareError.from(cause);
+    }
+    if (request.signal.aborted) {
+      return;
+    }
+    const end = this.#env.now();
+    this.#notBefore = Math.max(start + this.#options.interval, end + (end - start));
+    this.#running = void 0;
+    this.#error = error;
+    if (error) {
+      this.#dirty = true;
+      const { retryIn = 0 } = FanfareError.from(error);
+      this.#notBefore = Math.max(this.#notBefore, end + retryIn + this.#backoff.next());
+    } else {
+      this.#result = { data };
+      this.#backoff.reset();
+    }
+    this.#schedule();
+    this.#report();
+  }
+  /** @returns {QueryState<any>} */
+  #currentState() {
+    const status = statesByPriority.find((state) => this.#trackers.some((tracker) => tracker.state === state));
+    const error = this.#error ?? this.#trackers.find((tracker) => tracker.error)?.error;
+    return Object.freeze({ data: this.#result?.data, loading: !this.#result, status: status ?? "idle", error });
+  }
+  #report() {
+    const [previous, next] = [this.#state, this.#currentState()];
+    const fields = (
+      /** @type {const} */
+      ["data", "loading", "status", "error"]
+    );
+    if (!this.#controller.signal.aborted && fields.some((field) => next[field] !== previous[field])) {
+      this.#state = next;
+      notify(this.#env, this.#options.onchange, next);
+    }
+  }
+};
+
 // src/frame.js
 var Position = class _Position {
   /**
@@ -1165,17 +1463,6 @@ function decodeBase64(base64) {
 
 // src/subscriber.js
 var maxProtocolErrors = 5;
-var statuses = {
-  idle: newStatus("idle"),
-  connecting: newStatus("connecting"),
-  open: newStatus("open"),
-  notListening: newStatus("open", { listening: false }),
-  waiting: newStatus("waiting"),
-  paused: newStatus("paused")
-};
-function newStatus(state, details) {
-  return Object.freeze({ state, listening: true, ...details });
-}
 var Subscriber = class {
   stream;
   join;
@@ -1192,6 +1479,10 @@ var Subscriber = class {
   ephemeralGapDue = false;
   /** The number of credentials that were requested before this subscription. */
   priorCredentials = 0;
+  /** True from a refusal for the client's limits until a request has room for this subscriber. */
+  refused = false;
+  /** True from such a refusal until another subscription ends. */
+  awaitsCapacity = false;
   ended = false;
   /** @type {Subscription} */
   handle;
@@ -1261,13 +1552,26 @@ var Subscriber = class {
     );
   }
   get needsConnection() {
-    return !this.ended && !this.entry && !this.#retryTimer.pending;
+    return !this.ended && !this.entry && !this.#retryTimer.pending && !this.awaitsCapacity;
   }
   /** @param {SubscriptionStatus} status */
   setStatus(status) {
     if (status !== this.#status && !this.ended) {
       this.#status = status;
       this.#emit("onstatus", status);
+    }
+  }
+  /**
+   * Handles a request that has no room for this subscriber.
+   * @param {FanfareError} error
+   */
+  refuse(error) {
+    if (this.#options.waitForCapacity) {
+      this.refused = this.awaitsCapacity = true;
+      this.detach();
+      this.setStatus(newStatus("waiting", { error }));
+    } else {
+      this.end(error);
     }
   }
   /** Records that delivery has been interrupted. */
@@ -1487,6 +1791,7 @@ var Subscriber = class {
 // src/view.js
 var batchMs = 16;
 var stableViewMs = 1e4;
+var maxGaps = 3;
 var LiveView = class {
   handle;
   #env;
@@ -1503,6 +1808,14 @@ var LiveView = class {
   #error;
   /** @type {Error | undefined} */
   #joinError;
+  /**
+   * A fault that a reload does not cure. It outlasts loads, until the view is stable.
+   * @type {Error | undefined}
+   */
+  #streamError;
+  #streamErrorTimer;
+  #gaps = 0;
+  #tracker = new StatusTracker();
   /** @type {Subscription | undefined} */
   #subscription;
   // True from the request for a load until it has finished. Further requests are redundant,
@@ -1525,7 +1838,8 @@ var LiveView = class {
     this.#subscribe = subscribe;
     this.#backoff = new Backoff(env);
     this.#batchTimer = new Timer(env);
-    this.#state = Object.freeze({ [source.field]: Object.freeze([]), loading: true });
+    this.#streamErrorTimer = new Timer(env);
+    this.#state = Object.freeze({ [source.field]: Object.freeze([]), loading: true, status: this.#tracker.state });
     const view = this;
     this.handle = {
       get state() {
@@ -1555,6 +1869,9 @@ var LiveView = class {
       this.#follow(Position.parse(position).text);
       [this.#items, this.#itemsChanged, this.#error] = [items, true, void 0];
       [this.#loading, this.#loadedAt] = [false, this.#env.now()];
+      if (this.#streamError) {
+        this.#streamErrorTimer.set(stableViewMs, () => this.#setStreamError(void 0));
+      }
       this.#report();
     } catch (error) {
       [this.#loading, this.#loadedAt] = [false, Infinity];
@@ -1570,15 +1887,44 @@ var LiveView = class {
    * @param {string} after
    */
   #follow(after) {
-    this.#subscription?.close();
+    const previous = this.#subscription;
     this.#subscription = this.#subscribe({
       after,
+      waitForCapacity: true,
       signal: this.signal,
       onframe: (frame) => frame.ephemeral || this.#apply(frame),
-      ongap: ({ reason }) => reason === "EPHEMERAL_MAYBE_MISSED" || this.#reload(),
+      ongap: ({ reason }) => reason === "EPHEMERAL_MAYBE_MISSED" || this.#handleGap(reason),
       onclosed: ({ sealed }) => sealed || this.#reload(),
+      onstatus: (status, subscription) => {
+        if (subscription === this.#subscription) {
+          this.#tracker.update(status.state === "ended" && this.#loading ? { state: "connecting" } : status);
+          this.#queueReport();
+        }
+      },
       onerror: (error) => this.#fail(error)
     });
+    previous?.close();
+  }
+  /** @param {string} reason */
+  #handleGap(reason) {
+    if (this.#loading) {
+      return;
+    }
+    this.#gaps = this.#stable ? 1 : this.#gaps + 1;
+    if (this.#gaps >= maxGaps) {
+      const message = `reload loop: the stream does not continue from the snapshot's position (${reason}); the snapshot may be of another channel, scope or database, or come from a cache`;
+      this.#setStreamError(new FanfareError(message));
+    }
+    this.#reload();
+  }
+  get #stable() {
+    return this.#env.now() - this.#loadedAt >= stableViewMs;
+  }
+  /** @param {Error | undefined} error */
+  #setStreamError(error) {
+    this.#streamError = error;
+    this.#streamErrorTimer.clear();
+    this.#queueReport();
   }
   /** @param {Frame} frame */
   #apply(frame) {
@@ -1590,7 +1936,8 @@ var LiveView = class {
         this.#reload();
       }
     } catch (error) {
-      this.#reload(error);
+      this.#setStreamError(error);
+      this.#reload();
     }
   }
   /** @param {Error & { retryIn?: number }} [error] */
@@ -1603,7 +1950,7 @@ var LiveView = class {
       return;
     }
     this.#loading = true;
-    if (this.#env.now() - this.#loadedAt >= stableViewMs) {
+    if (this.#stable) {
       this.#backoff.reset();
     }
     await sleep(this.#env, (error?.retryIn ?? 0) + this.#backoff.next(), this.signal);
@@ -1616,28 +1963,31 @@ var LiveView = class {
   }
   #report(loading = !this.#items) {
     const { field } = this.#source;
-    const error = this.#error ?? this.#joinError;
-    if (this.signal.aborted || !this.#itemsChanged && error === this.#state.error && loading === this.#state.loading) {
+    const error = this.#error ?? this.#streamError ?? this.#tracker.error ?? this.#joinError;
+    const status = this.#tracker.state;
+    if (this.signal.aborted || !this.#itemsChanged && error === this.#state.error && loading === this.#state.loading && status === this.#state.status) {
       return;
     }
     const items = this.#items && this.#itemsChanged ? Object.freeze([...this.#items.values()]) : this.#state[field];
     this.#itemsChanged = false;
-    this.#state = Object.freeze({ [field]: items, loading, ...error && { error } });
+    this.#state = Object.freeze({ [field]: items, loading, status, ...error && { error } });
     notify(this.#env, this.#onchange, this.#state);
   }
   /** @param {Error} error */
   #fail(error) {
     this.#error = error;
+    this.#tracker.update({ state: "ended" });
     this.#report(false);
     this.#close();
   }
   #close() {
     this.#controller.abort();
     this.#batchTimer.clear();
+    this.#streamErrorTimer.clear();
   }
 };
-function rowSource({ snapshot, key = "id" } = {}) {
-  const columns = [key].flat();
+function rowSource(stream, { snapshot, key } = {}) {
+  let columns = [key ?? "id"].flat();
   if (typeof snapshot !== "function") {
     throw new TypeError('option "snapshot" must be a function');
   }
@@ -1657,9 +2007,23 @@ function rowSource({ snapshot, key = "id" } = {}) {
     field: "rows",
     isPermanent: () => false,
     async load(signal) {
-      const { rows, position } = await readResult(await snapshot({ signal })) ?? {};
+      const {
+        channel = stream.channel,
+        scope = stream.scope,
+        position,
+        key: primaryKey,
+        rows
+      } = await readResult(await snapshot({ signal })) ?? {};
       if (!(rows === null || Array.isArray(rows)) || typeof position !== "string") {
         throw new TypeError("invalid snapshot: expected { rows: array, position: string }");
+      }
+      if (channel !== stream.channel || scope !== stream.scope) {
+        throw new TypeError(
+          `snapshot of another stream: got ${JSON.stringify({ channel, scope })}, but the page follows ${JSON.stringify(stream)}`
+        );
+      }
+      if (key === void 0 && primaryKey?.length) {
+        columns = [primaryKey].flat();
       }
       return { items: new Map(rows?.map((row) => [keyOf(row), row])), position };
     },
@@ -1667,8 +2031,11 @@ function rowSource({ snapshot, key = "id" } = {}) {
     // because all later changes follow.
     apply(rows, frame) {
       const change = frame.json();
-      if (change.truncated || !["insert", "update", "delete"].includes(change.op)) {
+      if (change.truncated || change.op === "truncate") {
         return false;
+      }
+      if (!["insert", "update", "delete"].includes(change.op) || !(change.old || change.new)) {
+        throw new TypeError('frame is not a row change; pass "columns" to fanfare.stream_table, or use a live query');
       }
       const [oldKey, newKey] = [change.old, change.new].map((row) => row && keyOf(row));
       if (oldKey !== newKey) {
@@ -1684,7 +2051,7 @@ function rowSource({ snapshot, key = "id" } = {}) {
     }
   };
 }
-function memberSource(credentials, stream) {
+function memberSource(env, credentials, stream) {
   const store = (members, list) => list.reduce((map, { name, info = "" }) => map.set(name, { name, info }), members);
   const priorCredentials = credentials.requests;
   const source = {
@@ -1708,7 +2075,7 @@ function memberSource(credentials, stream) {
         if (error.status === 403 && credentials.discardIfOlder(credential, priorCredentials)) {
           return source.load(signal);
         }
-        throw error;
+        throw withSetupHint(error, url, env.origin);
       }
     },
     apply(members, frame) {
@@ -1790,11 +2157,29 @@ var Client = class {
     return publish(this.#env, this.#credentials, frame, options, this.#lifetime.signal);
   }
   /**
+   * @param {Streams} streams
+   * @param {(request: { signal: AbortSignal }) => unknown} refresh
+   * @param {WatchOptions} options
+   */
+  watch(streams, refresh, options = {}) {
+    checkQueryOptions(refresh, options);
+    return this.liveQuery(streams, async (request) => void await readResult(await refresh(request)), options);
+  }
+  /**
+   * @param {Streams} streams
+   * @param {(request: { signal: AbortSignal }) => unknown} fetch
+   * @param {LiveQueryOptions<any>} options
+   */
+  liveQuery(streams, fetch2, options = {}) {
+    return new Query(this.#env, streams, fetch2, options, this.#lifetime.signal, this.subscribe.bind(this)).handle;
+  }
+  /**
    * @param {StreamName} stream
    * @param {LiveRowsOptions<any>} options
    */
   liveRows(stream, options) {
-    return this.#follow(toStream(stream), rowSource(options), options).handle;
+    const name = toStream(stream);
+    return this.#follow(name, rowSource(name, options), options).handle;
   }
   /**
    * @param {StreamName} room
@@ -1804,7 +2189,7 @@ var Client = class {
     checkSubscribeOptions(options);
     const { channel, scope } = toStream(room);
     const stream = { channel: presencePrefix + channel, scope };
-    const view = this.#follow(stream, memberSource(this.#credentials, stream), options);
+    const view = this.#follow(stream, memberSource(this.#env, this.#credentials, stream), options);
     let membership;
     const update = (join) => {
       membership?.close();
@@ -1814,6 +2199,7 @@ var Client = class {
           from: "live",
           join,
           member: options.member,
+          waitForCapacity: true,
           signal: view.signal,
           onclosed: () => update(join),
           onstatus: ({ state, error }) => (error || state === "open") && view.setJoinError(error)
@@ -1856,6 +2242,7 @@ var Client = class {
       }
       if (subscriber.ended) {
         this.#subscribers.delete(subscriber);
+        this.#subscribers.forEach((other) => other.awaitsCapacity = false);
       }
     }
     if (this.#lifetime.signal.aborted) {

@@ -1,6 +1,6 @@
 // Type declarations for react.js, which supports React 18 and 19.
 //
-// These rules apply to useStream, useLiveRows and usePresence:
+// These rules apply to every hook that takes a stream:
 //
 // - Streams and options are compared by value, and the latest callbacks are used. Objects
 //   and functions can therefore be written inline.
@@ -18,8 +18,12 @@ import type {
   LiveRowsOptions,
   PresenceOptions,
   PresenceState,
+  QueryFunction,
+  QueryState,
   RowsState,
   StreamName,
+  Streams,
+  WatchOptions,
 } from './fanfare.js';
 
 /** Makes a client available to the hooks. Unmounting the provider does not close the client. */
@@ -68,7 +72,10 @@ export interface StreamState {
   readonly gap?: Gap;
   /** Set once the stream has been closed or sealed. */
   readonly closed?: { readonly last: string; readonly sealed: boolean };
-  /** Set if the subscription failed permanently, for example because the stream is forbidden. */
+  /**
+   * Set if the subscription failed permanently, for example because the stream is forbidden; then
+   * `status` is `ended`. Also set while the stream has never opened or is over a limit.
+   */
   readonly error?: FanfareError;
 }
 
@@ -78,6 +85,23 @@ export interface StreamState {
  * @throws TypeError if `limit` or `maxAge` is out of range.
  */
 export function useStream(stream: StreamName | null | undefined, options?: UseStreamOptions): StreamState;
+
+/**
+ * Returns the result of `fetch` and keeps it current. See {@link Client.liveQuery}.
+ *
+ * List the values that `fetch` uses in `dependencies`, as for `useEffect`. A change fetches at
+ * once, and keeps the subscriptions and the old `data` until the result arrives. A change of the
+ * streams or options clears `data` in the same render.
+ */
+export function useLiveQuery<Data = any>(
+  streams: Streams | null | undefined,
+  fetch: QueryFunction<Data>,
+  dependencies?: readonly unknown[],
+  options?: Pick<WatchOptions, 'jitter' | 'interval'>,
+): QueryState<Data> & {
+  /** Fetches now, and discards older results. Its identity changes only with the streams or options. */
+  readonly refetch: () => void;
+};
 
 /**
  * Returns the rows of a table and keeps them current. See {@link Client.liveRows}. Passing a

@@ -2,10 +2,11 @@
 
 // React hooks for fanfare.js. See react.d.ts for the API.
 
-import { createContext, createElement, useContext, useEffect, useMemo, useSyncExternalStore } from 'react';
+import { createContext, createElement, useCallback, useContext, useEffect, useMemo, useSyncExternalStore } from 'react';
 
-/** @import { Client, Frame, LiveRowsOptions, Presence, PresenceOptions } from './fanfare.js' */
-/** @import { PresenceState, RowsState, StreamName } from './fanfare.js' */
+/** @import { Client, Frame, LiveQuery, LiveRowsOptions, LiveState } from './fanfare.js' */
+/** @import { Presence, PresenceOptions, PresenceState, QueryFunction, QueryState } from './fanfare.js' */
+/** @import { RowsState, StreamName, Streams, WatchOptions } from './fanfare.js' */
 /** @import { StreamState, UseStreamOptions } from './react.js' */
 /** @import { ReactNode } from 'react' */
 
@@ -13,7 +14,7 @@ import { createContext, createElement, useContext, useEffect, useMemo, useSyncEx
  * @template State, Options
  * @typedef {object} Store
  * @property {Client} client
- * @property {StreamName} stream
+ * @property {StreamName[]} streams
  * @property {Options} options the options of the latest committed render
  * @property {State} state
  * @property {() => State} getSnapshot
@@ -22,6 +23,8 @@ import { createContext, createElement, useContext, useEffect, useMemo, useSyncEx
  * @property {string} [position] where useStream resumes
  * @property {Presence} [presence]
  * @property {string} [info] the latest `join` that was passed to `presence`
+ * @property {LiveQuery<any>} [query]
+ * @property {readonly unknown[]} [dependencies] the dependencies for which `query` fetches
  */
 
 const defaultLimit = 1000;
@@ -52,9 +55,29 @@ export function useStream(stream, options = {}) {
   const { after, last, from, limit = Math.max(defaultLimit, last ?? 0), maxAge = Infinity } = options;
   if (!(limit >= 0)) throw new TypeError(`invalid limit ${limit}; it must be 0 or more`);
   if (!(maxAge > 0)) throw new TypeError(`invalid maxAge ${maxAge}; it must be a positive number of milliseconds`);
-  /** @type {Omit<StreamState, 'loading'>} */
-  const initial = { frames: empty, status: stream ? 'connecting' : 'idle' };
-  return useStore(stream, [after || null, last, from], { ...options, limit, maxAge }, initial, followStream).state;
+
+  return useStore(stream, [after || null, last, from], { ...options, limit, maxAge }, { frames: empty }, followStream)
+    .state;
+}
+
+/**
+ * @param {Streams | null | undefined} streams
+ * @param {QueryFunction<any>} fetch
+ * @param {readonly unknown[]} dependencies
+ * @param {WatchOptions} options
+ */
+export function useLiveQuery(streams, fetch, dependencies = empty, { jitter, interval } = {}) {
+  const options = { fetch, dependencies, jitter, interval };
+  const { state, store } = useStore(streams, [jitter, interval], options, { data: undefined }, followQuery);
+  useEffect(() => {
+    const previous = store.dependencies ?? dependencies;
+    store.dependencies = dependencies;
+    if (previous.length !== dependencies.length || previous.some((value, i) => !Object.is(value, dependencies[i]))) {
+      store.query?.refetch();
+    }
+  });
+  const refetch = useCallback(() => store.query?.refetch(), [store]);
+  return useMemo(() => ({ ...state, refetch }), [state, refetch]);
 }
 
 /**
@@ -89,23 +112,25 @@ export function usePresence(stream, options = {}) {
  *
  * `follow(store, update)` runs while the component is mounted, and returns a function that
  * stops it. It can run again for the same store, under StrictMode or <Activity>.
- * @template {{ loading: boolean }} State
+ * @template {LiveState} State
  * @template Options
- * @param {StreamName | null | undefined} stream
+ * @param {Streams | null | undefined} stream
  * @param {unknown[]} restartOn
  * @param {Options} options
- * @param {Omit<State, 'loading'>} initial
+ * @param {Omit<State, 'loading' | 'status'>} initial
  * @param {(store: Store<State, Options>, update: (state: State) => void) => () => void} follow
  */
 function useStore(stream, restartOn, options, initial, follow) {
   const client = useClient();
-  const key = stream ? JSON.stringify([stream.channel, stream.scope ?? '', restartOn]) : null;
+  const streams = [stream || []].flat().map(({ channel, scope }) => ({ channel, scope: scope ?? '' }));
+  const key = stream ? JSON.stringify([streams, restartOn]) : null;
   const store = useMemo(() => {
-    const first = /** @type {State} */ ({ ...initial, loading: Boolean(stream) });
+    const status = streams.length > 0 ? 'connecting' : 'idle';
+    const first = /** @type {State} */ ({ ...initial, loading: Boolean(stream), status });
     /** @type {Store<State, Options>} */
     const store = {
       client,
-      stream: { channel: stream?.channel ?? '', scope: stream?.scope },
+      streams,
       options,
       state: first,
       getSnapshot: () => store.state,
@@ -166,10 +191,12 @@ function followStream(store, update) {
   /** @type {UseStreamOptions} */
   const { after, last, from } = store.position ? { after: store.position } : store.options;
   let stopped = false;
-  const subscription = store.client.subscribe(store.stream, {
+  let hasOpened = false;
+  const subscription = store.client.subscribe(store.streams[0], {
     after,
     last,
     from,
+    waitForCapacity: true,
     onframe(frame) {
       const { latestBy, onframe } = store.options;
       let { frames } = store.state;
@@ -190,8 +217,11 @@ function followStream(store, update) {
     onclosed: ({ last, sealed }) => set({ closed: { last, sealed } }),
     onstatus({ state, error }) {
       if (stopped) return;
+      hasOpened ||= state === 'open';
       if (state === 'ended') set({ status: state, error, loading: false });
-      else if (state !== store.state.status) set({ status: state, error: undefined });
+      // The same rule as in StatusTracker: reconnects of a stream that has worked are not errors.
+      else if (error && (!hasOpened || error.reason === 'LIMIT_REACHED')) set({ status: state, error });
+      else if (state !== store.state.status) set({ status: state, ...(state === 'open' && { error: undefined }) });
     },
   });
   return () => {
@@ -203,11 +233,27 @@ function followStream(store, update) {
 }
 
 /**
+ * @param {Store<QueryState<any>, WatchOptions & { fetch: QueryFunction<any>, dependencies: readonly unknown[] }>} store
+ * @param {(state: QueryState<any>) => void} update
+ */
+function followQuery(store, update) {
+  const { dependencies, jitter, interval } = store.options;
+  const query = store.client.liveQuery(store.streams, (request) => store.options.fetch(request), {
+    jitter,
+    interval,
+    // After <Activity> has shown the component again, the old data stays until the first result.
+    onchange: (state) => update(state.loading ? { ...store.state, status: state.status, error: state.error } : state),
+  });
+  Object.assign(store, { query, dependencies });
+  return () => query.close();
+}
+
+/**
  * @param {Store<RowsState<any>, LiveRowsOptions<any>>} store
  * @param {(state: RowsState<any>) => void} update
  */
 function followRows(store, update) {
-  const live = store.client.liveRows(store.stream, {
+  const live = store.client.liveRows(store.streams[0], {
     key: store.options.key,
     snapshot: (request) => store.options.snapshot(request),
     onchange: update,
@@ -222,6 +268,6 @@ function followRows(store, update) {
 function followPresence(store, update) {
   const { join, member } = store.options;
   store.info = join;
-  store.presence = store.client.presence(store.stream, { join, member, onchange: update });
+  store.presence = store.client.presence(store.streams[0], { join, member, onchange: update });
   return () => store.presence?.close();
 }

@@ -2,17 +2,19 @@ import { Backoff, notify, Timer } from './async.js';
 import { Connection } from './connection.js';
 import { Credentials } from './credentials.js';
 import { browser } from './env.js';
-import { FanfareError } from './errors.js';
-import { checkClientOptions, checkSubscribeOptions, presencePrefix, toStream } from './options.js';
+import { FanfareError, readResult } from './errors.js';
+import { checkClientOptions, checkQueryOptions, checkSubscribeOptions, presencePrefix, toStream } from './options.js';
 import { PageMonitor } from './page.js';
 import { publish } from './publish.js';
+import { Query } from './query.js';
 import { planEntries, resumeHeaders, withStarts } from './request.js';
-import { newStatus, statuses, Subscriber } from './subscriber.js';
+import { newStatus, statuses } from './status.js';
+import { Subscriber } from './subscriber.js';
 import { LiveView, memberSource, rowSource } from './view.js';
 
-/** @import { ClientOptions, ClientStatus, FrameInput, LiveRowsOptions, PresenceOptions } from '../fanfare.js' */
-/** @import { PublishOptions, Stream, StreamName, SubscribeOptions, Subscription } from '../fanfare.js' */
-/** @import { SubscriptionStatus } from '../fanfare.js' */
+/** @import { ClientOptions, ClientStatus, FrameInput, LiveQueryOptions, LiveRowsOptions } from '../fanfare.js' */
+/** @import { PresenceOptions, PublishOptions, Stream, StreamName, Streams } from '../fanfare.js' */
+/** @import { SubscribeOptions, Subscription, SubscriptionStatus, WatchOptions } from '../fanfare.js' */
 /** @import { Credential, Entry, EventBody, Source, ViewOptions } from './types.js' */
 
 // A replaced connection may still have ephemeral frames in flight. It is read for overlapMs
@@ -98,11 +100,31 @@ export class Client {
   }
 
   /**
+   * @param {Streams} streams
+   * @param {(request: { signal: AbortSignal }) => unknown} refresh
+   * @param {WatchOptions} options
+   */
+  watch(streams, refresh, options = {}) {
+    checkQueryOptions(refresh, options);
+    return this.liveQuery(streams, async (request) => void (await readResult(await refresh(request))), options);
+  }
+
+  /**
+   * @param {Streams} streams
+   * @param {(request: { signal: AbortSignal }) => unknown} fetch
+   * @param {LiveQueryOptions<any>} options
+   */
+  liveQuery(streams, fetch, options = {}) {
+    return new Query(this.#env, streams, fetch, options, this.#lifetime.signal, this.subscribe.bind(this)).handle;
+  }
+
+  /**
    * @param {StreamName} stream
    * @param {LiveRowsOptions<any>} options
    */
   liveRows(stream, options) {
-    return this.#follow(toStream(stream), rowSource(options), options).handle;
+    const name = toStream(stream);
+    return this.#follow(name, rowSource(name, options), options).handle;
   }
 
   /**
@@ -113,7 +135,7 @@ export class Client {
     checkSubscribeOptions(options);
     const { channel, scope } = toStream(room);
     const stream = { channel: presencePrefix + channel, scope };
-    const view = this.#follow(stream, memberSource(this.#credentials, stream), options);
+    const view = this.#follow(stream, memberSource(this.#env, this.#credentials, stream), options);
     // The join is a separate subscription, so that it outlasts the view's reloads and a
     // full room can still be watched.
     /** @type {Subscription | undefined} */
@@ -127,6 +149,7 @@ export class Client {
           from: 'live',
           join,
           member: options.member,
+          waitForCapacity: true,
           signal: view.signal,
           onclosed: () => update(join),
           onstatus: ({ state, error }) => (error || state === 'open') && view.setJoinError(error),
@@ -168,6 +191,7 @@ export class Client {
       }
       if (subscriber.ended) {
         this.#subscribers.delete(subscriber);
+        this.#subscribers.forEach((other) => (other.awaitsCapacity = false));
       }
     }
     if (this.#lifetime.signal.aborted) {

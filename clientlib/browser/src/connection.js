@@ -1,5 +1,5 @@
 import { stopwatch, Timer } from './async.js';
-import { errorFromResponse, FanfareError, requestLimitHint } from './errors.js';
+import { errorFromResponse, FanfareError, requestLimitHint, withSetupHint } from './errors.js';
 import { EventStreamParser } from './parser.js';
 
 /** @import { Credential, Entry, Env, EventBody } from './types.js' */
@@ -109,7 +109,7 @@ export class Connection {
    * @param {string} url
    * @param {RequestInit} init
    */
-  async #readResponse(url, init) {
+  async #request(url, init) {
     const response = await this.#env.fetch(url, { ...init, cache: 'no-store', signal: this.signal });
     if (response.status !== 200) {
       throw await errorFromResponse(response);
@@ -118,6 +118,17 @@ export class Connection {
     if (!/^text\/event-stream *(;|$)/i.test(type)) {
       throw new FanfareError(`expected an event stream, got Content-Type ${JSON.stringify(type)}`, { status: 200 });
     }
+    return response;
+  }
+
+  /**
+   * @param {string} url
+   * @param {RequestInit} init
+   */
+  async #readResponse(url, init) {
+    const response = await this.#request(url, init).catch((error) => {
+      throw withSetupHint(error, url, this.#env.origin);
+    });
     this.#responded = true;
     const parser = new EventStreamParser({
       event: (event) => this.#handleEvent(event),

@@ -21,6 +21,9 @@ export const browser = {
   get window() {
     return globalThis;
   },
+  get origin() {
+    return globalThis.location?.origin;
+  },
   get base() {
     return globalThis.document?.baseURI ?? globalThis.location?.href;
   },

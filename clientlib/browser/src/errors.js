@@ -67,7 +67,7 @@ export async function errorFromResponse(response) {
   const retryIn = details.retry_in_ms ?? 1000 * Number(response.headers.get('Retry-After') || NaN);
   return new FanfareError(details.message ?? `HTTP ${response.status} ${response.statusText}`.trim(), {
     status: response.status,
-    code: details.code?.toUpperCase() ?? grpcCodeByStatus[response.status] ?? 'UNKNOWN',
+    code: details.code?.toUpperCase?.() ?? grpcCodeByStatus[response.status] ?? 'UNKNOWN',
     reason: details.reason,
     field: details.field,
     retryIn: retryIn >= 0 ? Math.round(retryIn) : undefined,
@@ -88,4 +88,23 @@ export async function readJSON(response) {
  */
 export async function readResult(result) {
   return typeof result?.text === 'function' ? readJSON(result) : result;
+}
+
+/**
+ * Adds the likely causes to the failure of a request that Fanfare has not answered. Browsers
+ * report a forbidden origin as a network error, so the two cannot be told apart.
+ * @param {unknown} cause
+ * @param {string} url
+ * @param {string | undefined} origin the page's origin
+ */
+export function withSetupHint(cause, url, origin) {
+  const error = FanfareError.from(cause);
+  if (error.reason) {
+    return error;
+  }
+  const causes = error.status
+    ? 'the "server" option may be missing or wrong, or a proxy cannot reach Fanfare'
+    : `Fanfare may be down, the "server" option may be wrong, or --http-allowed-origin may lack ${origin ?? "this page's origin"}`;
+  // The query may hold a signature.
+  return new FanfareError(`cannot reach Fanfare at ${url.split('?')[0]}: ${error.message}; ${causes}`, error);
 }

@@ -2,7 +2,7 @@
 
 import { FanfareError } from './errors.js';
 
-/** @import { ClientOptions, Stream, StreamName, SubscribeOptions } from '../fanfare.js' */
+/** @import { ClientOptions, LiveQueryOptions, Stream, StreamName, SubscribeOptions } from '../fanfare.js' */
 
 // The server's limits.
 const [maxNameBytes, maxInfoBytes] = [255, 1024];
@@ -36,8 +36,25 @@ export function checkSubscribeOptions(options) {
   if (options.last !== undefined && !(Number.isSafeInteger(options.last) && options.last >= 0)) {
     throw new TypeError(`option "last" must be a non-negative integer, got ${options.last}`);
   }
-  checkTypes(options, { join: 'string', member: 'string' });
+  checkTypes(options, { join: 'string', member: 'string', waitForCapacity: 'boolean' });
   return options;
+}
+
+/**
+ * Returns the options with their defaults.
+ * @param {unknown} fetch
+ * @param {LiveQueryOptions<any>} options
+ */
+export function checkQueryOptions(fetch, { jitter = 100, interval = 1_000, onchange }) {
+  if (typeof fetch !== 'function') {
+    throw new TypeError(`the argument after the streams must be a function, got ${typeof fetch}`);
+  }
+  for (const [name, value] of Object.entries({ jitter, interval })) {
+    if (!(Number.isFinite(value) && value >= 0)) {
+      throw new TypeError(`option "${name}" must be a non-negative number of milliseconds, got ${value}`);
+    }
+  }
+  return { jitter, interval, onchange };
 }
 
 /**

@@ -9,6 +9,9 @@ import { onAbort } from './async.js';
  * A hidden tab pauses when it hears from a visible one. A tab announces that it is visible
  * when it becomes so, and again whenever another tab becomes hidden. The order in which two
  * tabs learn of a switch therefore does not matter.
+ *
+ * A tab that goes away while it may hold the connection says so. Each paused tab then resumes
+ * and announces its rank, and all but the highest pause again.
  */
 export class PageMonitor {
   #env;
@@ -20,6 +23,8 @@ export class PageMonitor {
   #frozen = false;
   // False from the time the page yields to other tabs until it is visible again.
   #entitled = false;
+  // When the page was last visible. The random fraction breaks ties.
+  #rank;
 
   /**
    * @param {Env} env
@@ -32,6 +37,7 @@ export class PageMonitor {
     this.#env = env;
     this.#pauseWhenHidden = pauseWhenHidden;
     this.#onChange = onChange;
+    this.#rank = env.random();
     /** @type {(target: EventTarget | undefined, type: string, f: () => void) => void} */
     const on = (target, type, f) => target?.addEventListener?.(type, f, { signal });
     on(window, 'online', onChange);
@@ -59,6 +65,9 @@ export class PageMonitor {
   /** @param {boolean} frozen */
   #update(frozen) {
     const wasPaused = this.paused;
+    if (this.#entitled) {
+      this.#rank = this.#env.date() + this.#env.random();
+    }
     this.#frozen = frozen;
     if (frozen) {
       this.#closeChannel(); // a message would evict the page from the back/forward cache
@@ -81,17 +90,35 @@ export class PageMonitor {
   }
 
   #closeChannel() {
+    if (this.#entitled) {
+      this.#channel?.postMessage('gone');
+    }
     this.#channel?.close();
     this.#channel = undefined;
   }
 
-  /** @param {string} message */
+  /** @param {unknown} message */
   #handleMessage(message) {
-    if (message === 'hidden' && this.#visible) {
-      this.#channel?.postMessage('visible');
-    } else if (message === 'visible' && !this.#visible && this.#entitled) {
-      this.#entitled = false;
-      this.#onChange();
+    if (this.#visible) {
+      if (message === 'hidden') {
+        this.#channel?.postMessage('visible');
+      }
+    } else if (!this.#entitled) {
+      if (message === 'gone') {
+        this.#setEntitled(true);
+        this.#channel?.postMessage(this.#rank);
+        this.#channel?.postMessage('hidden'); // a visible tab answers
+      }
+    } else if (message === 'visible' || (typeof message === 'number' && message > this.#rank)) {
+      this.#setEntitled(false);
+    } else if (typeof message === 'number' && message < this.#rank) {
+      this.#channel?.postMessage(this.#rank); // the sender may have been paused during the first announcement
     }
+  }
+
+  /** @param {boolean} entitled */
+  #setEntitled(entitled) {
+    this.#entitled = entitled;
+    this.#onChange();
   }
 }

@@ -16,7 +16,7 @@ const [maxQueryBytes, startBytes] = [7_500, 50];
 
 /**
  * Groups subscribers into the entries of a request. Subscribers share an entry if they have
- * the same stream, start and join. Those that do not fit into the request are ended.
+ * the same stream, start and join. Those that do not fit into the request are refused.
  * @param {Iterable<Subscriber>} subscribers
  * @returns {{ entries: Entry[], member: string | undefined }}
  */
@@ -24,18 +24,23 @@ export function planEntries(subscribers) {
   const entries = new Map();
   let member;
   let queryBytes = 0;
-  for (const subscriber of [...subscribers].filter(({ ended, invalid }) => !ended && !invalid)) {
+  const candidates = [...subscribers].filter(({ ended, invalid }) => !ended && !invalid);
+  // A subscriber that was refused must not displace one that is being served.
+  for (const subscriber of candidates.sort((a, b) => Number(a.refused) - Number(b.refused))) {
     const { stream, start, join, position } = subscriber;
     const key = JSON.stringify([stream, start, join]);
     const bytes = entries.has(key) ? 0 : entryQuery(subscriber, entries.size).length + startBytes;
     if ((!entries.has(key) && entries.size === maxStreams) || queryBytes + bytes > maxQueryBytes) {
       const message = `too many subscriptions: a client can follow at most ${maxStreams} streams, whose names and joins must fit in a URL of ${maxQueryBytes} bytes`;
-      subscriber.end(new FanfareError(message, { status: 429, code: 'RESOURCE_EXHAUSTED', reason: 'LIMIT_REACHED' }));
+      subscriber.refuse(
+        new FanfareError(message, { status: 429, code: 'RESOURCE_EXHAUSTED', reason: 'LIMIT_REACHED' }),
+      );
     } else if (member && subscriber.member && subscriber.member !== member) {
       subscriber.end(
         invalidField('member', `must be the same in all of a client's subscriptions: ${JSON.stringify(member)}`),
       );
     } else {
+      subscriber.refused = subscriber.awaitsCapacity = false;
       member ||= subscriber.member;
       queryBytes += bytes;
       entries.set(

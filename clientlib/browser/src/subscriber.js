@@ -2,31 +2,13 @@ import { Backoff, notify, onAbort, Timer } from './async.js';
 import { FanfareError } from './errors.js';
 import { Frame, Position } from './frame.js';
 import { checkSubscribeOptions, findInvalidField, startParams, toStream } from './options.js';
+import { newStatus, statuses } from './status.js';
 
-/** @import { ClientStatus, StreamName, SubscribeOptions, Subscription, SubscriptionStatus } from '../fanfare.js' */
+/** @import { StreamName, SubscribeOptions, Subscription, SubscriptionStatus } from '../fanfare.js' */
 /** @import { Entry, Env, EventBody } from './types.js' */
 
 // A subscription fails after this many consecutive skipped frames or malformed events.
 const maxProtocolErrors = 5;
-
-// Statuses without an error are shared, so that a change can be detected by identity.
-export const statuses = {
-  idle: newStatus('idle'),
-  connecting: newStatus('connecting'),
-  open: newStatus('open'),
-  notListening: newStatus('open', { listening: false }),
-  waiting: newStatus('waiting'),
-  paused: newStatus('paused'),
-};
-
-/**
- * @template {ClientStatus['state']} State
- * @param {State} state
- * @param {Partial<Omit<ClientStatus, 'state'>>} [details]
- */
-export function newStatus(state, details) {
-  return Object.freeze({ state, listening: true, ...details });
-}
 
 /** The state of one subscription, which outlasts connections. Applications see only `handle`. */
 export class Subscriber {
@@ -45,6 +27,10 @@ export class Subscriber {
   ephemeralGapDue = false;
   /** The number of credentials that were requested before this subscription. */
   priorCredentials = 0;
+  /** True from a refusal for the client's limits until a request has room for this subscriber. */
+  refused = false;
+  /** True from such a refusal until another subscription ends. */
+  awaitsCapacity = false;
   ended = false;
   /** @type {Subscription} */
   handle;
@@ -116,7 +102,7 @@ export class Subscriber {
   }
 
   get needsConnection() {
-    return !this.ended && !this.entry && !this.#retryTimer.pending;
+    return !this.ended && !this.entry && !this.#retryTimer.pending && !this.awaitsCapacity;
   }
 
   /** @param {SubscriptionStatus} status */
@@ -124,6 +110,20 @@ export class Subscriber {
     if (status !== this.#status && !this.ended) {
       this.#status = status;
       this.#emit('onstatus', status);
+    }
+  }
+
+  /**
+   * Handles a request that has no room for this subscriber.
+   * @param {FanfareError} error
+   */
+  refuse(error) {
+    if (this.#options.waitForCapacity) {
+      this.refused = this.awaitsCapacity = true;
+      this.detach();
+      this.setStatus(newStatus('waiting', { error }));
+    } else {
+      this.end(error);
     }
   }
 

@@ -1,9 +1,10 @@
 // Live rows and presence: a snapshot that frames keep current.
 
 import { Backoff, notify, onAbort, sleep, Timer, withTimeout } from './async.js';
-import { FanfareError, readResult } from './errors.js';
+import { FanfareError, readResult, withSetupHint } from './errors.js';
 import { Position } from './frame.js';
 import { findInvalidField } from './options.js';
+import { StatusTracker } from './status.js';
 
 /** @import { Frame, LiveRowsOptions, Member, Snapshot, Stream } from '../fanfare.js' */
 /** @import { SubscribeOptions, Subscription } from '../fanfare.js' */
@@ -13,8 +14,11 @@ import { findInvalidField } from './options.js';
 // A live view reports the changes of this period together, because each report copies all items.
 const batchMs = 16;
 
-// A live view resets its backoff once it has needed no reload for this long.
+// A live view forgets earlier reloads once it has needed none for this long.
 const stableViewMs = 10_000;
+
+// A live view reports a reload loop when this many snapshots in a row have led to a gap.
+const maxGaps = 3;
 
 /**
  * Loads a snapshot, follows a stream from the snapshot's position, and reloads when the
@@ -36,6 +40,14 @@ export class LiveView {
   #error;
   /** @type {Error | undefined} */
   #joinError;
+  /**
+   * A fault that a reload does not cure. It outlasts loads, until the view is stable.
+   * @type {Error | undefined}
+   */
+  #streamError;
+  #streamErrorTimer;
+  #gaps = 0;
+  #tracker = new StatusTracker();
   /** @type {Subscription | undefined} */
   #subscription;
   // True from the request for a load until it has finished. Further requests are redundant,
@@ -59,7 +71,8 @@ export class LiveView {
     this.#subscribe = subscribe;
     this.#backoff = new Backoff(env);
     this.#batchTimer = new Timer(env);
-    this.#state = Object.freeze({ [source.field]: Object.freeze([]), loading: true });
+    this.#streamErrorTimer = new Timer(env);
+    this.#state = Object.freeze({ [source.field]: Object.freeze([]), loading: true, status: this.#tracker.state });
     const view = this;
     this.handle = {
       get state() {
@@ -93,6 +106,9 @@ export class LiveView {
       this.#follow(Position.parse(position).text);
       [this.#items, this.#itemsChanged, this.#error] = [items, true, undefined];
       [this.#loading, this.#loadedAt] = [false, this.#env.now()];
+      if (this.#streamError) {
+        this.#streamErrorTimer.set(stableViewMs, () => this.#setStreamError(undefined));
+      }
       this.#report();
     } catch (error) {
       [this.#loading, this.#loadedAt] = [false, Infinity];
@@ -109,15 +125,48 @@ export class LiveView {
    * @param {string} after
    */
   #follow(after) {
-    this.#subscription?.close();
+    const previous = this.#subscription;
     this.#subscription = this.#subscribe({
       after,
+      waitForCapacity: true,
       signal: this.signal,
       onframe: (frame) => frame.ephemeral || this.#apply(frame),
-      ongap: ({ reason }) => reason === 'EPHEMERAL_MAYBE_MISSED' || this.#reload(),
+      ongap: ({ reason }) => reason === 'EPHEMERAL_MAYBE_MISSED' || this.#handleGap(reason),
       onclosed: ({ sealed }) => sealed || this.#reload(),
+      onstatus: (status, subscription) => {
+        if (subscription === this.#subscription) {
+          // A subscription that ends while a reload is due is about to be replaced.
+          this.#tracker.update(status.state === 'ended' && this.#loading ? { state: 'connecting' } : status);
+          this.#queueReport();
+        }
+      },
       onerror: (error) => this.#fail(error),
     });
+    previous?.close();
+  }
+
+  /** @param {string} reason */
+  #handleGap(reason) {
+    if (this.#loading) {
+      return;
+    }
+    this.#gaps = this.#stable ? 1 : this.#gaps + 1;
+    if (this.#gaps >= maxGaps) {
+      const message = `reload loop: the stream does not continue from the snapshot's position (${reason}); the snapshot may be of another channel, scope or database, or come from a cache`;
+      this.#setStreamError(new FanfareError(message));
+    }
+    this.#reload();
+  }
+
+  get #stable() {
+    return this.#env.now() - this.#loadedAt >= stableViewMs;
+  }
+
+  /** @param {Error | undefined} error */
+  #setStreamError(error) {
+    this.#streamError = error;
+    this.#streamErrorTimer.clear();
+    this.#queueReport();
   }
 
   /** @param {Frame} frame */
@@ -130,7 +179,8 @@ export class LiveView {
         this.#reload();
       }
     } catch (error) {
-      this.#reload(error);
+      this.#setStreamError(error);
+      this.#reload();
     }
   }
 
@@ -144,7 +194,7 @@ export class LiveView {
       return;
     }
     this.#loading = true;
-    if (this.#env.now() - this.#loadedAt >= stableViewMs) {
+    if (this.#stable) {
       this.#backoff.reset();
     }
     await sleep(this.#env, (error?.retryIn ?? 0) + this.#backoff.next(), this.signal);
@@ -159,22 +209,27 @@ export class LiveView {
 
   #report(loading = !this.#items) {
     const { field } = this.#source;
-    const error = this.#error ?? this.#joinError;
+    const error = this.#error ?? this.#streamError ?? this.#tracker.error ?? this.#joinError;
+    const status = this.#tracker.state;
     if (
       this.signal.aborted ||
-      (!this.#itemsChanged && error === this.#state.error && loading === this.#state.loading)
+      (!this.#itemsChanged &&
+        error === this.#state.error &&
+        loading === this.#state.loading &&
+        status === this.#state.status)
     ) {
       return;
     }
     const items = this.#items && this.#itemsChanged ? Object.freeze([...this.#items.values()]) : this.#state[field];
     this.#itemsChanged = false;
-    this.#state = Object.freeze({ [field]: items, loading, ...(error && { error }) });
+    this.#state = Object.freeze({ [field]: items, loading, status, ...(error && { error }) });
     notify(this.#env, this.#onchange, this.#state);
   }
 
   /** @param {Error} error */
   #fail(error) {
     this.#error = error;
+    this.#tracker.update({ state: 'ended' });
     this.#report(false);
     this.#close();
   }
@@ -182,16 +237,18 @@ export class LiveView {
   #close() {
     this.#controller.abort();
     this.#batchTimer.clear();
+    this.#streamErrorTimer.clear();
   }
 }
 
 /**
  * Returns the LiveView source for a table whose changes fanfare.send_row publishes.
+ * @param {Stream} stream
  * @param {Partial<LiveRowsOptions<any>>} options
  * @returns {Source}
  */
-export function rowSource({ snapshot, key = 'id' } = {}) {
-  const columns = [key].flat();
+export function rowSource(stream, { snapshot, key } = {}) {
+  let columns = [key ?? 'id'].flat();
   if (typeof snapshot !== 'function') {
     throw new TypeError('option "snapshot" must be a function');
   }
@@ -214,10 +271,25 @@ export function rowSource({ snapshot, key = 'id' } = {}) {
     isPermanent: () => false,
     async load(signal) {
       /** @type {Snapshot<Record<string, unknown>>} */
-      const { rows, position } = (await readResult(await snapshot({ signal }))) ?? {};
+      const {
+        channel = stream.channel,
+        scope = stream.scope,
+        position,
+        key: primaryKey,
+        rows,
+      } = (await readResult(await snapshot({ signal }))) ?? {};
       // json_agg returns null if there are no rows.
       if (!(rows === null || Array.isArray(rows)) || typeof position !== 'string') {
         throw new TypeError('invalid snapshot: expected { rows: array, position: string }');
+      }
+      if (channel !== stream.channel || scope !== stream.scope) {
+        throw new TypeError(
+          `snapshot of another stream: got ${JSON.stringify({ channel, scope })}, but the page follows ${JSON.stringify(stream)}`,
+        );
+      }
+      // Snapshots in the format of 0.1.0 have no key.
+      if (key === undefined && primaryKey?.length) {
+        columns = [primaryKey].flat();
       }
       return { items: new Map(rows?.map((row) => [keyOf(row), row])), position };
     },
@@ -225,8 +297,11 @@ export function rowSource({ snapshot, key = 'id' } = {}) {
     // because all later changes follow.
     apply(rows, frame) {
       const change = frame.json();
-      if (change.truncated || !['insert', 'update', 'delete'].includes(change.op)) {
+      if (change.truncated || change.op === 'truncate') {
         return false;
+      }
+      if (!['insert', 'update', 'delete'].includes(change.op) || !(change.old || change.new)) {
+        throw new TypeError('frame is not a row change; pass "columns" to fanfare.stream_table, or use a live query');
       }
       const [oldKey, newKey] = [change.old, change.new].map((row) => row && keyOf(row));
       if (oldKey !== newKey) {
@@ -245,11 +320,12 @@ export function rowSource({ snapshot, key = 'id' } = {}) {
 
 /**
  * Returns the LiveView source for a stream of presence changes.
+ * @param {Env} env
  * @param {Credentials} credentials
  * @param {Stream} stream
  * @returns {Source}
  */
-export function memberSource(credentials, stream) {
+export function memberSource(env, credentials, stream) {
   /** @type {(members: Map<string, Member>, list: Member[]) => Map<string, Member>} */
   const store = (members, list) => list.reduce((map, { name, info = '' }) => map.set(name, { name, info }), members);
   const priorCredentials = credentials.requests;
@@ -275,7 +351,7 @@ export function memberSource(credentials, stream) {
         if (error.status === 403 && credentials.discardIfOlder(credential, priorCredentials)) {
           return source.load(signal);
         }
-        throw error;
+        throw withSetupHint(error, url, env.origin);
       }
     },
     apply(members, frame) {

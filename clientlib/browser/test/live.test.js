@@ -13,7 +13,7 @@ async function followTable(rows, options) {
     return table.response?.() ?? { rows: table.rows, position: fixture.server.position('t') };
   };
   const live = fixture.client.liveRows({ channel: 't' }, { snapshot, onchange: (state) => states.push(state), ...options });
-  assert.deepEqual(live.state, { rows: [], loading: true });
+  assert.deepEqual(live.state, { rows: [], loading: true, status: 'connecting' });
   await fixture.env.settle();
   return { ...fixture, table, states, live };
 }
@@ -27,7 +27,7 @@ test('applies changes by key, including repeats and key changes', async () => {
   }
   server.ephemeral('t', 'typing');
   await env.advance(16);
-  assert.deepEqual(live.state, { rows: [{ id: 1, n: 2 }, { id: 4 }], loading: false });
+  assert.deepEqual(live.state, { rows: [{ id: 1, n: 2 }, { id: 4 }], loading: false, status: 'open' });
   assert.deepEqual(states.map(({ rows }) => rows.length), [3, 2]);
 });
 
@@ -40,7 +40,7 @@ test('keeps large and composite keys apart', async () => {
 });
 
 test('reloads when the stream no longer suffices, and keeps the old rows until then', async () => {
-  for (const [trigger, loads] of [
+  for (const [trigger, loads, status = 'open'] of [
     [(server) => server.publish('t', { ...change(null, { id: 2 }), truncated: true }), 2],
     [(server) => server.publish('t', { op: 'truncate' }), 2],
     [(server) => server.publish('t', 'not JSON'), 2],
@@ -48,7 +48,7 @@ test('reloads when the stream no longer suffices, and keeps the old rows until t
     [(server) => server.emit('t', 'fanfare.gap', { reason: 'AHEAD', oldest: '1', resume_after: '7-0' }), 2],
     [(server) => server.emit('t', 'fanfare.closed', { last: '7-0' }), 2],
     [(server) => server.emit('t', 'fanfare.gap', { reason: 'EPHEMERAL_MAYBE_MISSED', oldest: '1' }), 1],
-    [(server) => server.seal('t'), 1],
+    [(server) => server.seal('t'), 1, 'ended'],
   ]) {
     const { env, server, table, live } = await followTable([{ id: 1 }]);
     table.rows = [{ id: 2 }];
@@ -56,7 +56,7 @@ test('reloads when the stream no longer suffices, and keeps the old rows until t
     await env.advance(99);
     assert.deepEqual(live.state.rows, [{ id: 1 }]);
     await env.advance(60_000);
-    assert.deepEqual([table.loads, live.state], [loads, { rows: [{ id: loads }], loading: false }], String(trigger));
+    assert.deepEqual([table.loads, live.state], [loads, { rows: [{ id: loads }], loading: false, status }], String(trigger));
   }
 });
 
@@ -95,7 +95,7 @@ test('shows a failed snapshot and retries it', async () => {
     assert.deepEqual(live.state.rows, [{ id: 1 }]);
     table.response = undefined;
     await env.advance(51_000);
-    assert.deepEqual(live.state, { rows: [], loading: false });
+    assert.deepEqual(live.state, { rows: [], loading: false, status: 'open' });
   }
 });
 
@@ -138,7 +138,7 @@ test('presence follows the members, and stays joined through reloads and updates
   room.update('away');
   server.publish(changes, { joined: [{ name: 'di', info: '' }], updated: [{ name: 'ann', info: 'away' }], left: ['cy'] });
   await env.advance(500);
-  assert.deepEqual([joins(server), room.state], [['away'], { members: [{ name: 'ann', info: 'away' }, { name: 'di', info: '' }], loading: false }]);
+  assert.deepEqual([joins(server), room.state], [['away'], { members: [{ name: 'ann', info: 'away' }, { name: 'di', info: '' }], loading: false, status: 'open' }]);
   assert.ok(server.connections.every(({ request }) => request.url.search.includes('join.')));
   room.close();
   await env.settle();

@@ -1,0 +1,44 @@
+// The statuses of subscriptions and clients, and their summary for live values.
+
+/** @import { ClientStatus, SubscriptionStatus } from '../fanfare.js' */
+/** @import { FanfareError } from './errors.js' */
+
+// Statuses without an error are shared, so that a change can be detected by identity.
+export const statuses = {
+  idle: newStatus('idle'),
+  connecting: newStatus('connecting'),
+  open: newStatus('open'),
+  notListening: newStatus('open', { listening: false }),
+  waiting: newStatus('waiting'),
+  paused: newStatus('paused'),
+};
+
+/**
+ * @template {ClientStatus['state']} State
+ * @param {State} state
+ * @param {Partial<Omit<ClientStatus, 'state'>>} [details]
+ */
+export function newStatus(state, details) {
+  return Object.freeze({ state, listening: true, ...details });
+}
+
+/** Reduces the statuses of one stream's subscriptions to the `status` and `error` of a live value. */
+export class StatusTracker {
+  /** @type {SubscriptionStatus['state']} */
+  state = 'connecting';
+  /** @type {FanfareError | undefined} */
+  error;
+  #hasOpened = false;
+
+  /** @param {Pick<SubscriptionStatus, 'state' | 'error'>} status */
+  update({ state, error }) {
+    this.state = state;
+    if (state === 'open') {
+      this.#hasOpened = true;
+      this.error = undefined;
+    } else if (error && (!this.#hasOpened || state === 'ended' || error.reason === 'LIMIT_REACHED')) {
+      // A stream that has worked is set up correctly, so its reconnects show only in the state.
+      this.error = error;
+    }
+  }
+}
