@@ -71,6 +71,7 @@ test-python test-typescript:
 	clientlib/$(@:test-%=%)/test.sh
 
 test-browser-client:
+	@clientlib/browser/setup.sh
 	cd clientlib/browser && node --test --test-reporter="$${FANFARE_TEST_REPORTER:-dot}" test/*.test.js
 
 .PHONY: test-java

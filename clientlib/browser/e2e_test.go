@@ -357,6 +357,30 @@ func TestSubscribe_HiddenTabYieldsToVisibleTab(t *testing.T) {
 	require.Equal(t, []string{"connecting", "open"}, subscriptionStates(other))
 }
 
+func TestSubscribe_PausedTabResumesWhenVisibleTabLeaves(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	chromium := browsertest.Start(t)
+	open := func() *browsertest.Page {
+		page := chromium.Open(f.url)
+		page.Wait("fanfare.js to load", "window.ready")
+		page.Run("subscribeWithClient(" + lobbyJS + ")")
+		return page
+	}
+	page := open()
+	page.Hide()
+	for name, leave := range map[string]func(*browsertest.Page){
+		"navigated": func(other *browsertest.Page) { other.Navigate("data:text/html,elsewhere") },
+		"closed":    (*browsertest.Page).Close,
+	} {
+		other := open()
+		page.Wait("the pause", `subscription.status.state === "paused"`, "events")
+		leave(other)
+		f.publish(name)
+		awaitPayloadsThrough(page, name)
+	}
+}
+
 func TestSubscribe_ResumesFromBackForwardCache(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)
@@ -637,6 +661,7 @@ func TestSubscribe_CrossOrigin(t *testing.T) {
 	page.Run(fmt.Sprintf("subscribeWithClient(%s, {}, {server: %q, credentials: 'include'})", lobbyJS, f.url))
 	page.Wait("repeated CORS failures", `events.filter((line) => line === "waiting").length > 2`, "events")
 	require.Empty(t, browsertest.Eval[[]string](page, "frameTexts"))
+	require.Contains(t, browsertest.Eval[string](page, "errorMessages[0]"), "--http-allowed-origin may lack "+foreignOrigin)
 }
 
 func TestEventSource_ThirtyStreamsOverHTTP2(t *testing.T) {
@@ -728,6 +753,7 @@ func TestREADME_ExamplesRun(t *testing.T) {
 		})
 	}
 	serve("/api/fanfare-token", "text/plain", token)
+	serve("/api/issues", "application/json", `[{"id": 2}]`)
 	serve("/api/orders", "application/json", `{"rows": [{"id": 1}], "position": "0-0"}`)
 
 	examples := codeBlocks.FindAllStringSubmatch(string(readme), -1)
@@ -745,6 +771,8 @@ func TestREADME_ExamplesRun(t *testing.T) {
 		switch {
 		case strings.Contains(code, "client.liveRows("):
 			want = "rows?.[0]?.id === 1"
+		case strings.Contains(code, "client.liveQuery("):
+			want = "rows?.[0]?.id === 2"
 		case strings.Contains(code, "client.presence("):
 			want = `names?.includes("ann")`
 		case strings.Contains(code, "client.publish("):

@@ -55,7 +55,7 @@ export interface ClientOptions {
   /**
    * Whether a hidden page gives up its connection while another tab of the origin is
    * visible. It catches up when it is visible again. A page that starts hidden does not
-   * connect until then. Default: true.
+   * connect until then, or until the connected tab goes away. Default: true.
    */
   pauseWhenHidden?: boolean;
   /**

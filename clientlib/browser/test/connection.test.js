@@ -111,6 +111,26 @@ test('a hidden tab pauses only for a visible one, whichever learns of the switch
   assert.deepEqual(states(first, second), ['paused 0', 'open 1']);
 });
 
+test('when the visible tab goes away, the tab that was visible last resumes', async () => {
+  for (const leave of [({ env }) => env.fire('pagehide'), ({ client }) => client.close()]) {
+    const channels = new Set();
+    const tabs = [];
+    for (const hiddenAfter of [1000, 3000, 2000]) {
+      const tab = await openTab(channels);
+      await tab.env.advance(hiddenAfter);
+      await tab.env.hide();
+      tabs.push(tab);
+    }
+    const visible = [await openTab(channels), await openTab(channels)];
+    await leave(visible[0]);
+    await tabs[0].env.settle();
+    assert.deepEqual(states(...tabs), ['paused 0', 'paused 0', 'paused 0']);
+    await leave(visible[1]);
+    await tabs[0].env.settle();
+    assert.deepEqual(states(...tabs), ['paused 0', 'open 1', 'paused 0']);
+  }
+});
+
 test('a tab that starts hidden waits, unless pauseWhenHidden is false', async () => {
   const channels = new Set();
   const tabs = [await openTab(channels, {}, 'hidden'), await openTab(channels, { pauseWhenHidden: false }, 'hidden')];

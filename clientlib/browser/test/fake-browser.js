@@ -7,6 +7,7 @@ globalThis.crypto ??= webcrypto;
 /** A fake browser whose clock, network and page state the test controls. */
 export class FakeBrowser {
   base = 'https://page.example/app/';
+  origin = 'https://page.example';
   window = new EventTarget();
   document = Object.assign(new EventTarget(), { visibilityState: 'visible' });
   /** The result of random(). A value of 1 gives the maximum backoff. */

@@ -85,6 +85,8 @@ test('shows a failed snapshot and retries it', async () => {
     [() => new Response('', { status: 500 }), /HTTP 500/],
     [() => ({ rows: [] }), /invalid snapshot/],
     [() => ({ rows: [{ key: 1 }], position: '7-0' }), /no key column "id"/],
+    [() => ({ channel: 'u', scope: '', rows: [], position: '7-0' }), /snapshot of another stream/],
+    [() => ({ channel: 't', scope: '7', rows: [], position: '7-0' }), /snapshot of another stream/],
     [() => new Promise(() => {}), /timed out/],
   ]) {
     const { env, server, table, live } = await followTable([{ id: 1 }]);
@@ -96,6 +98,33 @@ test('shows a failed snapshot and retries it', async () => {
     table.response = undefined;
     await env.advance(51_000);
     assert.deepEqual(live.state, { rows: [], loading: false, status: 'open' });
+  }
+});
+
+test('takes the key from the snapshot', async () => {
+  const snapshot = () => ({ channel: 't', scope: '', position: '7-0', key: ['id', 'n'], rows: [{ id: 1, n: 1 }, { id: 1, n: 2 }] });
+  const { env, server, live } = await followTable([], { snapshot });
+  server.publish('t', change({ id: 1, n: 2 }, null));
+  await env.advance(16);
+  assert.deepEqual(live.state.rows, [{ id: 1, n: 1 }]);
+});
+
+test('reports a fault that reloading does not cure, until the view is stable', async () => {
+  for (const [trigger, times, message] of [
+    [(server) => server.publish('t', change(null, { name: 'x' })), 1, /no key column "id"/],
+    [(server) => server.publish('t', { op: 'signal' }), 1, /not a row change/],
+    [(server) => server.emit('t', 'fanfare.gap', { reason: 'AHEAD', oldest: '1', resume_after: '7-0' }), 3, /reload loop/],
+  ]) {
+    const { env, server, table, live } = await followTable([]);
+    for (let i = 0; i < times; i++) {
+      assert.equal(live.state.error, undefined);
+      trigger(server);
+      await env.advance(1000);
+    }
+    assert.equal(table.loads, times + 1);
+    assert.match(live.state.error.message, message);
+    await env.advance(10_000);
+    assert.equal(live.state.error, undefined);
   }
 });
 

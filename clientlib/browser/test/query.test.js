@@ -1,0 +1,181 @@
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+
+import { setup } from './fake-server.js';
+
+/**
+ * Starts a live query of the channels a and b. A fetch takes api.duration milliseconds and
+ * returns its own number, or api.response() if that is set. api.starts holds the start times.
+ */
+async function startQuery({ prepare, ...options } = {}) {
+  const fixture = setup({ maxSilence: Infinity });
+  const { env, client } = fixture;
+  const api = { starts: [], signals: [], duration: 0, origin: env.time };
+  prepare?.(fixture.server);
+  const fetch = async ({ signal }) => {
+    const [number, response] = [api.starts.push(env.time - api.origin), api.response];
+    api.signals.push(signal);
+    await new Promise((resolve) => env.setTimeout(resolve, api.duration));
+    return response ? response() : number;
+  };
+  const query = client.liveQuery([{ channel: 'a' }, { channel: 'b' }], fetch, options);
+  assert.deepEqual(query.state, { data: undefined, loading: true, status: 'connecting', error: undefined });
+  await env.advance(0);
+  return { ...fixture, api, query };
+}
+
+const gap = (reason) => (server) => server.emit('b', 'fanfare.gap', { reason, oldest: '1', resume_after: '7-0' });
+
+test('refetches after a frame, gap or close, but not after a resume', async () => {
+  const reconnect = async (server) => {
+    await server.open[0].request.end();
+  };
+  for (const [actions, fetches] of [
+    [[(server) => server.publish('b')], 2],
+    [[gap('AHEAD')], 2],
+    [[(server) => server.emit('b', 'fanfare.closed', { last: '7-0' }), (server) => server.publish('b')], 3],
+    [[reconnect, gap('EPHEMERAL_MAYBE_MISSED')], 1],
+    [[(server) => server.ephemeral('b', ''), gap('EPHEMERAL_MAYBE_MISSED')], 3],
+  ]) {
+    const { env, server, query } = await startQuery({ prepare: (server) => server.publish('a') });
+    assert.equal(server.connections[0].query.get('from.0'), 'live');
+    for (const action of actions) {
+      await action(server);
+      await env.advance(10_000);
+    }
+    assert.deepEqual(query.state, { data: fetches, loading: false, status: 'open', error: undefined }, String(actions));
+  }
+});
+
+test('the first fetch waits for all acknowledgements, for at most 300 ms', async () => {
+  for (const [delay, starts] of [
+    [200, [200]],
+    [2000, [300, 2100]],
+  ]) {
+    const { env, server, api } = await startQuery({ prepare: (server) => (server.manual = true) });
+    await env.advance(delay);
+    server.open[0].start();
+    server.open[0].deliver();
+    await env.advance(10_000);
+    assert.deepEqual(api.starts, starts);
+  }
+  const { env, api } = await startQuery({ prepare: (server) => server.refusals.set('b', 'STORE_UNAVAILABLE') });
+  await env.advance(300);
+  assert.deepEqual(api.starts, [300]);
+});
+
+test('signals during a fetch cause one more fetch after it', async () => {
+  const { env, server, api } = await startQuery({ jitter: 0, interval: 0 });
+  api.duration = 50;
+  for (let i = 0; i < 3; i++) {
+    server.publish('a');
+    await env.advance(10);
+  }
+  await env.advance(10_000);
+  assert.deepEqual(api.starts, [0, 0, 100]);
+});
+
+test('reports a failed fetch, keeps the data and retries with backoff', async () => {
+  for (const [response, message, starts] of [
+    [() => Promise.reject(new Error('boom')), /boom/, [0, 0, 100, 300, 700]],
+    [() => new Response('', { status: 503, headers: { 'Retry-After': '0.25' } }), /HTTP 503/, [0, 0, 350, 800]],
+  ]) {
+    const { env, server, api, query } = await startQuery({ jitter: 0, interval: 0 });
+    api.response = response;
+    server.publish('a');
+    await env.advance(1000);
+    assert.match(query.state.error.message, message);
+    assert.deepEqual([query.state.data, api.starts], [1, starts]);
+    api.response = () => new Response('{"id":1234567890123456789}');
+    await env.advance(1000);
+    assert.deepEqual([query.state.data, query.state.error], [{ id: '1234567890123456789' }, undefined]);
+  }
+});
+
+test('a fetch that times out is aborted, and its late result is discarded', async () => {
+  const { env, server, api, query } = await startQuery();
+  api.duration = 50_000;
+  server.publish('a');
+  await env.advance(60_000);
+  assert.match(query.state.error.message, /timed out/);
+  assert.deepEqual([query.state.data, api.signals[1].aborted], [1, true]);
+  api.duration = 0;
+  await env.advance(60_000);
+  assert.deepEqual([query.state.data, query.state.error], [3, undefined]);
+});
+
+test('throttles by jitter, interval and the duration of the last fetch', async () => {
+  for (const [options, duration, starts] of [
+    [{}, 0, [0, 5050, 6050, 7050, 8050]],
+    [{ jitter: 4000 }, 0, [0, 7000, 9000]],
+    [{ interval: 2000 }, 0, [0, 5050, 7050, 9050]],
+    [{}, 800, [0, 5050, 6650, 8250]],
+  ]) {
+    const { env, server, api } = await startQuery(options);
+    await env.advance(5000);
+    [env.randomValue, api.duration] = [0.5, duration];
+    for (let i = 0; i < 30; i++) {
+      server.publish('a');
+      await env.advance(100);
+    }
+    await env.advance(20_000);
+    assert.deepEqual(api.starts, starts);
+  }
+});
+
+test('reports a seal or a refusal as an error, beside the data', async () => {
+  for (const [prepare, reason] of [
+    [(server) => server.seal('b'), 'STREAM_SEALED'],
+    [(server) => server.refusals.set('b', 'PERMISSION_DENIED'), 'PERMISSION_DENIED'],
+    [(server) => (server.reject = () => [403, { reason: 'PERMISSION_DENIED' }]), 'PERMISSION_DENIED'],
+  ]) {
+    const { env, query } = await startQuery({ prepare });
+    await env.advance(60_000);
+    const { data, status, error } = query.state;
+    assert.deepEqual([data, status, error.reason, env.requests.length], [1, 'ended', reason, 1]);
+  }
+});
+
+test('refetch skips the waits and discards older results', async () => {
+  const { env, api, query } = await startQuery();
+  api.duration = 500;
+  query.refetch();
+  await env.advance(10);
+  api.duration = 0;
+  query.refetch();
+  query.refetch();
+  await env.advance(10_000);
+  assert.deepEqual([api.starts, api.signals[1].aborted, query.state.data], [[0, 0, 10], true, 3]);
+});
+
+test('closing the query or the client stops everything', async () => {
+  for (const [close, code] of [
+    [({ query }) => query.close(), undefined],
+    [({ client }) => client.close(), 'CANCELLED'],
+  ]) {
+    const fixture = await startQuery();
+    const { env, server, api, query } = fixture;
+    server.publish('a');
+    await env.settle();
+    close(fixture);
+    query.refetch();
+    await env.settle();
+    assert.deepEqual([api.starts, server.open, env.pendingTimers, query.state.error?.code], [[0], [], 0, code]);
+  }
+});
+
+test('watch awaits its function, and checks its arguments', async () => {
+  const { env, server, client } = setup();
+  const pending = [];
+  const watch = client.watch({ channel: 'a' }, () => new Promise((resolve) => pending.push(resolve)));
+  await env.settle();
+  server.publish('a');
+  await env.advance(5000);
+  assert.deepEqual([pending.length, watch.state.loading], [1, true]);
+  pending[0](new Response('', { status: 500 }));
+  await env.settle();
+  assert.equal(watch.state.error.status, 500);
+  assert.throws(() => client.watch({ channel: 'a' }), TypeError);
+  assert.throws(() => client.watch([null], () => {}), TypeError);
+  assert.throws(() => client.watch({ channel: 'a' }, () => {}, { jitter: -1 }), /"jitter"/);
+});

@@ -1,0 +1,124 @@
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+import { act, createElement, StrictMode } from 'react';
+import { createRoot } from 'react-dom/client';
+import { renderToString } from 'react-dom/server';
+
+import { FanfareProvider, useLiveQuery, useLiveRows, usePresence, useStream } from '../react.js';
+import { setup } from './fake-server.js';
+
+// The components render nothing, so React needs only this much of a DOM.
+const container = () => ({ nodeType: 1, tagName: 'DIV', ownerDocument: null, addEventListener() {} });
+Object.assign(globalThis, { IS_REACT_ACT_ENVIRONMENT: true, window: { HTMLIFrameElement: class {} } });
+
+/** Renders useHook(props) under StrictMode. `results` has its result in every render. */
+function setupHook(useHook) {
+  const fixture = setup({ maxSilence: Infinity });
+  const results = [];
+  const Component = (props) => void results.push(useHook(props));
+  const element = (props) =>
+    createElement(StrictMode, null, createElement(FanfareProvider, { client: fixture.client }, createElement(Component, props)));
+  const root = createRoot(container());
+  const advance = (milliseconds, action) =>
+    act(async () => {
+      await action?.();
+      await fixture.env.advance(milliseconds);
+    });
+  const render = async (props) => {
+    await act(async () => root.render(element(props)));
+    await advance(0);
+  };
+  return { ...fixture, results, element, root, advance, render };
+}
+
+test('useLiveQuery keeps its data for new dependencies, and clears it for a new stream', async () => {
+  const fetches = [];
+  const { env, server, results, root, advance, render } = setupHook(({ scope, filter }) =>
+    useLiveQuery(scope && { channel: 'a', scope }, () => new Promise((resolve) => fetches.push(() => resolve(scope + filter))), [filter]),
+  );
+  await render({ scope: null, filter: 0 });
+  assert.deepEqual([results.at(-1).status, results.at(-1).loading, env.requests.length], ['idle', false, 0]);
+  await render({ scope: 'x', filter: 1 });
+  await advance(0, fetches[0]);
+  await render({ scope: 'x', filter: 1 });
+  assert.deepEqual([results.at(-1).data, results.at(-1).status, fetches.length], ['x1', 'open', 1]);
+
+  await render({ scope: 'x', filter: 2 });
+  await render({ scope: 'x', filter: 3 });
+  await advance(0, fetches[1]);
+  assert.equal(results.at(-1).data, 'x1');
+  await advance(0, fetches[2]);
+  assert.deepEqual([results.at(-1).data, server.connections.length], ['x3', 1]);
+
+  await advance(0, results.at(-1).refetch);
+  results.length = 0;
+  await render({ scope: 'y', filter: 4 });
+  await advance(0, fetches[3]);
+  assert.ok(results.every(({ data, loading }) => data === undefined && loading));
+  await advance(0, fetches[4]);
+  assert.deepEqual([results.at(-1).data, fetches.length], ['y4', 5]);
+
+  await act(async () => root.unmount());
+  await env.settle();
+  assert.deepEqual([server.open, env.pendingTimers], [[], 0]);
+});
+
+const stream = { channel: 'a' };
+const hooks = {
+  useStream: () => useStream(stream),
+  useLiveQuery: () => useLiveQuery([stream], () => 1),
+  useLiveRows: () => useLiveRows(stream, { snapshot: () => ({ rows: [], position: '7-0' }) }),
+  usePresence: () => usePresence(stream),
+};
+
+// Answers the requests for members, which FakeServer leaves pending.
+function serveMembers(env) {
+  const serveEvents = env.onrequest;
+  env.onrequest = (request) =>
+    request.url.pathname === '/v1/presence' ? request.respond(200, { position: '7-0' }) : serveEvents(request);
+}
+
+for (const [name, useHook] of Object.entries(hooks)) {
+  test(`${name} starts nothing on a server`, async () => {
+    const { env, results, element } = setupHook(useHook);
+    renderToString(element());
+    await env.settle();
+    assert.deepEqual([results[0].loading, results[0].status, env.requests, env.pendingTimers], [true, 'connecting', [], 0]);
+  });
+
+  test(`${name} names the likely causes if it cannot connect`, async () => {
+    for (const [onrequest, message] of [
+      [(request) => request.fail(), /https:\/\/page.example\/v1\/\w+: .*"server" option.*--http-allowed-origin may lack https:\/\/page.example$/],
+      [(request) => request.respond(404, { code: 404 }), /HTTP 404; the "server" option/],
+      [(request) => request.respond(200, '<html>', { 'Content-Type': 'text/html' }), /"server" option/],
+    ]) {
+      const { env, results, advance, render } = setupHook(useHook);
+      env.onrequest = onrequest;
+      await render();
+      await advance(1000);
+      assert.match(results.at(-1).error.message, message);
+    }
+  });
+
+  test(`${name} reports a reconnect only in its status`, async () => {
+    const { env, server, results, advance, render } = setupHook(useHook);
+    serveMembers(env);
+    await render();
+    server.reject = () => [503];
+    await advance(1000, () => server.open[0].request.end());
+    assert.deepEqual([results.at(-1).status, results.at(-1).error], ['waiting', undefined]);
+  });
+
+  test(`${name} waits at the stream limit until another subscription ends`, async () => {
+    const { env, subscribe, results, advance, render } = setupHook(useHook);
+    serveMembers(env);
+    const others = Array.from({ length: 50 }, (_, i) => subscribe(`c${i}`));
+    await render();
+    await advance(60_000);
+    const requests = env.requests.length;
+    await advance(60_000);
+    assert.deepEqual([results.at(-1).error.reason, env.requests.length], ['LIMIT_REACHED', requests]);
+    await advance(1000, others[0].close);
+    assert.deepEqual([results.at(-1).error, results.at(-1).status], [undefined, 'open']);
+  });
+}
