@@ -85,6 +85,7 @@ var validRequests = map[string]proto.Message{
 		Subscribe: &fanfarev1.SessionSubscribe{SubscriptionId: 1, Request: &fanfarev1.SubscribeRequest{Channel: "chat", Scope: "lobby"}},
 	}},
 	fanfarev1.FanfareService_GetOutbox_FullMethodName:      &fanfarev1.GetOutboxRequest{},
+	fanfarev1.FanfareService_GetReplica_FullMethodName:     &fanfarev1.GetReplicaRequest{},
 	fanfarev1.FanfareService_Revoke_FullMethodName:         &fanfarev1.RevokeRequest{Subject: "mallory"},
 	fanfarev1.FanfareService_ReadFrames_FullMethodName:     &fanfarev1.ReadFramesRequest{Channel: "chat", Scope: "lobby"},
 	fanfarev1.FanfareService_GetStream_FullMethodName:      &fanfarev1.GetStreamRequest{Channel: "chat", Scope: "lobby"},

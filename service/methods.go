@@ -53,6 +53,7 @@ var methods = map[string]Method{
 	fanfarev1.FanfareService_GetStream_FullMethodName:       {action: auth.Subscribe},
 	fanfarev1.FanfareService_ListStreams_FullMethodName:     {action: auth.Subscribe, largeResponse: true},
 	fanfarev1.FanfareService_GetOutbox_FullMethodName:       {action: auth.Admin, largeResponse: true},
+	fanfarev1.FanfareService_GetReplica_FullMethodName:      {action: auth.Admin, largeResponse: true},
 	fanfarev1.FanfareService_CloseStream_FullMethodName:     {action: auth.Admin, EndsStream: true},
 	fanfarev1.FanfareService_SealStream_FullMethodName:      {action: auth.Seal, EndsStream: true},
 	fanfarev1.FanfareService_GetPolicy_FullMethodName:       {action: auth.Admin},

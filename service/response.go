@@ -53,7 +53,7 @@ func (s *Server) streamProto(state backlog.StreamState) *fanfarev1.Stream {
 		Oldest:      oldest,
 		Closed:      state.Closed,
 		Sealed:      state.Sealed,
-		Subscribers: uint32(s.hub.Subscribers(state.Stream) + s.sharedSubscriptions(state.Stream)),
+		Subscribers: s.subscribers(state.Stream),
 		Created:     timestampProto(state.Created),
 		Updated:     timestampProto(state.Updated),
 		Behind:      s.hub.MaxLag(&state),

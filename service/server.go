@@ -139,6 +139,8 @@ type Config struct {
 	// Version and Instance identify the build and the replica in /healthz. Empty values
 	// are omitted.
 	Version, Instance string
+	// Database describes the store in GetReplica. It must not contain credentials.
+	Database string
 }
 
 func (c Config) withDefaults() Config {

@@ -45,6 +45,30 @@ func TestPublish_ReachesOtherReplica(t *testing.T) {
 	})
 }
 
+func TestGetReplica_ListsAwaitedStreams(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newFixture(t, db)
+		get := func(search string) *fanfarev1.GetReplicaResponse {
+			response, err := fx.replicaA.Client.GetReplica(fx.ctx, &fanfarev1.GetReplicaRequest{Search: search})
+			require.NoError(t, err)
+			return response
+		}
+		for i := range 101 {
+			fx.subscribeN(fx.replicaA.Client, 1, live(backlog.StreamName{Channel: "a", Scope: fmt.Sprint("Typo", i)}))
+		}
+		sub := fx.subscribeN(fx.replicaA.Client, 2, live(testStream))[0]
+		response := get("")
+		require.EqualValues(t, 102, response.GetAwaitedStreamCount())
+		require.Len(t, response.GetAwaitedStreams(), 100)
+		require.Equal(t, testStream.Channel, response.GetAwaitedStreams()[0].GetChannel())
+		require.EqualValues(t, 2, response.GetAwaitedStreams()[0].GetSubscribers())
+		require.EqualValues(t, 1, get("tYPO99").GetAwaitedStreamCount())
+
+		fx.publishAndExpectMarker(testStream, sub)
+		require.EqualValues(t, 101, get("").GetAwaitedStreamCount())
+	})
+}
+
 func TestPublish_StatusCodes(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)

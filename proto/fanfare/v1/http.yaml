@@ -19,6 +19,8 @@ http:
       get: /v1/streams
     - selector: fanfare.v1.FanfareService.GetOutbox
       get: /v1/outbox
+    - selector: fanfare.v1.FanfareService.GetReplica
+      get: /v1/replica
     - selector: fanfare.v1.FanfareService.CloseStream
       post: /v1/streams/close
       body: "*"

@@ -139,6 +139,20 @@ func (set *subscriberSet) remove(s *Subscription) {
 	s.subscriberIndex = 0
 }
 
+// AwaitedStreams returns the resident streams that do not exist in the store, in no particular
+// order. Some may have lost their last subscription.
+func (h *Hub) AwaitedStreams() []backlog.StreamName {
+	var names []backlog.StreamName
+	for _, s := range h.residentStreams() {
+		s.mu.Lock()
+		if s.current != nil && s.current.streamEpoch == 0 && s.closedTail == nil && !s.hasEphemerals {
+			names = append(names, s.name)
+		}
+		s.mu.Unlock()
+	}
+	return names
+}
+
 // MaxLag returns the number of stored frames not yet delivered to the stream's slowest
 // subscription, or 0 if the stream has no subscriptions. state must be freshly read from
 // the store. MaxLag ignores subscriptions that have not started, and it does not count

@@ -222,3 +222,22 @@ func BenchmarkMaxLag(b *testing.B) {
 		})
 	}
 }
+
+func TestAwaitedStreams_OnlyStreamsThatDoNotExist(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		missing, durable, ephemeral, closed, closedEarlier := streamName(0), streamName(1), streamName(2), streamName(3), streamName(4)
+		fx.publishDurables(closedEarlier, 0, 1)
+		fx.bus.close(closedEarlier)
+		for i := range 5 {
+			fx.subscribe(streamName(i), Live())
+		}
+		require.ElementsMatch(t, []backlog.StreamName{missing, durable, ephemeral, closed}, fx.hub.AwaitedStreams())
+
+		fx.publishDurables(durable, 0, 1)
+		fx.publishEphemerals(ephemeral, 0, 1)
+		fx.publishDurables(closed, 0, 1)
+		fx.bus.close(closed)
+		synctest.Wait()
+		require.Equal(t, []backlog.StreamName{missing}, fx.hub.AwaitedStreams())
+	})
+}

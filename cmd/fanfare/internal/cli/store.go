@@ -2,7 +2,6 @@ package cli
 
 import (
 	"fmt"
-	"net/url"
 	"os"
 	"path/filepath"
 	"strings"
@@ -103,22 +102,12 @@ func (o *storeOptions) resolvePath(env map[string]string) error {
 func (o *storeOptions) location() string {
 	switch o.path {
 	case "":
-		return o.redactedURL() + ", schema " + o.schema
+		return pgbacklog.RedactURL(o.store) + ", schema " + o.schema
 	case sqlitebacklog.MemoryPath:
 		return "memory (lost on exit)"
 	default:
 		return o.path
 	}
-}
-
-// redactedURL returns the database URL without user, password and parameters.
-func (o *storeOptions) redactedURL() string {
-	u, err := url.Parse(o.store)
-	if err != nil || u.Host == "" {
-		// The URL lists several hosts, or sets the host in a parameter.
-		return "PostgreSQL"
-	}
-	return (&url.URL{Scheme: u.Scheme, Host: u.Host, Path: u.Path}).String()
 }
 
 const (

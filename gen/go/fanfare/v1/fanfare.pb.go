@@ -4033,6 +4033,184 @@ func (x *DeadLetter) GetRejected() *timestamppb.Timestamp {
 	return nil
 }
 
+// GetReplicaRequest is the request for GetReplica.
+type GetReplicaRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// If not empty, list only streams whose channel or scope contains this text, ignoring
+	// case.
+	Search        string `protobuf:"bytes,1,opt,name=search,proto3" json:"search,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetReplicaRequest) Reset() {
+	*x = GetReplicaRequest{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetReplicaRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetReplicaRequest) ProtoMessage() {}
+
+func (x *GetReplicaRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetReplicaRequest.ProtoReflect.Descriptor instead.
+func (*GetReplicaRequest) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{51}
+}
+
+func (x *GetReplicaRequest) GetSearch() string {
+	if x != nil {
+		return x.Search
+	}
+	return ""
+}
+
+// GetReplicaResponse is the response from GetReplica.
+type GetReplicaResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The database and schema, or the SQLite file, as in the server's startup message. The
+	// text has no credentials, and its format may change. Empty for a server that runs
+	// inside another program.
+	Database string `protobuf:"bytes,1,opt,name=database,proto3" json:"database,omitempty"`
+	// The number of awaited streams that match the search.
+	AwaitedStreamCount uint32 `protobuf:"varint,2,opt,name=awaited_stream_count,json=awaitedStreamCount,proto3" json:"awaited_stream_count,omitempty"`
+	// Up to 100 of them, those with the most subscribers first.
+	AwaitedStreams []*AwaitedStream `protobuf:"bytes,3,rep,name=awaited_streams,json=awaitedStreams,proto3" json:"awaited_streams,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *GetReplicaResponse) Reset() {
+	*x = GetReplicaResponse{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[52]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetReplicaResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetReplicaResponse) ProtoMessage() {}
+
+func (x *GetReplicaResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[52]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetReplicaResponse.ProtoReflect.Descriptor instead.
+func (*GetReplicaResponse) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{52}
+}
+
+func (x *GetReplicaResponse) GetDatabase() string {
+	if x != nil {
+		return x.Database
+	}
+	return ""
+}
+
+func (x *GetReplicaResponse) GetAwaitedStreamCount() uint32 {
+	if x != nil {
+		return x.AwaitedStreamCount
+	}
+	return 0
+}
+
+func (x *GetReplicaResponse) GetAwaitedStreams() []*AwaitedStream {
+	if x != nil {
+		return x.AwaitedStreams
+	}
+	return nil
+}
+
+// AwaitedStream is a stream that has subscribers but does not exist, because it was never
+// published to or was deleted after its retention period.
+type AwaitedStream struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The stream's channel.
+	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
+	// The stream's scope.
+	Scope string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
+	// The number of subscriptions on this replica, counted as in Stream.
+	Subscribers   uint32 `protobuf:"varint,3,opt,name=subscribers,proto3" json:"subscribers,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AwaitedStream) Reset() {
+	*x = AwaitedStream{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[53]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AwaitedStream) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AwaitedStream) ProtoMessage() {}
+
+func (x *AwaitedStream) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[53]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AwaitedStream.ProtoReflect.Descriptor instead.
+func (*AwaitedStream) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{53}
+}
+
+func (x *AwaitedStream) GetChannel() string {
+	if x != nil {
+		return x.Channel
+	}
+	return ""
+}
+
+func (x *AwaitedStream) GetScope() string {
+	if x != nil {
+		return x.Scope
+	}
+	return ""
+}
+
+func (x *AwaitedStream) GetSubscribers() uint32 {
+	if x != nil {
+		return x.Subscribers
+	}
+	return 0
+}
+
 // RevokeRequest is the request for Revoke.
 type RevokeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4044,7 +4222,7 @@ type RevokeRequest struct {
 
 func (x *RevokeRequest) Reset() {
 	*x = RevokeRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[51]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4056,7 +4234,7 @@ func (x *RevokeRequest) String() string {
 func (*RevokeRequest) ProtoMessage() {}
 
 func (x *RevokeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[51]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4069,7 +4247,7 @@ func (x *RevokeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeRequest.ProtoReflect.Descriptor instead.
 func (*RevokeRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{51}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *RevokeRequest) GetSubject() string {
@@ -4091,7 +4269,7 @@ type RevokeResponse struct {
 
 func (x *RevokeResponse) Reset() {
 	*x = RevokeResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[52]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4103,7 +4281,7 @@ func (x *RevokeResponse) String() string {
 func (*RevokeResponse) ProtoMessage() {}
 
 func (x *RevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[52]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4116,7 +4294,7 @@ func (x *RevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeResponse.ProtoReflect.Descriptor instead.
 func (*RevokeResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{52}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RevokeResponse) GetUntil() *timestamppb.Timestamp {
@@ -4139,7 +4317,7 @@ type GetPresenceRequest struct {
 
 func (x *GetPresenceRequest) Reset() {
 	*x = GetPresenceRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[53]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4151,7 +4329,7 @@ func (x *GetPresenceRequest) String() string {
 func (*GetPresenceRequest) ProtoMessage() {}
 
 func (x *GetPresenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[53]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4164,7 +4342,7 @@ func (x *GetPresenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPresenceRequest.ProtoReflect.Descriptor instead.
 func (*GetPresenceRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{53}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *GetPresenceRequest) GetChannel() string {
@@ -4194,7 +4372,7 @@ type GetPresenceResponse struct {
 
 func (x *GetPresenceResponse) Reset() {
 	*x = GetPresenceResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[54]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4206,7 +4384,7 @@ func (x *GetPresenceResponse) String() string {
 func (*GetPresenceResponse) ProtoMessage() {}
 
 func (x *GetPresenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[54]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4219,7 +4397,7 @@ func (x *GetPresenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPresenceResponse.ProtoReflect.Descriptor instead.
 func (*GetPresenceResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{54}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *GetPresenceResponse) GetMembers() []*Member {
@@ -4251,7 +4429,7 @@ type ReportPresenceRequest struct {
 
 func (x *ReportPresenceRequest) Reset() {
 	*x = ReportPresenceRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[55]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4263,7 +4441,7 @@ func (x *ReportPresenceRequest) String() string {
 func (*ReportPresenceRequest) ProtoMessage() {}
 
 func (x *ReportPresenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[55]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4276,7 +4454,7 @@ func (x *ReportPresenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportPresenceRequest.ProtoReflect.Descriptor instead.
 func (*ReportPresenceRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{55}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ReportPresenceRequest) GetHolder() uint64 {
@@ -4317,7 +4495,7 @@ type PresenceChange struct {
 
 func (x *PresenceChange) Reset() {
 	*x = PresenceChange{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[56]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4329,7 +4507,7 @@ func (x *PresenceChange) String() string {
 func (*PresenceChange) ProtoMessage() {}
 
 func (x *PresenceChange) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[56]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4342,7 +4520,7 @@ func (x *PresenceChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PresenceChange.ProtoReflect.Descriptor instead.
 func (*PresenceChange) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{56}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *PresenceChange) GetChannel() string {
@@ -4384,7 +4562,7 @@ type ReportPresenceResponse struct {
 
 func (x *ReportPresenceResponse) Reset() {
 	*x = ReportPresenceResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[57]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4396,7 +4574,7 @@ func (x *ReportPresenceResponse) String() string {
 func (*ReportPresenceResponse) ProtoMessage() {}
 
 func (x *ReportPresenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[57]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4409,7 +4587,7 @@ func (x *ReportPresenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportPresenceResponse.ProtoReflect.Descriptor instead.
 func (*ReportPresenceResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{57}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ReportPresenceResponse) GetRejected() []uint32 {
@@ -4674,7 +4852,17 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\achannel\x18\x02 \x01(\tR\achannel\x12\x14\n" +
 	"\x05scope\x18\x03 \x01(\tR\x05scope\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x126\n" +
-	"\brejected\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\brejected\")\n" +
+	"\brejected\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\brejected\"+\n" +
+	"\x11GetReplicaRequest\x12\x16\n" +
+	"\x06search\x18\x01 \x01(\tR\x06search\"\xa6\x01\n" +
+	"\x12GetReplicaResponse\x12\x1a\n" +
+	"\bdatabase\x18\x01 \x01(\tR\bdatabase\x120\n" +
+	"\x14awaited_stream_count\x18\x02 \x01(\rR\x12awaitedStreamCount\x12B\n" +
+	"\x0fawaited_streams\x18\x03 \x03(\v2\x19.fanfare.v1.AwaitedStreamR\x0eawaitedStreams\"a\n" +
+	"\rAwaitedStream\x12\x18\n" +
+	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
+	"\x05scope\x18\x02 \x01(\tR\x05scope\x12 \n" +
+	"\vsubscribers\x18\x03 \x01(\rR\vsubscribers\")\n" +
 	"\rRevokeRequest\x12\x18\n" +
 	"\asubject\x18\x01 \x01(\tR\asubject\"B\n" +
 	"\x0eRevokeResponse\x120\n" +
@@ -4730,8 +4918,7 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x12GAP_REASON_TRIMMED\x10\x01\x12\x1c\n" +
 	"\x18GAP_REASON_EPOCH_CHANGED\x10\x02\x12\x14\n" +
 	"\x10GAP_REASON_AHEAD\x10\x03\x12%\n" +
-	"!GAP_REASON_EPHEMERAL_MAYBE_MISSED\x10\x042\xba\n" +
-	"\n" +
+	"!GAP_REASON_EPHEMERAL_MAYBE_MISSED\x10\x042\x87\v\n" +
 	"\x0eFanfareService\x12B\n" +
 	"\aPublish\x12\x1a.fanfare.v1.PublishRequest\x1a\x1b.fanfare.v1.PublishResponse\x12Q\n" +
 	"\fPublishBatch\x12\x1f.fanfare.v1.PublishBatchRequest\x1a .fanfare.v1.PublishBatchResponse\x12^\n" +
@@ -4742,7 +4929,9 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"ReadFrames\x12\x1d.fanfare.v1.ReadFramesRequest\x1a\x1e.fanfare.v1.ReadFramesResponse\x12H\n" +
 	"\tGetStream\x12\x1c.fanfare.v1.GetStreamRequest\x1a\x1d.fanfare.v1.GetStreamResponse\x12N\n" +
 	"\vListStreams\x12\x1e.fanfare.v1.ListStreamsRequest\x1a\x1f.fanfare.v1.ListStreamsResponse\x12H\n" +
-	"\tGetOutbox\x12\x1c.fanfare.v1.GetOutboxRequest\x1a\x1d.fanfare.v1.GetOutboxResponse\x12N\n" +
+	"\tGetOutbox\x12\x1c.fanfare.v1.GetOutboxRequest\x1a\x1d.fanfare.v1.GetOutboxResponse\x12K\n" +
+	"\n" +
+	"GetReplica\x12\x1d.fanfare.v1.GetReplicaRequest\x1a\x1e.fanfare.v1.GetReplicaResponse\x12N\n" +
 	"\vCloseStream\x12\x1e.fanfare.v1.CloseStreamRequest\x1a\x1f.fanfare.v1.CloseStreamResponse\x12K\n" +
 	"\n" +
 	"SealStream\x12\x1d.fanfare.v1.SealStreamRequest\x1a\x1e.fanfare.v1.SealStreamResponse\x12H\n" +
@@ -4768,7 +4957,7 @@ func file_fanfare_v1_fanfare_proto_rawDescGZIP() []byte {
 }
 
 var file_fanfare_v1_fanfare_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_fanfare_v1_fanfare_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
+var file_fanfare_v1_fanfare_proto_msgTypes = make([]protoimpl.MessageInfo, 63)
 var file_fanfare_v1_fanfare_proto_goTypes = []any{
 	(ErrorReason)(0),                // 0: fanfare.v1.ErrorReason
 	(GapReason)(0),                  // 1: fanfare.v1.GapReason
@@ -4823,24 +5012,27 @@ var file_fanfare_v1_fanfare_proto_goTypes = []any{
 	(*GetOutboxRequest)(nil),        // 50: fanfare.v1.GetOutboxRequest
 	(*GetOutboxResponse)(nil),       // 51: fanfare.v1.GetOutboxResponse
 	(*DeadLetter)(nil),              // 52: fanfare.v1.DeadLetter
-	(*RevokeRequest)(nil),           // 53: fanfare.v1.RevokeRequest
-	(*RevokeResponse)(nil),          // 54: fanfare.v1.RevokeResponse
-	(*GetPresenceRequest)(nil),      // 55: fanfare.v1.GetPresenceRequest
-	(*GetPresenceResponse)(nil),     // 56: fanfare.v1.GetPresenceResponse
-	(*ReportPresenceRequest)(nil),   // 57: fanfare.v1.ReportPresenceRequest
-	(*PresenceChange)(nil),          // 58: fanfare.v1.PresenceChange
-	(*ReportPresenceResponse)(nil),  // 59: fanfare.v1.ReportPresenceResponse
-	nil,                             // 60: fanfare.v1.Frame.HeadersEntry
-	nil,                             // 61: fanfare.v1.FrameInput.HeadersEntry
-	(*timestamppb.Timestamp)(nil),   // 62: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),     // 63: google.protobuf.Duration
-	(*fieldmaskpb.FieldMask)(nil),   // 64: google.protobuf.FieldMask
+	(*GetReplicaRequest)(nil),       // 53: fanfare.v1.GetReplicaRequest
+	(*GetReplicaResponse)(nil),      // 54: fanfare.v1.GetReplicaResponse
+	(*AwaitedStream)(nil),           // 55: fanfare.v1.AwaitedStream
+	(*RevokeRequest)(nil),           // 56: fanfare.v1.RevokeRequest
+	(*RevokeResponse)(nil),          // 57: fanfare.v1.RevokeResponse
+	(*GetPresenceRequest)(nil),      // 58: fanfare.v1.GetPresenceRequest
+	(*GetPresenceResponse)(nil),     // 59: fanfare.v1.GetPresenceResponse
+	(*ReportPresenceRequest)(nil),   // 60: fanfare.v1.ReportPresenceRequest
+	(*PresenceChange)(nil),          // 61: fanfare.v1.PresenceChange
+	(*ReportPresenceResponse)(nil),  // 62: fanfare.v1.ReportPresenceResponse
+	nil,                             // 63: fanfare.v1.Frame.HeadersEntry
+	nil,                             // 64: fanfare.v1.FrameInput.HeadersEntry
+	(*timestamppb.Timestamp)(nil),   // 65: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),     // 66: google.protobuf.Duration
+	(*fieldmaskpb.FieldMask)(nil),   // 67: google.protobuf.FieldMask
 }
 var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	2,   // 0: fanfare.v1.Frame.position:type_name -> fanfare.v1.Position
-	60,  // 1: fanfare.v1.Frame.headers:type_name -> fanfare.v1.Frame.HeadersEntry
-	62,  // 2: fanfare.v1.Frame.created:type_name -> google.protobuf.Timestamp
-	61,  // 3: fanfare.v1.FrameInput.headers:type_name -> fanfare.v1.FrameInput.HeadersEntry
+	63,  // 1: fanfare.v1.Frame.headers:type_name -> fanfare.v1.Frame.HeadersEntry
+	65,  // 2: fanfare.v1.Frame.created:type_name -> google.protobuf.Timestamp
+	64,  // 3: fanfare.v1.FrameInput.headers:type_name -> fanfare.v1.FrameInput.HeadersEntry
 	4,   // 4: fanfare.v1.PublishRequest.frame:type_name -> fanfare.v1.FrameInput
 	2,   // 5: fanfare.v1.PublishResponse.position:type_name -> fanfare.v1.Position
 	4,   // 6: fanfare.v1.PublishBatchRequest.frames:type_name -> fanfare.v1.FrameInput
@@ -4852,7 +5044,7 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	10,  // 12: fanfare.v1.PublishPipelineResponse.more_responses:type_name -> fanfare.v1.PublishPipelineResponse
 	0,   // 13: fanfare.v1.Error.reason:type_name -> fanfare.v1.ErrorReason
 	2,   // 14: fanfare.v1.Error.position:type_name -> fanfare.v1.Position
-	63,  // 15: fanfare.v1.Error.retry_in:type_name -> google.protobuf.Duration
+	66,  // 15: fanfare.v1.Error.retry_in:type_name -> google.protobuf.Duration
 	2,   // 16: fanfare.v1.SubscribeRequest.after:type_name -> fanfare.v1.Position
 	13,  // 17: fanfare.v1.SubscribeRequest.join:type_name -> fanfare.v1.Member
 	3,   // 18: fanfare.v1.SubscribeResponse.frames:type_name -> fanfare.v1.Frame
@@ -4873,7 +5065,7 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	2,   // 33: fanfare.v1.Heartbeat.position:type_name -> fanfare.v1.Position
 	2,   // 34: fanfare.v1.Closed.last:type_name -> fanfare.v1.Position
 	2,   // 35: fanfare.v1.Reconnect.resume_after:type_name -> fanfare.v1.Position
-	63,  // 36: fanfare.v1.Reconnect.retry_in:type_name -> google.protobuf.Duration
+	66,  // 36: fanfare.v1.Reconnect.retry_in:type_name -> google.protobuf.Duration
 	23,  // 37: fanfare.v1.SessionRequest.subscribe:type_name -> fanfare.v1.SessionSubscribe
 	24,  // 38: fanfare.v1.SessionRequest.unsubscribe:type_name -> fanfare.v1.SessionUnsubscribe
 	25,  // 39: fanfare.v1.SessionRequest.credit:type_name -> fanfare.v1.SessionCredit
@@ -4890,7 +5082,7 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	28,  // 50: fanfare.v1.SessionResponse.unsubscribed:type_name -> fanfare.v1.Unsubscribed
 	30,  // 51: fanfare.v1.SessionResponse.ended:type_name -> fanfare.v1.Ended
 	29,  // 52: fanfare.v1.SessionResponse.authenticated:type_name -> fanfare.v1.Authenticated
-	62,  // 53: fanfare.v1.Authenticated.expires:type_name -> google.protobuf.Timestamp
+	65,  // 53: fanfare.v1.Authenticated.expires:type_name -> google.protobuf.Timestamp
 	11,  // 54: fanfare.v1.Ended.error:type_name -> fanfare.v1.Error
 	2,   // 55: fanfare.v1.ReadFramesRequest.after:type_name -> fanfare.v1.Position
 	3,   // 56: fanfare.v1.ReadFramesResponse.frames:type_name -> fanfare.v1.Frame
@@ -4899,69 +5091,72 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	2,   // 59: fanfare.v1.ReadFramesResponse.head:type_name -> fanfare.v1.Position
 	35,  // 60: fanfare.v1.GetStreamResponse.stream:type_name -> fanfare.v1.Stream
 	2,   // 61: fanfare.v1.Stream.head:type_name -> fanfare.v1.Position
-	62,  // 62: fanfare.v1.Stream.created:type_name -> google.protobuf.Timestamp
-	62,  // 63: fanfare.v1.Stream.updated:type_name -> google.protobuf.Timestamp
+	65,  // 62: fanfare.v1.Stream.created:type_name -> google.protobuf.Timestamp
+	65,  // 63: fanfare.v1.Stream.updated:type_name -> google.protobuf.Timestamp
 	35,  // 64: fanfare.v1.ListStreamsResponse.streams:type_name -> fanfare.v1.Stream
 	2,   // 65: fanfare.v1.CloseStreamResponse.last:type_name -> fanfare.v1.Position
 	2,   // 66: fanfare.v1.SealStreamResponse.last:type_name -> fanfare.v1.Position
-	63,  // 67: fanfare.v1.Policy.retention_age:type_name -> google.protobuf.Duration
-	63,  // 68: fanfare.v1.Policy.stream_retention:type_name -> google.protobuf.Duration
-	63,  // 69: fanfare.v1.Bounds.retention_age:type_name -> google.protobuf.Duration
-	63,  // 70: fanfare.v1.Bounds.stream_retention:type_name -> google.protobuf.Duration
+	66,  // 67: fanfare.v1.Policy.retention_age:type_name -> google.protobuf.Duration
+	66,  // 68: fanfare.v1.Policy.stream_retention:type_name -> google.protobuf.Duration
+	66,  // 69: fanfare.v1.Bounds.retention_age:type_name -> google.protobuf.Duration
+	66,  // 70: fanfare.v1.Bounds.stream_retention:type_name -> google.protobuf.Duration
 	42,  // 71: fanfare.v1.GetPolicyResponse.policy:type_name -> fanfare.v1.Policy
 	43,  // 72: fanfare.v1.GetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
 	42,  // 73: fanfare.v1.ListPoliciesResponse.policies:type_name -> fanfare.v1.Policy
 	43,  // 74: fanfare.v1.ListPoliciesResponse.built_in:type_name -> fanfare.v1.Bounds
 	42,  // 75: fanfare.v1.SetPolicyRequest.policy:type_name -> fanfare.v1.Policy
-	64,  // 76: fanfare.v1.SetPolicyRequest.update_mask:type_name -> google.protobuf.FieldMask
+	67,  // 76: fanfare.v1.SetPolicyRequest.update_mask:type_name -> google.protobuf.FieldMask
 	43,  // 77: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
-	63,  // 78: fanfare.v1.GetOutboxResponse.lag:type_name -> google.protobuf.Duration
+	66,  // 78: fanfare.v1.GetOutboxResponse.lag:type_name -> google.protobuf.Duration
 	52,  // 79: fanfare.v1.GetOutboxResponse.dead_letters:type_name -> fanfare.v1.DeadLetter
-	62,  // 80: fanfare.v1.DeadLetter.rejected:type_name -> google.protobuf.Timestamp
-	62,  // 81: fanfare.v1.RevokeResponse.until:type_name -> google.protobuf.Timestamp
-	13,  // 82: fanfare.v1.GetPresenceResponse.members:type_name -> fanfare.v1.Member
-	2,   // 83: fanfare.v1.GetPresenceResponse.position:type_name -> fanfare.v1.Position
-	58,  // 84: fanfare.v1.ReportPresenceRequest.changes:type_name -> fanfare.v1.PresenceChange
-	13,  // 85: fanfare.v1.PresenceChange.member:type_name -> fanfare.v1.Member
-	5,   // 86: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
-	7,   // 87: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
-	9,   // 88: fanfare.v1.FanfareService.PublishPipeline:input_type -> fanfare.v1.PublishPipelineRequest
-	12,  // 89: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
-	22,  // 90: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
-	31,  // 91: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
-	33,  // 92: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
-	36,  // 93: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
-	50,  // 94: fanfare.v1.FanfareService.GetOutbox:input_type -> fanfare.v1.GetOutboxRequest
-	38,  // 95: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
-	40,  // 96: fanfare.v1.FanfareService.SealStream:input_type -> fanfare.v1.SealStreamRequest
-	44,  // 97: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
-	46,  // 98: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
-	48,  // 99: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
-	53,  // 100: fanfare.v1.FanfareService.Revoke:input_type -> fanfare.v1.RevokeRequest
-	55,  // 101: fanfare.v1.FanfareService.GetPresence:input_type -> fanfare.v1.GetPresenceRequest
-	57,  // 102: fanfare.v1.FanfareService.ReportPresence:input_type -> fanfare.v1.ReportPresenceRequest
-	6,   // 103: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
-	8,   // 104: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
-	10,  // 105: fanfare.v1.FanfareService.PublishPipeline:output_type -> fanfare.v1.PublishPipelineResponse
-	14,  // 106: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
-	27,  // 107: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
-	32,  // 108: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
-	34,  // 109: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
-	37,  // 110: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
-	51,  // 111: fanfare.v1.FanfareService.GetOutbox:output_type -> fanfare.v1.GetOutboxResponse
-	39,  // 112: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
-	41,  // 113: fanfare.v1.FanfareService.SealStream:output_type -> fanfare.v1.SealStreamResponse
-	45,  // 114: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
-	47,  // 115: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
-	49,  // 116: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
-	54,  // 117: fanfare.v1.FanfareService.Revoke:output_type -> fanfare.v1.RevokeResponse
-	56,  // 118: fanfare.v1.FanfareService.GetPresence:output_type -> fanfare.v1.GetPresenceResponse
-	59,  // 119: fanfare.v1.FanfareService.ReportPresence:output_type -> fanfare.v1.ReportPresenceResponse
-	103, // [103:120] is the sub-list for method output_type
-	86,  // [86:103] is the sub-list for method input_type
-	86,  // [86:86] is the sub-list for extension type_name
-	86,  // [86:86] is the sub-list for extension extendee
-	0,   // [0:86] is the sub-list for field type_name
+	65,  // 80: fanfare.v1.DeadLetter.rejected:type_name -> google.protobuf.Timestamp
+	55,  // 81: fanfare.v1.GetReplicaResponse.awaited_streams:type_name -> fanfare.v1.AwaitedStream
+	65,  // 82: fanfare.v1.RevokeResponse.until:type_name -> google.protobuf.Timestamp
+	13,  // 83: fanfare.v1.GetPresenceResponse.members:type_name -> fanfare.v1.Member
+	2,   // 84: fanfare.v1.GetPresenceResponse.position:type_name -> fanfare.v1.Position
+	61,  // 85: fanfare.v1.ReportPresenceRequest.changes:type_name -> fanfare.v1.PresenceChange
+	13,  // 86: fanfare.v1.PresenceChange.member:type_name -> fanfare.v1.Member
+	5,   // 87: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
+	7,   // 88: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
+	9,   // 89: fanfare.v1.FanfareService.PublishPipeline:input_type -> fanfare.v1.PublishPipelineRequest
+	12,  // 90: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
+	22,  // 91: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
+	31,  // 92: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
+	33,  // 93: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
+	36,  // 94: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
+	50,  // 95: fanfare.v1.FanfareService.GetOutbox:input_type -> fanfare.v1.GetOutboxRequest
+	53,  // 96: fanfare.v1.FanfareService.GetReplica:input_type -> fanfare.v1.GetReplicaRequest
+	38,  // 97: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
+	40,  // 98: fanfare.v1.FanfareService.SealStream:input_type -> fanfare.v1.SealStreamRequest
+	44,  // 99: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
+	46,  // 100: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
+	48,  // 101: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
+	56,  // 102: fanfare.v1.FanfareService.Revoke:input_type -> fanfare.v1.RevokeRequest
+	58,  // 103: fanfare.v1.FanfareService.GetPresence:input_type -> fanfare.v1.GetPresenceRequest
+	60,  // 104: fanfare.v1.FanfareService.ReportPresence:input_type -> fanfare.v1.ReportPresenceRequest
+	6,   // 105: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
+	8,   // 106: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
+	10,  // 107: fanfare.v1.FanfareService.PublishPipeline:output_type -> fanfare.v1.PublishPipelineResponse
+	14,  // 108: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
+	27,  // 109: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
+	32,  // 110: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
+	34,  // 111: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
+	37,  // 112: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
+	51,  // 113: fanfare.v1.FanfareService.GetOutbox:output_type -> fanfare.v1.GetOutboxResponse
+	54,  // 114: fanfare.v1.FanfareService.GetReplica:output_type -> fanfare.v1.GetReplicaResponse
+	39,  // 115: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
+	41,  // 116: fanfare.v1.FanfareService.SealStream:output_type -> fanfare.v1.SealStreamResponse
+	45,  // 117: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
+	47,  // 118: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
+	49,  // 119: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
+	57,  // 120: fanfare.v1.FanfareService.Revoke:output_type -> fanfare.v1.RevokeResponse
+	59,  // 121: fanfare.v1.FanfareService.GetPresence:output_type -> fanfare.v1.GetPresenceResponse
+	62,  // 122: fanfare.v1.FanfareService.ReportPresence:output_type -> fanfare.v1.ReportPresenceResponse
+	105, // [105:123] is the sub-list for method output_type
+	87,  // [87:105] is the sub-list for method input_type
+	87,  // [87:87] is the sub-list for extension type_name
+	87,  // [87:87] is the sub-list for extension extendee
+	0,   // [0:87] is the sub-list for field type_name
 }
 
 func init() { file_fanfare_v1_fanfare_proto_init() }
@@ -5016,7 +5211,7 @@ func file_fanfare_v1_fanfare_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fanfare_v1_fanfare_proto_rawDesc), len(file_fanfare_v1_fanfare_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   60,
+			NumMessages:   63,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -31,6 +31,7 @@ const (
 	FanfareService_GetStream_FullMethodName       = "/fanfare.v1.FanfareService/GetStream"
 	FanfareService_ListStreams_FullMethodName     = "/fanfare.v1.FanfareService/ListStreams"
 	FanfareService_GetOutbox_FullMethodName       = "/fanfare.v1.FanfareService/GetOutbox"
+	FanfareService_GetReplica_FullMethodName      = "/fanfare.v1.FanfareService/GetReplica"
 	FanfareService_CloseStream_FullMethodName     = "/fanfare.v1.FanfareService/CloseStream"
 	FanfareService_SealStream_FullMethodName      = "/fanfare.v1.FanfareService/SealStream"
 	FanfareService_GetPolicy_FullMethodName       = "/fanfare.v1.FanfareService/GetPolicy"
@@ -173,6 +174,10 @@ type FanfareServiceClient interface {
 	// yet published or could not be published. It requires the admin permission. The
 	// response is empty on the embedded store, which has no outbox.
 	GetOutbox(ctx context.Context, in *GetOutboxRequest, opts ...grpc.CallOption) (*GetOutboxResponse, error)
+	// GetReplica names this replica's database, and lists the streams that have subscribers
+	// on this replica but do not exist. Such a stream may be a misspelled scope. It requires
+	// the admin permission.
+	GetReplica(ctx context.Context, in *GetReplicaRequest, opts ...grpc.CallOption) (*GetReplicaResponse, error)
 	// CloseStream ends a stream. Subscribers receive the remaining frames and then Closed.
 	// The backlog is discarded, even if the stream is sealed, and the next publish reopens
 	// the stream with a new epoch.
@@ -348,6 +353,16 @@ func (c *fanfareServiceClient) GetOutbox(ctx context.Context, in *GetOutboxReque
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetOutboxResponse)
 	err := c.cc.Invoke(ctx, FanfareService_GetOutbox_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *fanfareServiceClient) GetReplica(ctx context.Context, in *GetReplicaRequest, opts ...grpc.CallOption) (*GetReplicaResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetReplicaResponse)
+	err := c.cc.Invoke(ctx, FanfareService_GetReplica_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -566,6 +581,10 @@ type FanfareServiceServer interface {
 	// yet published or could not be published. It requires the admin permission. The
 	// response is empty on the embedded store, which has no outbox.
 	GetOutbox(context.Context, *GetOutboxRequest) (*GetOutboxResponse, error)
+	// GetReplica names this replica's database, and lists the streams that have subscribers
+	// on this replica but do not exist. Such a stream may be a misspelled scope. It requires
+	// the admin permission.
+	GetReplica(context.Context, *GetReplicaRequest) (*GetReplicaResponse, error)
 	// CloseStream ends a stream. Subscribers receive the remaining frames and then Closed.
 	// The backlog is discarded, even if the stream is sealed, and the next publish reopens
 	// the stream with a new epoch.
@@ -668,6 +687,9 @@ func (UnimplementedFanfareServiceServer) ListStreams(context.Context, *ListStrea
 }
 func (UnimplementedFanfareServiceServer) GetOutbox(context.Context, *GetOutboxRequest) (*GetOutboxResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetOutbox not implemented")
+}
+func (UnimplementedFanfareServiceServer) GetReplica(context.Context, *GetReplicaRequest) (*GetReplicaResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetReplica not implemented")
 }
 func (UnimplementedFanfareServiceServer) CloseStream(context.Context, *CloseStreamRequest) (*CloseStreamResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CloseStream not implemented")
@@ -847,6 +869,24 @@ func _FanfareService_GetOutbox_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _FanfareService_GetReplica_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetReplicaRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FanfareServiceServer).GetReplica(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: FanfareService_GetReplica_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FanfareServiceServer).GetReplica(ctx, req.(*GetReplicaRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _FanfareService_CloseStream_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(CloseStreamRequest)
 	if err := dec(in); err != nil {
@@ -1021,6 +1061,10 @@ var FanfareService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetOutbox",
 			Handler:    _FanfareService_GetOutbox_Handler,
+		},
+		{
+			MethodName: "GetReplica",
+			Handler:    _FanfareService_GetReplica_Handler,
 		},
 		{
 			MethodName: "CloseStream",

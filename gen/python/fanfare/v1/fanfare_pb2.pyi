@@ -628,6 +628,32 @@ class DeadLetter(_message.Message):
     rejected: _timestamp_pb2.Timestamp
     def __init__(self, id: _Optional[int] = ..., channel: _Optional[str] = ..., scope: _Optional[str] = ..., reason: _Optional[str] = ..., rejected: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
+class GetReplicaRequest(_message.Message):
+    __slots__ = ("search",)
+    SEARCH_FIELD_NUMBER: _ClassVar[int]
+    search: str
+    def __init__(self, search: _Optional[str] = ...) -> None: ...
+
+class GetReplicaResponse(_message.Message):
+    __slots__ = ("database", "awaited_stream_count", "awaited_streams")
+    DATABASE_FIELD_NUMBER: _ClassVar[int]
+    AWAITED_STREAM_COUNT_FIELD_NUMBER: _ClassVar[int]
+    AWAITED_STREAMS_FIELD_NUMBER: _ClassVar[int]
+    database: str
+    awaited_stream_count: int
+    awaited_streams: _containers.RepeatedCompositeFieldContainer[AwaitedStream]
+    def __init__(self, database: _Optional[str] = ..., awaited_stream_count: _Optional[int] = ..., awaited_streams: _Optional[_Iterable[_Union[AwaitedStream, _Mapping]]] = ...) -> None: ...
+
+class AwaitedStream(_message.Message):
+    __slots__ = ("channel", "scope", "subscribers")
+    CHANNEL_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
+    SUBSCRIBERS_FIELD_NUMBER: _ClassVar[int]
+    channel: str
+    scope: str
+    subscribers: int
+    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., subscribers: _Optional[int] = ...) -> None: ...
+
 class RevokeRequest(_message.Message):
     __slots__ = ("subject",)
     SUBJECT_FIELD_NUMBER: _ClassVar[int]

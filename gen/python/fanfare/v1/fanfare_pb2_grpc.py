@@ -110,6 +110,11 @@ class FanfareServiceStub(object):
                 request_serializer=fanfare_dot_v1_dot_fanfare__pb2.GetOutboxRequest.SerializeToString,
                 response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.GetOutboxResponse.FromString,
                 _registered_method=True)
+        self.GetReplica = channel.unary_unary(
+                '/fanfare.v1.FanfareService/GetReplica',
+                request_serializer=fanfare_dot_v1_dot_fanfare__pb2.GetReplicaRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.GetReplicaResponse.FromString,
+                _registered_method=True)
         self.CloseStream = channel.unary_unary(
                 '/fanfare.v1.FanfareService/CloseStream',
                 request_serializer=fanfare_dot_v1_dot_fanfare__pb2.CloseStreamRequest.SerializeToString,
@@ -327,6 +332,15 @@ class FanfareServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetReplica(self, request, context):
+        """GetReplica names this replica's database, and lists the streams that have subscribers
+        on this replica but do not exist. Such a stream may be a misspelled scope. It requires
+        the admin permission.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CloseStream(self, request, context):
         """CloseStream ends a stream. Subscribers receive the remaining frames and then Closed.
         The backlog is discarded, even if the stream is sealed, and the next publish reopens
@@ -480,6 +494,11 @@ def add_FanfareServiceServicer_to_server(servicer, server):
                     servicer.GetOutbox,
                     request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.GetOutboxRequest.FromString,
                     response_serializer=fanfare_dot_v1_dot_fanfare__pb2.GetOutboxResponse.SerializeToString,
+            ),
+            'GetReplica': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetReplica,
+                    request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.GetReplicaRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_fanfare__pb2.GetReplicaResponse.SerializeToString,
             ),
             'CloseStream': grpc.unary_unary_rpc_method_handler(
                     servicer.CloseStream,
@@ -796,6 +815,33 @@ class FanfareService(object):
             '/fanfare.v1.FanfareService/GetOutbox',
             fanfare_dot_v1_dot_fanfare__pb2.GetOutboxRequest.SerializeToString,
             fanfare_dot_v1_dot_fanfare__pb2.GetOutboxResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetReplica(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/fanfare.v1.FanfareService/GetReplica',
+            fanfare_dot_v1_dot_fanfare__pb2.GetReplicaRequest.SerializeToString,
+            fanfare_dot_v1_dot_fanfare__pb2.GetReplicaResponse.FromString,
             options,
             channel_credentials,
             insecure,

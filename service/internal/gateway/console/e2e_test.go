@@ -293,6 +293,34 @@ func TestConsole_ShowsFramesFromSQL(t *testing.T) {
 	page.Wait("the dead letter", hasText("[aria-labelledby=outbox-title]", "the limit is 255"))
 }
 
+func TestConsole_ShowsAwaitedStreamsOnlyToAdministrators(t *testing.T) {
+	t.Parallel()
+	secret := filepath.Join(t.TempDir(), "secret")
+	require.NoError(t, os.WriteFile(secret, bytes.Repeat([]byte("0123456789abcdef"), 4), 0o600))
+	s := serve(t, memoryStore, "--jwt-secret-file", secret)
+	token := func(flags ...string) string {
+		out, err := servicetest.Command(t, append([]string{"token", "--jwt-secret-file", secret, "--subscribe", "*"}, flags...)...).Output()
+		require.NoError(t, err)
+		return strings.TrimSpace(string(out))
+	}
+	page := s.openConsole(browsertest.Start(t), "#/streams")
+	page.Allow("401|403")
+	page.Run(fmt.Sprintf(`Promise.all([1, 2].map(() => fetch('/v1/events?channel=orders&scope=typo', {headers: {authorization: 'Bearer %s'}})))
+		.then((responses) => { window.responses = responses; })`, token()))
+	fill(page, "#token", token("--admin"))
+	page.Press(kb.Enter)
+	page.Wait("both browser subscriptions", cellText("typo", "Subscribers")+" === '2'", "document.body.innerText")
+	page.Wait("the database", hasText(".awaited", "memory"))
+	require.NotContains(t, page.Text(".awaited"), "fanfare.revocations")
+
+	page.Run(`[...document.querySelectorAll("header button")].find((b) => b.innerText === "Sign out").click()`)
+	page.Wait("the panel to disappear", `!document.querySelector(".awaited")`)
+	fill(page, "#token", token())
+	page.Press(kb.Enter)
+	page.Wait("the refusal", `performance.getEntriesByType("resource").some((e) => e.name.endsWith("/v1/replica") && e.responseStatus === 403)`)
+	require.NotRegexp(t, "typo|memory|Could not", page.Text("main"))
+}
+
 func TestTail_BuffersWhilePaused(t *testing.T) {
 	t.Parallel()
 	s := serve(t, memoryStore)

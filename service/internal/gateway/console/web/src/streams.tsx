@@ -1,6 +1,7 @@
 // The view of all streams.
 import { useState, useEffect, useMemo } from 'preact/hooks';
-import { tokenPrompt } from './api';
+import { token, tokenPrompt } from './api';
+import { AwaitedStreams } from './awaited';
 import { abbreviate, formatAgo, formatCount, formatRate, pluralize } from './format';
 import { listing, listingError, searchLoader, pageLoader, type Row } from './listing';
 import { Notice, Pagination } from './components';
@@ -34,8 +35,15 @@ export function StreamsView() {
   usePoll(load, [load], pollIntervalMs);
 
   const list = listing.value;
+  // The key discards an administrator's data when the token changes.
+  const awaited = <AwaitedStreams key={token.value} search={query || channel} />;
   if (list && list.rows.length === 0 && query === '' && channel === '' && pageToken === '') {
-    return <Welcome />;
+    return (
+      <>
+        <Welcome />
+        {awaited}
+      </>
+    );
   }
   return (
     <>
@@ -57,6 +65,7 @@ export function StreamsView() {
         )}
         {list && <Pagination tokens={pageTokens} next={list.next} onChange={setPageTokens} />}
       </section>
+      {awaited}
     </>
   );
 }
