@@ -133,10 +133,10 @@ func TestRelease_Archives(t *testing.T) {
 
 	conn := pgtest.Dial(t, database)
 	pgtest.Exec(t, conn, "create table orders (id int primary key, state text); insert into orders values (4711, 'new')")
-	pgtest.Exec(t, conn, s.example("README.md", "sql", "fanfare.send_row("))
+	pgtest.Exec(t, conn, s.example("README.md", "sql", "fanfare.stream_table("))
 	pgtest.Exec(t, conn, s.example("README.md", "sql", "fanfare.send("))
 	s.await("fanfare subscribe orders 4711", "paid")
-	s.await("fanfare subscribe orders ''", "paid")
+	s.await("fanfare subscribe orders ''", "orders")
 
 	// Unlike a page, Node.js has no origin against which to resolve the URL.
 	writeFile(t, s.dir+"/page.mjs", `class EventSource extends globalThis.EventSource {

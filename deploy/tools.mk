@@ -84,7 +84,7 @@ $(TOOLS)/nginx/nginx:
 REACT_VERSION := 19
 REACT_18 := react@18.3.1 react-dom@18.3.1 @types/react@18.3.33 @types/react-dom@18.3.7
 REACT_19 := react@19.3.1 react-dom@19.3.1 @types/react@19.3.4 @types/react-dom@19.3.0
-REACT_NPM := $(REACT_$(REACT_VERSION)) typescript@7.1.2 vite@8.4.6
+REACT_NPM := $(REACT_$(REACT_VERSION)) typescript@7.1.2 vite@8.4.6 @tanstack/react-query@5.108.9 swr@2.5.1 jose@6.3.1 pg@8.23.1
 export FANFARE_TEST_REACT := $(TOOLS)/react-$(firstword $(shell echo $(REACT_NPM) | cksum))
 E2E_TOOLS += $(FANFARE_TEST_REACT)/installed
 

@@ -1,20 +1,24 @@
 //go:build e2e
 
-// Package e2e runs the page of docs/guides/react.md in Chromium, with the packed npm package
-// and a server that requires tokens.
+// Package e2e runs the pages of README.md, docs/getting-started.md and docs/guides/react.md in
+// Chromium, with the packed npm package and a server on PostgreSQL.
 package e2e
 
 import (
-	"bytes"
+	"cmp"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
+	"mime"
 	"net/http"
 	"net/http/httptest"
+	"net/url"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -27,6 +31,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/browsertest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
@@ -39,13 +44,36 @@ type postgresMain struct{ m *testing.M }
 
 func (p postgresMain) Run() int { return pgtest.Run(p.m) }
 
-// project is the directory of a Vite project that holds the files of the guide.
-type project string
+// project is a Vite project that holds the files of the React guide and the README.
+type project struct {
+	dir string
+	// tokensURL serves the guide's tokens.
+	tokensURL string
+}
 
 // guideFile matches a code block whose first line is a comment with a file name.
 var guideFile = regexp.MustCompile("(?s)```\\w+\n(?://|--) (\\S+)\n(.*?)```")
 
-// buildProject installs the packed package in a new project and builds the guide's page.
+func readDoc(t *testing.T, name string) string {
+	t.Helper()
+	content, err := os.ReadFile(filepath.Join(testenv.Root(t), name))
+	require.NoError(t, err)
+	return string(content)
+}
+
+// example returns the first code block of a document that contains text.
+func example(t *testing.T, document, text string) string {
+	t.Helper()
+	for _, block := range regexp.MustCompile("(?s)```\\w*\n(.*?)```").FindAllStringSubmatch(readDoc(t, document), -1) {
+		if strings.Contains(block[1], text) {
+			return block[1]
+		}
+	}
+	require.FailNow(t, "example not found", "%s has no code block that contains %q", document, text)
+	return ""
+}
+
+// buildProject installs the packed package in a new project and builds its pages.
 func buildProject(t *testing.T) project {
 	t.Helper()
 	tools := os.Getenv("FANFARE_TEST_REACT")
@@ -53,102 +81,186 @@ func buildProject(t *testing.T) project {
 	// React and the build tools resolve from the parent directory, so npm has nothing to fetch.
 	parent := t.TempDir()
 	require.NoError(t, os.Symlink(filepath.Join(tools, "node_modules"), filepath.Join(parent, "node_modules")))
-	p := project(filepath.Join(parent, "app"))
-	require.NoError(t, os.CopyFS(string(p), os.DirFS("testdata")))
+	p := project{dir: filepath.Join(parent, "app")}
+	require.NoError(t, os.CopyFS(p.dir, os.DirFS("testdata")))
 
-	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/guides/react.md"))
-	require.NoError(t, err)
-	for _, block := range guideFile.FindAllSubmatch(guide, -1) {
-		require.NoError(t, os.WriteFile(filepath.Join(string(p), string(block[1])), block[2], 0o644))
+	for _, block := range guideFile.FindAllStringSubmatch(readDoc(t, "docs/guides/react.md"), -1) {
+		p.write(t, block[1], block[2])
 	}
+	p.write(t, "readme.jsx", example(t, "README.md", "useLiveQuery"))
+	p.write(t, "secret", secret+"\n")
 	tarball := p.run(t, "npm", "pack", "--silent", filepath.Join(testenv.Root(t), "clientlib/browser"))
 	p.run(t, "npm", "install", "--offline", "--no-audit", "--no-fund", "./"+tarball)
 	p.run(t, "node", "build.js")
+	match, err := p.start(t, "node", "tokens.js").AwaitOutput(t.Context(), `listening on (\S+/)`)
+	require.NoError(t, err)
+	p.tokensURL = match[1]
 	return p
+}
+
+func (p project) start(t *testing.T, name string, args ...string) *servicetest.Process {
+	t.Helper()
+	cmd := exec.Command(name, args...)
+	cmd.Dir = p.dir
+	return servicetest.Launch(t, cmd)
 }
 
 // run runs a command in the project and returns its output.
 func (p project) run(t *testing.T, name string, args ...string) string {
 	t.Helper()
-	cmd := exec.Command(name, args...)
-	cmd.Dir = string(p)
-	process := servicetest.Launch(t, cmd)
+	process := p.start(t, name, args...)
 	require.NoError(t, process.AwaitExit(t.Context()))
 	return strings.TrimSpace(process.Stdout.String())
 }
 
-func (p project) read(t *testing.T, name string) []byte {
+func (p project) read(t *testing.T, name string) string {
 	t.Helper()
-	content, err := os.ReadFile(filepath.Join(string(p), name))
+	content, err := os.ReadFile(filepath.Join(p.dir, name))
 	require.NoError(t, err)
-	return content
+	return string(content)
+}
+
+func (p project) write(t *testing.T, name, content string) {
+	t.Helper()
+	require.NoError(t, os.WriteFile(filepath.Join(p.dir, name), []byte(content), 0o644))
+}
+
+// signToken runs the guide's function of that name.
+func (p project) signToken(user, tenant string) (string, error) {
+	response, err := http.Get(p.tokensURL + "?" + url.Values{"user": {user}, "tenant": {tenant}}.Encode())
+	if err != nil {
+		return "", err
+	}
+	defer response.Body.Close()
+	body, err := io.ReadAll(response.Body)
+	if response.StatusCode != http.StatusOK {
+		return "", errors.New(string(body))
+	}
+	return string(body), err
 }
 
 const secret = "0123456789abcdef0123456789abcdef"
 
-// site is a database with the tickets 1 and 2, a Fanfare server, and the backend that the
-// guide describes. Both servers use HTTP/1.1.
+// site is a database, a Fanfare server, and a backend that serves the project's pages. Both
+// servers use HTTP/1.1.
 type site struct {
 	t          *testing.T
+	project    project
+	database   string
 	db         *pgxpool.Pool
+	mux        *http.ServeMux
 	url        string // the backend
 	fanfareURL string
 	flags      []string
 	server     *servicetest.Process
 
-	mu       sync.Mutex
-	claims   []byte
-	lifetime time.Duration
-	loggedIn bool
+	mu sync.Mutex
+	// replacements are pairs of old and new text in the pages' files.
+	replacements []string
+	// If lifetime or subscribe is set, it replaces that part of the guide's tokens.
+	lifetime  time.Duration
+	subscribe []auth.Permission
+	loggedOut bool
 	// expiries has one entry for each token request, including the refused ones.
 	expiries  []time.Time
 	snapshots int
 }
 
+// newSite returns a site whose Fanfare server has not started.
 func newSite(t *testing.T, p project) *site {
 	t.Helper()
-	database, httpAddr := pgtest.NewDatabase(t), pgtest.FreeAddress(t)
-	s := &site{t: t, fanfareURL: "http://" + httpAddr, claims: p.read(t, "claims.json"), lifetime: time.Hour, loggedIn: true}
+	s := &site{t: t, project: p, database: pgtest.NewDatabase(t), mux: http.NewServeMux(), fanfareURL: "http://" + pgtest.FreeAddress(t)}
 	var err error
-	s.db, err = pgxpool.New(t.Context(), database)
+	s.db, err = pgxpool.New(t.Context(), s.database)
 	require.NoError(t, err)
 	t.Cleanup(s.db.Close)
 
-	html, snapshotSQL := p.read(t, "dist/index.html"), string(p.read(t, "snapshot.sql"))
-	script := bytes.ReplaceAll(p.read(t, "dist/page.js"), []byte("http://127.0.0.1:7480"), []byte(s.fanfareURL))
-	mux := http.NewServeMux()
-	mux.HandleFunc("GET /{$}", func(w http.ResponseWriter, r *http.Request) {
-		http.SetCookie(w, &http.Cookie{Name: "user", Value: r.FormValue("user")})
-		_, _ = w.Write(html)
-	})
-	mux.HandleFunc("GET /page.js", func(w http.ResponseWriter, _ *http.Request) {
-		w.Header().Set("Content-Type", "text/javascript")
-		_, _ = w.Write(script)
-	})
-	mux.HandleFunc("GET /api/token", s.serveToken)
-	mux.HandleFunc("GET /api/tickets", func(w http.ResponseWriter, r *http.Request) {
-		s.locked(func() { s.snapshots++ })
-		var snapshot []byte
-		if err := s.db.QueryRow(r.Context(), snapshotSQL).Scan(&snapshot); err != nil {
-			http.Error(w, err.Error(), http.StatusInternalServerError)
-			return
-		}
-		_, _ = w.Write(snapshot)
-	})
-	backend := httptest.NewServer(mux)
+	s.mux.HandleFunc("GET /", s.serveFile)
+	backend := httptest.NewServer(s.mux)
 	t.Cleanup(backend.Close)
 	s.url = backend.URL
-
-	secretFile := filepath.Join(t.TempDir(), "secret")
-	require.NoError(t, os.WriteFile(secretFile, []byte(secret), 0o600))
-	s.flags = []string{
-		"--store", database, "--http", httpAddr, "--http-allowed-origin", s.url, "--jwt-secret-file", secretFile,
-		"--jwt-leeway", "1ms", "--drain-delay", "0", "--http-retry", "100ms", "--presence-grace", "200ms",
-	}
-	s.server, _ = servicetest.Serve(t, s.flags...)
-	s.exec(string(p.read(t, "schema.sql")))
-	s.exec(`insert into tickets values (1, 'Printer'), (2, 'Laptop')`)
 	return s
+}
+
+// serve starts the Fanfare server.
+func (s *site) serve(flags ...string) {
+	s.t.Helper()
+	s.flags = flags
+	s.server, _ = servicetest.Serve(s.t, append([]string{"--http", strings.TrimPrefix(s.fanfareURL, "http://")}, flags...)...)
+}
+
+// serveFile serves the built project. A page's query parameters log the user in.
+func (s *site) serveFile(w http.ResponseWriter, r *http.Request) {
+	name := cmp.Or(strings.TrimPrefix(r.URL.Path, "/"), "index.html")
+	content, err := os.ReadFile(filepath.Join(s.project.dir, "dist", name))
+	if err != nil {
+		http.NotFound(w, r)
+		return
+	}
+	tenant := cmp.Or(r.FormValue("tenant"), "acme")
+	if user := r.FormValue("user"); user != "" {
+		http.SetCookie(w, &http.Cookie{Name: "session", Value: user + "@" + tenant})
+	}
+	w.Header().Set("Content-Type", mime.TypeByExtension(filepath.Ext(name)))
+	replacements := []string{"http://127.0.0.1:7480", s.fanfareURL, `data-tenant="acme"`, `data-tenant="` + tenant + `"`}
+	s.locked(func() { replacements = slices.Concat(s.replacements, replacements) })
+	_, _ = strings.NewReplacer(replacements...).WriteString(w, string(content))
+}
+
+func session(r *http.Request) (user, tenant string) {
+	if cookie, err := r.Cookie("session"); err == nil {
+		user, tenant, _ = strings.Cut(cookie.Value, "@")
+	}
+	return user, tenant
+}
+
+// asJSON returns a query for the rows of another as a JSON array.
+func asJSON(query string) string {
+	return `select coalesce(json_agg(q), '[]') from (` + strings.TrimRight(query, ";\n") + `) q`
+}
+
+// respond answers with the single value that a query returns.
+func (s *site) respond(w http.ResponseWriter, r *http.Request, query string, args ...any) {
+	var body []byte
+	if err := s.db.QueryRow(r.Context(), query, args...).Scan(&body); err != nil {
+		http.Error(w, err.Error(), http.StatusInternalServerError)
+		return
+	}
+	_, _ = w.Write(body)
+}
+
+// newHelpDesk returns the site that the React guide describes. The tenant acme has the
+// tickets 1 and 2, and globex has ticket 3.
+func newHelpDesk(t *testing.T, p project) *site {
+	t.Helper()
+	s := newSite(t, p)
+	tickets := asJSON(p.read(t, "tickets.sql"))
+	s.mux.HandleFunc("GET /api/token", s.serveToken)
+	s.mux.HandleFunc("GET /api/tickets", func(w http.ResponseWriter, r *http.Request) {
+		_, tenant := session(r)
+		s.respond(w, r, tickets, tenant, r.FormValue("search"))
+	})
+	s.serve("--store", s.database, "--http-allowed-origin", s.url, "--jwt-secret-file", filepath.Join(p.dir, "secret"),
+		"--jwt-leeway", "1ms", "--drain-delay", "0", "--http-retry", "100ms", "--presence-grace", "200ms")
+	s.exec(p.read(t, "schema.sql"))
+	s.exec(`insert into tickets values (1, 'acme', 'Printer'), (2, 'acme', 'Laptop'), (3, 'globex', 'Phone')`)
+	return s
+}
+
+// showRows shows acme's tickets as live rows, in an <output> element.
+func (s *site) showRows(page *browsertest.Page) {
+	s.t.Helper()
+	s.exec(`select fanfare.stream_table('tickets', 'ticket_rows', '{tenant_id}', '{title}')`)
+	s.mux.HandleFunc("GET /api/snapshot", func(w http.ResponseWriter, r *http.Request) {
+		s.locked(func() { s.snapshots++ })
+		s.respond(w, r, `select fanfare.snapshot('ticket_rows', 'acme')::text`)
+	})
+	page.Run(`views().then((v) => v.showRows())`)
+}
+
+// allowAll lets later tokens subscribe to all of acme's streams.
+func (s *site) allowAll() {
+	s.locked(func() { s.subscribe = []auth.Permission{{Channel: "*", Scope: "acme*"}} })
 }
 
 func (s *site) locked(f func()) {
@@ -158,19 +270,26 @@ func (s *site) locked(f func()) {
 }
 
 func (s *site) serveToken(w http.ResponseWriter, r *http.Request) {
+	token, err := s.project.signToken(session(r))
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	expiry := time.Now().Add(s.lifetime).Round(time.Second)
+	expiry := time.Now().Add(cmp.Or(s.lifetime, time.Hour)).Round(time.Second)
 	s.expiries = append(s.expiries, expiry)
-	user, err := r.Cookie("user")
-	if err != nil || !s.loggedIn {
+	if !assert.NoError(s.t, err) || s.loggedOut {
 		w.WriteHeader(http.StatusUnauthorized)
 		return
 	}
-	claims := jwt.MapClaims{"sub": user.Value, "iat": time.Now().Unix(), "exp": expiry.Unix()}
-	assert.NoError(s.t, json.Unmarshal(s.claims, &claims))
-	token, err := jwt.NewWithClaims(jwt.SigningMethodHS256, claims).SignedString([]byte(secret))
-	assert.NoError(s.t, err)
+	if s.lifetime != 0 || s.subscribe != nil {
+		claims := jwt.MapClaims{}
+		_, _, err = jwt.NewParser().ParseUnverified(token, claims)
+		assert.NoError(s.t, err)
+		claims["exp"] = expiry.Unix()
+		if s.subscribe != nil {
+			claims["fanfare"].(map[string]any)["subscribe"] = s.subscribe
+		}
+		token, err = jwt.NewWithClaims(jwt.SigningMethodHS256, claims).SignedString([]byte(secret))
+		assert.NoError(s.t, err)
+	}
 	_, _ = io.WriteString(w, token)
 }
 
@@ -187,14 +306,14 @@ func (s *site) exec(sql string, args ...any) {
 
 func (s *site) comment(ticket, text string) {
 	s.t.Helper()
-	s.exec(`select fanfare.publish('comments', $1, $2::text)`, ticket, text)
+	s.exec(`select fanfare.publish('comments', 'acme/' || $1, $2::text)`, ticket, text)
 }
 
 func (s *site) restart() {
 	s.t.Helper()
 	require.NoError(s.t, s.server.Signal(syscall.SIGTERM))
 	require.NoError(s.t, s.server.AwaitExit(s.t.Context()))
-	s.server, _ = servicetest.Serve(s.t, s.flags...)
+	s.serve(s.flags...)
 }
 
 // metric returns the value of one of the server's metrics that has no labels.

@@ -3,7 +3,6 @@
 package e2e
 
 import (
-	"bytes"
 	"fmt"
 	"slices"
 	"strconv"
@@ -15,6 +14,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/servicetest/browsertest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -22,7 +22,7 @@ import (
 func TestReact(t *testing.T) {
 	p := buildProject(t)
 	// This test runs alone, because its tokens leave little time for a renewal.
-	t.Run("Continuity", func(t *testing.T) { testContinuity(t, newSite(t, p)) })
+	t.Run("Continuity", func(t *testing.T) { testContinuity(t, newHelpDesk(t, p)) })
 	t.Run("TypeCheck", func(t *testing.T) {
 		t.Parallel()
 		p.run(t, "../node_modules/.bin/tsc")
@@ -30,7 +30,7 @@ func TestReact(t *testing.T) {
 	t.Run("ServerRendering", func(t *testing.T) {
 		t.Parallel()
 		html := p.run(t, "node", "server/server.js")
-		require.Regexp(t, `^<nav><p>Loading…</p></nav><p id="viewers">.*<ul></ul>.*<p id="typing"></p>$`, html)
+		require.Regexp(t, `^<input [^>]*><nav><p>Loading…</p></nav><p id="viewers">.*<ul></ul>.*<p id="typing"></p>$`, html)
 	})
 	for name, test := range map[string]func(*testing.T, *site){
 		"Page":            testPage,
@@ -38,31 +38,43 @@ func TestReact(t *testing.T) {
 		"TenTabs":         testTenTabs,
 		"Revocation":      testRevocation,
 		"ForbiddenStream": testForbiddenStream,
+		"Tenants":         testTenants,
+		"LiveRows":        testLiveRows,
+		"Convergence":     testConvergence,
+		"TanStackQuery":   func(t *testing.T, s *site) { testRecipe(t, s, "showTanStack") },
+		"SWR":             func(t *testing.T, s *site) { testRecipe(t, s, "showSWR") },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			test(t, newSite(t, p))
+			test(t, newHelpDesk(t, p))
+		})
+	}
+	for name, test := range map[string]func(*testing.T, project){
+		"README":          testREADME,
+		"GettingStarted":  testGettingStarted,
+		"Troubleshooting": testTroubleshooting,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			test(t, p)
 		})
 	}
 }
 
 func testPage(t *testing.T, s *site) {
-	// Each pair of IDs would round to one number. The first pair is in the snapshot.
-	s.exec(`insert into tickets values (1234567890123456789, 'Big'), (1234567890123456790, 'Bigger')`)
 	ann, bo := s.open(browsertest.Start(t), "ann"), s.open(browsertest.Start(t), "bo")
-	awaitTexts(t, ann, "button", "Printer", "Laptop", "Big", "Bigger")
+	awaitTexts(t, ann, "button", "Printer", "Laptop")
 	s.exec(`
-		insert into tickets values (1234567890123456791, 'Huge'), (1234567890123456792, 'Huger');
-		update tickets set title = 'Renamed' where id = 1234567890123456790;
-		delete from tickets where id in (2, 1234567890123456791)`)
-	awaitTexts(t, ann, "button", "Printer", "Big", "Renamed", "Huger")
-	awaitTexts(t, ann, `button[value="1234567890123456789"]`, "Big")
-	awaitTexts(t, ann, `button[value="1234567890123456790"]`, "Renamed")
+		insert into tickets values (1234567890123456790, 'acme', 'Paper');
+		update tickets set closed = true where id = 2`)
+	awaitTexts(t, ann, "button", "Printer", "Paper")
+	ann.Type("[type=search]", "Pr")
+	awaitTexts(t, ann, "button", "Printer")
 	awaitTexts(t, ann, "#viewers", "Viewing: ann, bo")
 	s.awaitMetric("fanfare_sse_connections", 2)
 
 	ann.Run(`void (window.typing = until(() => texts('#typing')[0] === 'Typing: bo'))`)
-	bo.Type("input", "hello\r")
+	bo.Type("form input", "hello\r")
 	ann.Run(`typing`)
 	awaitTexts(t, ann, "li", "bo: hello")
 	awaitTexts(t, ann, "#typing", "")
@@ -77,6 +89,38 @@ func testPage(t *testing.T, s *site) {
 	awaitTexts(t, ann, "button")
 }
 
+func testTenants(t *testing.T, s *site) {
+	for _, id := range []string{"acme/x", "acme*", "*", ""} {
+		_, err := s.project.signToken("eve", id)
+		require.EqualError(t, err, "invalid ID", "tenant %q", id)
+	}
+	eve := browsertest.Start(t).Open(s.url + "/?user=eve&tenant=globex")
+	eve.Allow(`status of 403`)
+	awaitTexts(t, eve, "button", "Phone")
+	s.exec(`update tickets set tenant_id = case id when 3 then 'acme' else 'globex' end where id in (2, 3)`)
+	awaitTexts(t, eve, "button", "Laptop")
+	for _, stream := range []string{`{channel: 'tickets', scope: 'acme'}`, `{channel: 'comments', scope: 'acme/1'}`, `{channel: 'comments', scope: 'globex2/1'}`} {
+		require.Equal(t, "PERMISSION_DENIED", browsertest.Eval[string](eve,
+			`new Promise((resolve) => client.subscribe(`+stream+`, {onsubscribed: () => resolve('allowed'), onerror: (error) => resolve(error.reason)}))`), stream)
+	}
+}
+
+func testLiveRows(t *testing.T, s *site) {
+	// Each pair of IDs would round to one number. The first pair is in the snapshot.
+	s.exec(`insert into tickets values (1234567890123456789, 'acme', 'Big'), (1234567890123456790, 'acme', 'Bigger')`)
+	s.allowAll()
+	page := s.open(browsertest.Start(t), "ann")
+	s.showRows(page)
+	awaitTexts(t, page, "output", "Big,Bigger,Laptop,Printer")
+	s.exec(`
+		insert into tickets values (1234567890123456791, 'acme', 'Huge'), (1234567890123456792, 'acme', 'Huger');
+		update tickets set title = 'Renamed' where id = 1234567890123456790;
+		delete from tickets where id in (2, 1234567890123456791)`)
+	awaitTexts(t, page, "output", "Big,Huger,Printer,Renamed")
+	s.exec(`truncate tickets`)
+	awaitTexts(t, page, "output", "")
+}
+
 // testHooks covers the rules and options that the guide's page does not show.
 func testHooks(t *testing.T, s *site) {
 	page := s.open(browsertest.Start(t), "ann")
@@ -87,7 +131,7 @@ func testHooks(t *testing.T, s *site) {
 	eval := func(expression string) string {
 		return browsertest.Eval[string](page, "JSON.stringify("+expression+")")
 	}
-	page.Run(`window.show = (scope, props) => render({stream: {channel: 'comments', scope}, join: 'here', options: {limit: 2}, ...props})`)
+	page.Run(`window.show = (scope, props) => render({stream: {channel: 'comments', scope: 'acme/' + scope}, join: 'here', options: {limit: 2}, ...props})`)
 
 	page.Run(`render({stream: null})`)
 	await(`r.status === 'idle' && !r.loading`)
@@ -97,7 +141,7 @@ func testHooks(t *testing.T, s *site) {
 		s.comment("a", text)
 	}
 	page.Run(`show('a')`)
-	await(`r.frames === 'a2,a3' && r.members === 'ann:here' && r.rows === 'a' && r.status === 'open' && !r.loading`)
+	await(`r.frames === 'a2,a3' && r.members === 'ann:here' && r.rows === 'acme/a' && r.status === 'open' && !r.loading`)
 
 	// New objects, callbacks and info start no subscription, and the newest callback is used.
 	calls := eval("calls")
@@ -118,13 +162,13 @@ func testHooks(t *testing.T, s *site) {
 	s.comment("b", "b1")
 	for _, step := range []struct{ scope, frames string }{{"b", "b1"}, {"a", "a4,a5"}} {
 		page.Run(fmt.Sprintf(`renders.length = 0; show(%q)`, step.scope))
-		require.JSONEq(t, fmt.Sprintf(`{"scope": %q, "frames": "", "members": "", "rows": "", "loading": true, "status": "connecting"}`, step.scope), eval("renders[0]"))
-		await(fmt.Sprintf(`r.frames === %q && r.rows === %q && r.members`, step.frames, step.scope))
+		require.JSONEq(t, fmt.Sprintf(`{"scope": "acme/%s", "frames": "", "members": "", "rows": "", "loading": true, "status": "connecting"}`, step.scope), eval("renders[0]"))
+		await(fmt.Sprintf(`r.frames === %q && r.rows === 'acme/%s' && r.members`, step.frames, step.scope))
 	}
 
 	page.Run(`show('b', {options: {after: '1-1'}})`)
 	await(`r.gap === 'EPOCH_CHANGED' && r.frames === 'b1'`)
-	s.exec(`select fanfare.close_stream('comments', 'b')`)
+	s.exec(`select fanfare.close_stream('comments', 'acme/b')`)
 	await(`r.closed?.sealed === false && r.status === 'ended'`)
 
 	page.Run(`render({stream: {channel: 'secrets'}})`)
@@ -139,7 +183,7 @@ func testTenTabs(t *testing.T, s *site) {
 	var comments []string
 	publish := func(tab *browsertest.Page) {
 		text := strconv.Itoa(len(comments))
-		tab.Run(fmt.Sprintf(`client.publish({channel: 'comments', scope: '1', payload: %q})`, text))
+		tab.Run(fmt.Sprintf(`client.publish({channel: 'comments', scope: 'acme/1', payload: %q})`, text))
 		comments = append(comments, "ann: "+text)
 	}
 	// The first tab stays visible, and the others take turns.
@@ -186,6 +230,7 @@ func testContinuity(t *testing.T, s *site) {
 		lifetime = max(lifetime, 4*time.Since(start))
 		s.locked(func() { s.lifetime = lifetime })
 	}
+	s.allowAll()
 	page := browsertest.Start(t).OpenBlank()
 	step(func() {
 		page.Navigate(s.url + "/?user=ann")
@@ -193,9 +238,11 @@ func testContinuity(t *testing.T, s *site) {
 	})
 	page.Reload() // discards the first token, which lasts an hour
 	awaitTexts(t, page, "button", "Printer", "Laptop")
+	s.showRows(page)
+	awaitTexts(t, page, "output", "Laptop,Printer")
 	var snapshots int
 	s.locked(func() { snapshots = s.snapshots })
-	page.Run(`render({stream: {channel: 'comments', scope: 'steady'}, options: {from: 'live', limit: 0}})`)
+	page.Run(`render({stream: {channel: 'comments', scope: 'acme/steady'}, options: {from: 'live', limit: 0}})`)
 	page.Wait("the subscription", `!renders.at(-1).loading`)
 	// Every version of the page must show consecutive comments of the selected ticket.
 	page.Run(`window.wrong = []; void until(() => {
@@ -217,8 +264,8 @@ func testContinuity(t *testing.T, s *site) {
 			}
 			_, err := s.db.Exec(t.Context(), `
 				with renamed as (update tickets set title = $1 where id = 1)
-				select fanfare.publish('comments', '1', '1/' || $1), fanfare.publish('comments', '2', '2/' || $1),
-				       fanfare.publish('comments', 'steady', $1), fanfare.publish_ephemeral('comments', 'steady', $1)`,
+				select fanfare.publish('comments', 'acme/1', '1/' || $1), fanfare.publish('comments', 'acme/2', '2/' || $1),
+				       fanfare.publish('comments', 'acme/steady', $1), fanfare.publish_ephemeral('comments', 'acme/steady', $1)`,
 				fmt.Sprint(published.Load()+1))
 			if !assert.NoError(t, err) {
 				return
@@ -272,11 +319,11 @@ func testContinuity(t *testing.T, s *site) {
 	stop()
 	last = published.Load()
 	page.Wait("the last frames", fmt.Sprintf(
-		`received.some((f) => !f.ephemeral && f.text === '%[1]d') && texts('li').at(-1) === ': 2/%[1]d' && texts('button').includes('%[1]d')`, last))
+		`received.some((f) => !f.ephemeral && f.text === '%[1]d') && texts('li').at(-1) === ': 2/%[1]d' && texts('button').includes('%[1]d') && texts('output')[0] === '%[1]d,Laptop'`, last))
 	require.Equal(t, oneTo(last), received(false), "durable frames")
 	require.Empty(t, browsertest.Eval[[]any](page, "wrong"))
 	require.Empty(t, browsertest.Eval[[]any](page, "renders.filter((r) => r.gap || r.error)"))
-	s.locked(func() { assert.Equal(t, snapshots, s.snapshots, "the list needs no reload") })
+	s.locked(func() { assert.Equal(t, snapshots, s.snapshots, "live rows need no reload") })
 	s.awaitMetric("fanfare_sse_connections", 1)
 	t.Logf("%d frames of each kind, %d tokens of up to %v, at most %d connections", last, s.tokenRequests(), lifetime, peak)
 }
@@ -302,36 +349,35 @@ func testRevocation(t *testing.T, s *site) {
 	s.exec(`delete from tickets where id = 2`)
 	awaitTexts(t, page, "li", ": while revoked")
 	awaitTexts(t, page, "button", "Printer")
-	page.Type("input", "back\r")
+	page.Type("form input", "back\r")
 	awaitTexts(t, page, "li", ": while revoked", "ann: back")
 	require.Equal(t, 2, s.tokenRequests())
 	require.Zero(t, browsertest.Eval[int](page, "logins"))
 
-	s.locked(func() { s.loggedIn = false })
+	s.locked(func() { s.loggedOut = true })
 	s.exec(`select fanfare.revoke('ann')`)
 	page.Wait("the list and the comments to fail", `texts('[role=alert]').length === 2`, "document.body.innerText")
 	// Nothing that normally causes a request may wake a stopped client.
 	page.Hide()
 	page.Show()
-	page.Run(`dispatchEvent(new Event('online')); render({stream: {channel: 'comments', scope: '2'}})`)
+	page.Run(`dispatchEvent(new Event('online')); render({stream: {channel: 'comments', scope: 'acme/2'}})`)
 	page.Wait("a new subscription to fail", `renders.at(-1).status === 'ended' && renders.at(-1).error !== undefined`, "renders")
-	require.True(t, browsertest.Eval[bool](page, `client.publish({channel: 'comments', scope: '1'}).then(() => false, () => true)`))
+	require.True(t, browsertest.Eval[bool](page, `client.publish({channel: 'comments', scope: 'acme/1'}).then(() => false, () => true)`))
 	require.Equal(t, 1, browsertest.Eval[int](page, "logins"))
 	require.Equal(t, 3, s.tokenRequests())
 	s.awaitMetric("fanfare_sse_connections", 0)
 }
 
 func testForbiddenStream(t *testing.T, s *site) {
-	// The first match is the permission to subscribe to comments.
 	s.locked(func() {
-		s.claims = bytes.Replace(s.claims, []byte(`"comments", "scope": "*"`), []byte(`"comments", "scope": "2"`), 1)
+		s.subscribe = []auth.Permission{{Channel: "tickets", Scope: "acme"}, {Channel: "typing", Scope: "acme/*"}, {Channel: "comments", Scope: "acme/2"}}
 	})
 	page := s.open(browsertest.Start(t), "ann")
 	page.Wait("the error", `texts('main [role=alert]').length === 1`, "document.body.innerText")
 
 	s.exec(`delete from tickets where id = 1`)
 	awaitTexts(t, page, "nav > *", "Laptop")
-	page.Run(`Promise.all([until(() => texts('#typing')[0] === 'Typing: ann'), client.publish({channel: 'typing', scope: '1', ephemeral: true})])`)
+	page.Run(`Promise.all([until(() => texts('#typing')[0] === 'Typing: ann'), client.publish({channel: 'typing', scope: 'acme/1', ephemeral: true})])`)
 
 	s.comment("2", "allowed")
 	page.Run(`visit('2')`)

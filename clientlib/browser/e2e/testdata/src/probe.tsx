@@ -6,22 +6,7 @@ import { flushSync } from 'react-dom';
 import { createRoot } from 'react-dom/client';
 
 import { client } from './client';
-
-const texts = (selector: string) => [...document.querySelectorAll(selector)].map((element) => element.textContent);
-
-/** Resolves after the first change of the document that makes the condition true. */
-function until(condition: () => boolean) {
-  return new Promise<void>((resolve) => {
-    const observer = new MutationObserver(check);
-    function check() {
-      if (!condition()) return;
-      observer.disconnect();
-      resolve();
-    }
-    observer.observe(document.body, { subtree: true, childList: true, characterData: true });
-    check();
-  });
-}
+import { texts, until } from './dom';
 
 /** Selects a ticket, and resolves once the page shows its comments. */
 async function visit(ticket: string) {
@@ -85,4 +70,6 @@ function render(props: Props) {
   );
 }
 
-Object.assign(window, { client, texts, until, visit, calls, received, renders, render, Activity });
+const views = () => import('./views');
+
+Object.assign(window, { client, visit, calls, received, renders, render, Activity, views });

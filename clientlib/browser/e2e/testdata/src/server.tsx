@@ -15,10 +15,10 @@ globalThis.fetch = async (url) => {
 console.log(
   renderToString(
     <FanfareProvider client={client}>
-      <App />
-      <Viewers ticket="1" />
-      <Comments ticket="1" />
-      <Typing ticket="1" />
+      <App tenant="acme" />
+      <Viewers scope="acme/1" />
+      <Comments scope="acme/1" />
+      <Typing scope="acme/1" />
     </FanfareProvider>,
   ),
 );
