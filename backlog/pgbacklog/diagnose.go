@@ -23,7 +23,7 @@ type Verdict string
 const (
 	VerdictOK   Verdict = "ok"
 	VerdictWarn Verdict = "warn" // Fanfare can run, but the problem needs attention
-	VerdictFail Verdict = "fail" // Fanfare cannot run, the application's writes fail, or the check could not finish
+	VerdictFail Verdict = "fail" // Fanfare cannot run, the application's writes fail or are not sent, or the check could not finish
 	VerdictSkip Verdict = "skip" // the check does not apply, or depends on a check that failed
 )
 
@@ -129,6 +129,7 @@ func (d *diagnosis) run(ctx context.Context) []Finding {
 		{"schema", "connectivity", d.checkSchema},
 		{"privileges", "schema", d.checkPrivileges},
 		{"writes", "privileges", d.checkWrites},
+		{"streamed-tables", "privileges", d.checkStreamedTables},
 		{"triggers", "privileges", d.checkTriggers},
 		{"trigger-privileges", "privileges", d.checkTriggerPrivileges},
 		{"pooler", "connectivity", d.checkPooler},
@@ -370,59 +371,56 @@ func (d *diagnosis) checkWrites(ctx context.Context) (Finding, error) {
 	return newFinding("send and enqueue succeeded and were rolled back"), err
 }
 
-// invalidTriggersSQL lists the triggers that send_row ($1) would reject. In tgtype, 1 is FOR EACH
-// ROW, 2 is BEFORE, 32 is TRUNCATE and 64 is INSTEAD OF. Each argument in tgargs ends with a zero
-// byte. A TRUNCATE trigger ignores the arguments after the scope column.
-const invalidTriggersSQL = `
-select format('%I on %s %s', tgname, tgrelid::regclass, problem)
-  from pg_trigger,
-       lateral (select array(select convert_from(decode(m[1], 'hex'), 'UTF8') from regexp_matches(encode(tgargs, 'hex'), '((?:..)*?)00', 'g') m)) a(args),
-       lateral (select 'is neither AFTER ... FOR EACH ROW nor BEFORE TRUNCATE' where tgtype & 67 <> 1 and tgtype <> 34
+// invalidTriggersSQL lists the triggers that fail writes or send nothing useful. In the type, 1 is
+// FOR EACH ROW, 2 is BEFORE, 32 is TRUNCATE and 64 is INSTEAD OF. A TRUNCATE trigger ignores the
+// columns to send.
+var invalidTriggersSQL = `
+with t as (` + triggersSQL + `)
+select format('%I on %s %s', name, relation, problem)
+  from t,
+       lateral (select 'is neither AFTER ... FOR EACH ROW nor BEFORE TRUNCATE' where type & 67 <> 1 and type <> 34
                 union all
                 select 'needs a channel of 1 to 255 bytes without control characters'
-                 where (octet_length(args[1]) <= 255 and args[1] !~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]') is not true
+                 where (octet_length(channel) <= 255 and channel !~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]') is not true
                 union all
-                select format('names the missing column "%s"', name) from unnest(args) with ordinality c(name, i)
-                 where (i = 2 and name <> '' or i > 2 and tgtype <> 34)
-                   and not exists (select from pg_attribute where attrelid = tgrelid and attname::text = name and attnum > 0)) p(problem)
- where tgfoid = $1::text::regproc and tgparentid = 0 order by 1`
+                select format('names the missing column "%s"', c) from unnest(scope_columns || case when type <> 34 then columns end) c
+                 where not exists (select from pg_attribute where attrelid = relation and attname::text = c and attnum > 0)
+                union all
+                select format('sends rows to channel %L, which carries signals', channel)
+                 where type <> 34 and not signals and channel in (select channel from t where signals)) p(problem)
+ order by 1`
 
 func (d *diagnosis) checkTriggers(ctx context.Context) (Finding, error) {
-	problems, err := d.queryCommaSeparated(ctx, invalidTriggersSQL, qualify(d.cfg.Store.Schema, "fanfare.send_row"))
+	problems, err := d.queryCommaSeparated(ctx, invalidTriggersSQL, d.cfg.Store.Schema)
 	if problems == "" {
 		return newFinding("no send_row trigger has the wrong kind or invalid arguments"), err
 	}
-	return newFinding("invalid send_row triggers: %s", problems).fail("correct them with CREATE OR REPLACE TRIGGER; writes to these tables fail until then"), err
+	return newFinding("invalid send_row triggers: %s", problems).
+		fail("replace them with stream_table; until then, writes to these tables fail or do not reach subscribers"), err
 }
 
-// unprivilegedWritersSQL returns the roles that can fire a send_row trigger of schema $1 but
-// cannot call send_change, and the triggers' tables. A path says that an event on the source
-// causes an event on the target. From PostgreSQL 18, the triggers of a foreign key action run as
-// the owner of the target, who is a direct writer.
-const unprivilegedWritersSQL = `
-with recursive event(name, bit) as (values ('insert', 4), ('delete', 8), ('update', 16), ('truncate', 32)),
-path(source, source_event, target, target_event) as (
-  select confrelid, a.event, conrelid, case a.action when 'c' then a.event else 'update' end
-    from pg_constraint, lateral (values ('delete', confdeltype), ('update', confupdtype)) a(event, action)
-   where contype = 'f' and a.action in ('c', 'n', 'd') and current_setting('server_version_num')::int < 180000
-  union all
-  select inhparent, name, inhrelid, name from pg_inherits, event
-  union all
-  select ev_class, name, refobjid, name from pg_rewrite r join pg_depend d on d.classid = 'pg_rewrite'::regclass and d.objid = r.oid, event
-   where refclassid = 'pg_class'::regclass and refobjid <> ev_class and pg_relation_is_updatable(ev_class, true) & bit <> 0),
-write(streamed, relation, event) as (
-  select tgrelid, tgrelid, name from pg_trigger, event where tgfoid = format('%I.send_row', $1::text)::regproc and tgtype & bit <> 0 and tgenabled <> 'D'
-  union
-  select streamed, source, source_event from write join path on target = relation and target_event = event)
-select string_agg(distinct quote_ident(rolname), ', '), string_agg(distinct coalesce(pg_partition_root(streamed), streamed)::regclass::text, ', ')
-  from pg_roles r, write
- where not starts_with(rolname, 'pg_')
-   and not (has_schema_privilege(r.oid, $1::text, 'usage') and has_function_privilege(r.oid, format('%I.send_change', $1::text)::regproc, 'execute'))
-   and case when event in ('insert', 'update') then has_any_column_privilege(r.oid, relation, event) else has_table_privilege(r.oid, relation, event) end`
+// streamedTablesSQL describes every row trigger, and reports whether one of them does not fire in
+// ordinary sessions. The list is not shortened, because readers look for a table that is missing.
+var streamedTablesSQL = `
+select current_database(), coalesce(string_agg(format('%s (channel %L, scope %s, %s%s)', relation, channel, scope_columns,
+         case when signals then 'signals' else 'rows' end, case when enabled in ('D', 'R') then ', disabled' end),
+         ', ' order by relation::text, channel), 'none'), coalesce(bool_or(enabled in ('D', 'R')), false)
+  from (` + triggersSQL + `) t where type & 1 = 1`
+
+func (d *diagnosis) checkStreamedTables(ctx context.Context) (Finding, error) {
+	var database, tables string
+	var disabled bool
+	err := d.pool.QueryRow(ctx, streamedTablesSQL, d.cfg.Store.Schema).Scan(&database, &tables, &disabled)
+	f := newFinding("streamed tables in database %q: %s", database, tables)
+	if disabled {
+		f = f.warn("a disabled trigger sends nothing; enable it with ALTER TABLE ... ENABLE TRIGGER, or call unstream_table")
+	}
+	return f, err
+}
 
 func (d *diagnosis) checkTriggerPrivileges(ctx context.Context) (Finding, error) {
 	var roles, tables *string
-	err := d.pool.QueryRow(ctx, unprivilegedWritersSQL, d.cfg.Store.Schema).Scan(&roles, &tables)
+	err := d.pool.QueryRow(ctx, unprivilegedWritersSQL, d.cfg.Store.Schema, nil).Scan(&roles, &tables)
 	if err != nil || roles == nil {
 		return newFinding("every role that can write to a streamed table can run send_row"), err
 	}

@@ -24,6 +24,14 @@ var migrationFiles embed.FS
 //go:embed migrations/repairs.sql
 var repairsSQL string
 
+// Diagnose runs these queries, and the files in functions/ include them as {{NAME}}.
+var (
+	//go:embed queries/triggers.sql
+	triggersSQL string
+	//go:embed queries/unprivileged_writers.sql
+	unprivilegedWritersSQL string
+)
+
 // beginMigrationSQL starts a transaction and overrides the database role's timeouts. The
 // migration treats lock_timeout as the limit for all its attempts together.
 // transaction_timeout was added in PostgreSQL 17, so it is set only if it exists.
@@ -131,12 +139,14 @@ type schemaSource struct {
 func readSchemaSource(files fs.FS) schemaSource {
 	source := schemaSource{migrations: map[int]string{}}
 	hash := sha256.New()
+	includes := strings.NewReplacer("{{triggers}}", triggersSQL, "{{unprivileged_writers}}", unprivilegedWritersSQL)
 	names, _ := fs.Glob(files, "*/[0-9]*.sql") // the pattern is valid
 	for _, name := range names {
 		text, err := fs.ReadFile(files, name)
 		if err != nil {
 			panic(err)
 		}
+		text = []byte(includes.Replace(string(text)))
 		hash.Write(text)
 		if path.Dir(name) == "functions" {
 			source.functions += string(text) + "\n"

@@ -2,12 +2,11 @@ package pgbacklog
 
 import (
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
-	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -70,6 +69,13 @@ func TestSendRow_Frames(t *testing.T) {
 				"[] insert null {n: 1.0, id: 1} {table: t}", "[] update {n: 1.0, id: 1} {n: 1.00, id: 1} {table: t}"}},
 		{"session that rounds floats", "(x float8); insert into t values (1)", "c", "set local extra_float_digits = 0; update t set x = 1.0000000000000002", []string{
 			"[] update {x: 1} {x: 1.0000000000000002} {table: t}"}},
+		{"session with other output formats", "(at timestamptz, r tstzrange, i interval, b bytea)", "c",
+			`set local timezone = 'Asia/Tokyo'; set local datestyle = German; set local intervalstyle = iso_8601; set local bytea_output = escape;
+			 insert into t values ('2020-01-02 09:00', '[2020-01-02 09:00,)', '1 day', 'a')`, []string{
+				`[] insert null {b: \\x61, i: 1 day, r: [\2020-01-02 00:00:00+00\,), at: 2020-01-02T00:00:00+00:00} {table: t}`}},
+		{"missing listed column", plainTable, "c, '', id, 'S'", "insert into t values (1, 'a'); update t set s = 'b'", []string{
+			"[] insert null {id: 1} {table: t, truncated: true}", "[] update {id: 1} {id: 1} {table: t, truncated: true}"}},
+		{"missing scope column", plainTable, "c, missing", "insert into t values (1), (2)", []string{"fanfare: a scope column of public.t does not exist"}},
 		{"update that changes nothing", plainTable, "c", "insert into t values (1, 'a'); update t set s = s", []string{"[] insert null {s: a, id: 1} {table: t}"}},
 		{"primary key and scope as a change signal", "(id int primary key, s text, n int)", "c, s, id, s", "insert into t values (1, 'a'); update t set n = 1", []string{
 			"[a] insert null {s: a, id: 1} {table: t}", "[a] update {s: a, id: 1} {s: a, id: 1} {table: t}"}},
@@ -104,11 +110,9 @@ func TestSendRow_Frames(t *testing.T) {
 	for trigger, code := range map[string]string{
 		strings.Replace(sendRowTrigger("c"), "after", "before", 1):  "39P01", // trigger_protocol_violated
 		strings.Replace(sendRowTrigger("c"), "row", "statement", 1): "39P01", // trigger_protocol_violated
-		sendRowTrigger(""):               "22023", // invalid_parameter_value
-		sendRowTrigger("''"):             "22023", // invalid_parameter_value
-		sendRowTrigger("'', s"):          "22023", // invalid_parameter_value
-		sendRowTrigger("c, missing"):     "42703", // undefined_column
-		sendRowTrigger("c, '', id, 'S'"): "42703", // undefined_column
+		sendRowTrigger(""):      "22023", // invalid_parameter_value
+		sendRowTrigger("''"):    "22023", // invalid_parameter_value
+		sendRowTrigger("'', s"): "22023", // invalid_parameter_value
 	} {
 		_, err := conn.Exec(t.Context(), "create table t "+plainTable+";"+trigger+`insert into t values (1, E'\n')`)
 		requireCode(t, err, code)
@@ -175,49 +179,71 @@ func TestHead(t *testing.T) {
 	reopened := mustPublish(t, s.Store, publication("s", "x")).Position.String()
 	require.Equal(t, reopened, head())
 
+	s.execute(t, "select fanfare.set_policy('c', feed_backlog => 10), fanfare.publish('c', 's', 'copied')")
+	feedHead := func() string { return query[string](t, s.url, "select fanfare.head('fanfare.feed', 'c')") }
+	require.Equal(t, "0-0", feedHead(), "the copy is still in the outbox")
+	s.execute(t, "select fanfare._flush_stream('fanfare.feed', 'c', 1000)")
+	require.Regexp(t, `^[1-9]\d*-1$`, feedHead())
+
 	_, err := pgtest.Dial(t, s.url).Exec(t.Context(), "select fanfare.head('c', null)")
 	requireCode(t, err, "22023") // invalid_parameter_value
 }
 
-// BenchmarkSendRow times a bulk UPDATE of a table that has a send_row trigger. The baseline is
-// a trigger that inserts the same JSON into a plain table. The variants take turns, and the
-// benchmark reports the median of all rounds.
+// BenchmarkSendRow measures the backend's CPU time for an UPDATE of 20,000 rows in 100 scopes,
+// less that of the same UPDATE without a trigger. The variants take turns, and the benchmark
+// reports medians. Each ratio compares with the row frames of the same round.
+//
+// To compare with another version, set FANFARE_BENCH_BASELINE to a file with the output of its
+// "fanfare migrate --print --schema baseline". The ratios then refer to that version's row frames.
 func BenchmarkSendRow(b *testing.B) {
+	const rows = 20_000
 	conn := pgtest.Dial(b, newMigratedDatabase(b))
 	pgtest.Exec(b, conn, `
-		select setval('fanfare.outbox_notify_until', 1e15::bigint); -- make sends call NOTIFY, as they do when the outbox is idle
 		create table plain_outbox (id bigint generated always as identity primary key, channel text, scope text, payload jsonb);
 		create function plain_send() returns trigger language plpgsql as $$ begin
 		  insert into plain_outbox (channel, scope, payload)
-		  values ('c', new.id, jsonb_build_object('op', tg_op, 'table', tg_table_name, 'new', new, 'old', old));
+		  values ('c', new.s, jsonb_build_object('op', tg_op, 'table', tg_table_name, 'new', new, 'old', old));
 		  return null;
 		end $$`)
-	for _, rows := range []int{5000, 50_000} {
-		b.Run(fmt.Sprint("rows=", rows), func(b *testing.B) {
-			samples := map[string][]float64{}
-			for b.Loop() {
-				baseline := timeBulkUpdate(b, conn, rows, "plain_send()")
-				singleStream := timeBulkUpdate(b, conn, rows, "fanfare.send_row(c)")
-				streamPerRow := timeBulkUpdate(b, conn, rows, "fanfare.send_row(c, id)")
-				for unit, value := range map[string]float64{"one-stream/plain": singleStream / baseline, "stream-per-row/plain": streamPerRow / baseline, "µs/row": singleStream * 1e6 / float64(rows)} {
-					samples[unit] = append(samples[unit], value)
-				}
-			}
-			for unit, values := range samples {
-				slices.Sort(values)
-				b.ReportMetric(values[len(values)/2], unit)
-			}
-		})
+	const trigger = "create trigger send after update on t for each row execute function "
+	reference, variants := "rows", map[string]string{
+		"plain":    trigger + "plain_send()",
+		"signals":  "select fanfare.stream_table('t', 'c', '{s}')",
+		"rows":     "select fanfare.stream_table('t', 'c', '{s}', '{status,cents}')",
+		"all-rows": trigger + "fanfare.send_row(c, s)",
 	}
-}
-
-func timeBulkUpdate(b *testing.B, conn *pgx.Conn, rows int, function string) (seconds float64) {
-	pgtest.Exec(b, conn, fmt.Sprintf(`
-		drop table if exists t; truncate plain_outbox, fanfare.outbox;
-		create table t (id int primary key, status text, cents int);
-		insert into t select n, 'placed', n from generate_series(1, %d) n;
-		create trigger send after update on t for each row execute function %s`, rows, function))
-	start := time.Now()
-	pgtest.Exec(b, conn, "update t set status = 'paid'")
-	return time.Since(start).Seconds()
+	if path := os.Getenv("FANFARE_BENCH_BASELINE"); path != "" {
+		script, err := os.ReadFile(path)
+		require.NoError(b, err)
+		pgtest.Exec(b, conn, string(script))
+		reference = "baseline-rows"
+		variants[reference] = trigger + "baseline.send_row(c, s, id, status, cents)"
+		variants["baseline-all-rows"] = trigger + "baseline.send_row(c, s)"
+	}
+	// The first field of schedstat is the time on a CPU in nanoseconds. It needs Linux.
+	const cpuSQL = "select split_part(pg_read_file('/proc/self/schedstat'), ' ', 1)::float8 / 1000"
+	measure := func(setup string) (microseconds float64) {
+		pgtest.Exec(b, conn, fmt.Sprintf(`begin; create table t (id int primary key, s int, status text, cents int, note text);
+			insert into t select n, n %% 100, 'placed', n from generate_series(1, %d) n; %s`, rows, setup))
+		start := pgtest.Query[float64](b, conn, cpuSQL)
+		pgtest.Exec(b, conn, "update t set status = 'paid'")
+		microseconds = pgtest.Query[float64](b, conn, cpuSQL) - start
+		pgtest.Exec(b, conn, "rollback")
+		return microseconds / rows
+	}
+	samples := map[string][]float64{}
+	for b.Loop() {
+		bare, costs := measure(""), map[string]float64{}
+		for name, setup := range variants {
+			costs[name] = measure(setup) - bare
+		}
+		for name, cost := range costs {
+			samples[name+"-µs/row"] = append(samples[name+"-µs/row"], cost)
+			samples[name+"/"+reference] = append(samples[name+"/"+reference], cost/costs[reference])
+		}
+	}
+	for unit, values := range samples {
+		slices.Sort(values)
+		b.ReportMetric(values[len(values)/2], unit)
+	}
 }

@@ -232,6 +232,7 @@ func TestSQL_AcceptsAnyCollation(t *testing.T) {
 		"reset_policy(s, fields => array[left(s, 0) || 'backlog'])",
 		"enqueue(s, s, s, s, unique_key => s)", "enqueue_json(s, s, '1', s, unique_key => s)", "enqueue_bytes(s, s, '', s, unique_key => s)",
 		"revoke(s)",
+		"stream_table('u', s, array[lower(s)], array[lower(s)])", "snapshot(s, s)", "unstream_table('u', s)",
 		"complete_task((task).id, left(s, 0) || (task).lease_token)",
 	}
 	var names []string
@@ -243,7 +244,7 @@ func TestSQL_AcceptsAnyCollation(t *testing.T) {
 		where pronamespace = 'fanfare'::regnamespace and proname !~ '^_' and oidvectortypes(proargtypes) ~ 'text'`), "every public function must be covered")
 
 	for _, collation := range []string{`"en-x-icu"`, `"POSIX"`, "case_insensitive"} {
-		pgtest.Exec(t, conn, "begin; create table public.t (s text collate "+collation+");"+sendRowTrigger("c, s")+"insert into t values ('Name')")
+		pgtest.Exec(t, conn, "begin; create table public.u (name text primary key); create table public.t (s text collate "+collation+");"+sendRowTrigger("c, s")+"insert into t values ('Name')")
 		for _, call := range calls {
 			from := "generate_series(1, 2)"
 			if strings.HasPrefix(call, "complete_task") {

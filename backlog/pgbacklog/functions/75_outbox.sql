@@ -190,7 +190,7 @@ language sql stable security definer set search_path from current as $$
 $$;
 
 -- Moves a dead letter (a frame that could not be published) to the end of the outbox.
--- Error: 22023 if it does not exist.
+-- Error: 22023 if it does not exist or is still invalid.
 create or replace function resend(dead_letter_id bigint) returns void
 language plpgsql volatile security definer set search_path from current as $$
 declare
@@ -200,6 +200,9 @@ begin
   if not found then
     raise exception using errcode = '22023',
       message = format('fanfare: dead letter %s does not exist', coalesce(dead_letter_id::text, 'null'));
+  elsif d.scope ~ E'[\\x1e\\x1f]' then -- see send_change
+    raise exception using errcode = '22023', detail = d.reason,
+      message = format('fanfare: dead letter %s has no valid scope, so it cannot be resent; delete it', d.id);
   end if;
   perform _send(d.channel, d.scope, d.payload, d.content_type, d.event_type, d.headers, d.by_pointer, d.seal);
 end $$;

@@ -18,6 +18,9 @@ $$;
 -- send_row can also request truncation, by making "truncated" the first field of the change. A
 -- null scope stands for every scope of the channel that has an open stream or an outbox row.
 --
+-- send_row marks a change that has no usable scope with a control character in the scope, so
+-- that resend refuses it too. chr(30) marks a missing column, and chr(31) an ambiguous "/".
+--
 -- Any role can LISTEN, so the NOTIFY payload must not contain the row's values. The frame is
 -- therefore sent with by_pointer set, which makes replicas read it from the database instead.
 create or replace function send_change(channel text, scope text, change text, source regclass) returns void
@@ -58,7 +61,13 @@ begin
     perform _check_frame(channel collate "C", scope, v_payload, '', '', null);
   exception when invalid_parameter_value then
     insert into dead_letters (created, rejected, reason, by_pointer, channel, scope, content_type, event_type, payload)
-    values (clock_timestamp(), clock_timestamp(), sqlerrm, true, channel, scope, 'application/json', '', v_payload);
+    values (clock_timestamp(), clock_timestamp(),
+            case when starts_with(scope collate "C", chr(30))
+                   then format('fanfare: a scope column of %s does not exist', coalesce(pg_partition_root(source), source))
+                 when strpos(scope collate "C", chr(31)) > 0
+                   then 'fanfare: scope is ambiguous, because a scope column other than the last contains "/"'
+                 else sqlerrm end,
+            true, channel, scope, 'application/json', '', v_payload);
     return;
   end;
   -- This call is outside the block above, because a write in that block would consume a
@@ -66,33 +75,50 @@ begin
   perform _send(channel collate "C", scope, v_payload, 'application/json', '', null, p_by_pointer => true);
 end $$;
 
--- A function for AFTER ROW and BEFORE TRUNCATE triggers, with the arguments
--- (channel [, scope_column [, column ...]]). It sends {op, table, new, old}. Errors: 39P01 wrong
--- kind of trigger, 22023 invalid channel, 42703 unknown column.
+-- A function for AFTER ROW and BEFORE TRUNCATE triggers. Its arguments have one of these forms:
+--
+--   (channel [, scope_column [, column ...]])      sends {op, table, new, old}; written by hand
+--   (channel, '{scope_column,...}', '', column ...)  sends the same; written by stream_table
+--   (channel, '{scope_column,...}', '')              sends signals; written by stream_table
+--
+-- No column has an empty name, so the third argument tells the forms apart. Errors: 39P01 wrong
+-- kind of trigger, 22023 invalid channel. A missing column is not an error, because a change to
+-- the application's schema must not fail its writes.
 --
 -- It must not be SECURITY DEFINER, because to_jsonb runs casts that the table's owner defines.
 -- Those casts would get the schema owner's privileges. Since send_row runs as the calling role,
 -- it cannot call internal functions.
 --
--- A session with a lower extra_float_digits would send rounded values, and skip small changes.
+-- The SET clauses make a value's text independent of the session, and must match those of
+-- snapshot. Otherwise one primary key could have several spellings, and floats could be rounded.
 create or replace function send_row() returns trigger
-language plpgsql volatile security invoker set search_path from current set extra_float_digits = 1 as $$
+language plpgsql volatile security invoker set search_path from current
+  set timezone = 'UTC' set datestyle = 'ISO, MDY' set intervalstyle = postgres set bytea_output = hex
+  set extra_float_digits = 1 as $$
 declare
-  v_template     text := '{"op": "%s", "table": %s, "old": %s, "new": %s}'; -- faster than building jsonb
-  v_scope_column text := nullif(tg_argv[1], '');
-  v_table        text := tg_table_name;
-  v_new          jsonb;
-  v_old          jsonb;
-  v_new_scope    text;
-  v_old_scope    text;
-  v_selected_new jsonb;
-  v_selected_old jsonb;
-  v_column       record;
-  v_scopes       text[];
-  v_by_column    boolean := false; -- whether to_jsonb failed on the whole row
-  v_has_virtual  boolean := false;
-  v_truncated    boolean := false;
-  v_ignored      text; -- unused result of send_change; an assignment is cheaper than PERFORM
+  v_scope_columns text[] := case when tg_argv[2] = '' then tg_argv[1]::text[]
+                                 when tg_argv[1] <> '' then tg_argv[1 : 1] else '{}' end;
+  v_signal        boolean := tg_nargs = 3 and tg_argv[2] = '';
+  v_columns       text[]; -- to send; empty for all
+  v_missing       text[]; -- scope columns that do not exist
+  v_template      text;
+  v_table         json;
+  v_new           jsonb;
+  v_old           jsonb;
+  v_new_scope     text;
+  v_old_scope     text;
+  v_selected_new  jsonb;
+  v_selected_old  jsonb;
+  v_column        record;
+  v_name          text;
+  v_scopes        text[];
+  v_scope         text;
+  v_entry         text;
+  v_setting       text;
+  v_by_column     boolean; -- true if to_jsonb failed on the whole row
+  v_has_virtual   boolean;
+  v_truncated     boolean;
+  v_ignored       text; -- an assignment is cheaper than PERFORM
 begin
   if (case tg_op when 'TRUNCATE' then tg_when <> 'BEFORE' else tg_when <> 'AFTER' or tg_level <> 'ROW' end) then
     raise exception using errcode = '39P01', message = format(
@@ -107,16 +133,26 @@ begin
     raise exception using errcode = '42501',
       message = format('fanfare: permission denied: role %I needs USAGE on the schema of send_row', current_user);
   end if;
-  if pg_partition_root(tg_relid) is not null then
-    v_table := (pg_identify_object_as_address('pg_class'::regclass, pg_partition_root(tg_relid), 0)).object_names[2];
+  if not v_signal then
+    v_columns := case when tg_argv[2] = '' then tg_argv[3:] else tg_argv[2:] end;
   end if;
 
+  -- Find the scopes. Both branches join the columns with "/". A "/" in any column but the last
+  -- becomes chr(31), which makes the change a dead letter: the tenant "acme/x" would otherwise
+  -- send to streams that the permission "acme/*" covers.
   if tg_op = 'TRUNCATE' then
-    v_scopes := case when v_scope_column is null then '{""}' else '{}' end;
+    v_missing := nullif(array(select unnest(v_scope_columns) except
+                              select attname::text collate "default" from pg_attribute
+                               where attrelid = tg_relid and attnum > 0), '{}');
+    v_scopes := case when v_scope_columns = '{}' then '{""}' else '{}' end;
     begin
-      if v_scope_column is not null then
-        execute format($q$select array(select distinct coalesce(to_jsonb(%I) #>> '{}', '') collate "C"
-                                         from %s order by 1)$q$, v_scope_column, tg_relid::regclass) into v_scopes;
+      if v_scope_columns <> '{}' and v_missing is null then
+        execute format('select array(select distinct %s from %s order by 1)', (
+            select string_agg(format(case when i < cardinality(v_scope_columns) then $q$replace(%s, '/', chr(31))$q$
+                                          else '%s' end,
+                                     format($q$coalesce(to_jsonb(%I) #>> '{}', '') collate "C"$q$, name)),
+                              $q$ || '/' || $q$ order by i)
+              from unnest(v_scope_columns) with ordinality c(name, i)), tg_relid::regclass) into v_scopes;
         if row_security_active(tg_relid) then
           raise insufficient_privilege using message = 'row-level security applies';
         end if;
@@ -127,110 +163,151 @@ begin
         tg_relid::regclass, tg_argv[0], sqlerrm;
       v_scopes := array_append(v_scopes, null);
     end;
-    perform send_change(tg_argv[0], scope, format(v_template, 'truncate', to_json(v_table), 'null', 'null'), tg_relid)
+  else
+    begin
+      v_new := to_jsonb(new);
+      v_old := to_jsonb(old);
+    exception when data_exception or program_limit_exceeded then
+      -- jsonb holds at most 256 MB, and rejects some json values, such as an escaped NUL character.
+      v_by_column := true;
+      v_new := case when tg_op <> 'DELETE' then '{}' end;
+      v_old := case when tg_op <> 'INSERT' then '{}' end;
+    end;
+    -- Convert one column at a time if necessary. That includes virtual generated columns
+    -- (PostgreSQL 18), which are null in a trigger's rows and must be computed. The loop's query is
+    -- slow, so cheaper tests come first.
+    if current_setting('server_version_num')::int >= 180000 and coalesce(v_new, v_old) @@ '$.* == null'
+       and not (v_signal and jsonb_exists_all(jsonb_strip_nulls(coalesce(v_new, v_old)), v_scope_columns)) then
+      v_has_virtual := exists (select from pg_attribute where attrelid = tg_relid and attnum > 0 and attgenerated = 'v');
+    end if;
+    if v_by_column or v_has_virtual then
+      for v_column in
+        select a.attname as name,
+               case a.attgenerated
+                 when 'v' then (select format('(%s)::%s', pg_get_expr(d.adbin, d.adrelid),
+                                              format_type(a.atttypid, a.atttypmod))
+                                  from pg_attrdef d where d.adrelid = a.attrelid and d.adnum = a.attnum)
+                 else quote_ident(a.attname) end as expression
+          from pg_attribute a
+         where a.attrelid = tg_relid and a.attnum > 0 and not a.attisdropped and (v_by_column or a.attgenerated = 'v')
+      loop
+        continue when tg_nargs > 2 and v_column.name <> all (v_scope_columns || v_columns);
+        begin
+          execute format('select (select $1 || jsonb_build_object(%1$L, %2$s)
+                                    from (select ($2).*, $5 as tableoid) r where $1 is not null),
+                                 (select $3 || jsonb_build_object(%1$L, %2$s)
+                                    from (select ($4).*, $5 as tableoid) r where $3 is not null)',
+                         v_column.name, v_column.expression)
+             into v_new, v_old using v_new, new, v_old, old, tg_relid;
+        exception when data_exception or program_limit_exceeded then
+          -- The change is truncated to its primary key if it would include this value. A change
+          -- without a scope must not reach the empty scope, so it gets an invalid scope (a
+          -- control character) and becomes a dead letter.
+          if tg_nargs <= 2 or v_column.name = any (v_columns) then v_truncated := true; end if;
+          v_new := v_new || jsonb_build_object(v_column.name, E'\n');
+          v_old := v_old || jsonb_build_object(v_column.name, E'\n');
+        end;
+      end loop;
+    end if;
+    -- The loop runs backwards, so the scopes are null only for the last column.
+    for i in reverse cardinality(v_scope_columns) .. 1 loop
+      v_name := v_scope_columns[i];
+      if not jsonb_exists(coalesce(v_new, v_old), v_name) then v_missing := v_name || v_missing; end if;
+      if v_new_scope is null then
+        v_new_scope := coalesce(coalesce(v_new, v_old)->>v_name, '');
+        v_old_scope := coalesce(coalesce(v_old, v_new)->>v_name, '');
+      else
+        v_new_scope := replace(coalesce(coalesce(v_new, v_old)->>v_name, ''), '/', chr(31)) || '/' || v_new_scope;
+        v_old_scope := replace(coalesce(coalesce(v_old, v_new)->>v_name, ''), '/', chr(31)) || '/' || v_old_scope;
+      end if;
+    end loop;
+  end if;
+
+  -- Signals, and the dead letter for a missing scope column, are sent once per transaction.
+  if v_signal or v_missing is not null then
+    foreach v_scope in array case
+      when v_missing is not null
+        then array[chr(30) || format('%s %s', coalesce(pg_partition_root(tg_relid), tg_relid::regclass), v_missing)]
+      when tg_op = 'TRUNCATE' then v_scopes
+      when v_new_scope <> v_old_scope then array[v_old_scope, v_new_scope]
+      else array[coalesce(v_new_scope, '')] end
+    loop
+      -- 32 transaction-local settings each list their newest streams, in up to 8,000 characters. A
+      -- rollback to a savepoint undoes both the entry and the frame, and a forgotten entry only
+      -- repeats a signal. Entries are quoted, so that no scope can imitate another one's entry.
+      -- search_path identifies the schema. The transaction's start time keeps a value that was
+      -- set for the whole session from suppressing the signals of a pooled connection's next user.
+      v_entry := array[E'\n', date_part('epoch', now())::text, current_setting('search_path'), tg_argv[0],
+                       left(v_scope, 256)]::text;
+      v_setting := 'fanfare.signaled_' || (hashtext(v_entry) & 31)::text;
+      continue when strpos(current_setting(v_setting, true), v_entry) > 0;
+      v_ignored := set_config(v_setting, left(concat(v_entry, current_setting(v_setting, true)), 8000), true);
+      if v_missing is not null then
+        raise warning 'fanfare: changes to % are not sent to channel "%", because scope column "%" does not exist',
+          tg_relid::regclass, tg_argv[0], v_missing[1] using hint = 'Call stream_table again with the current columns.';
+      end if;
+      v_ignored := send_change(tg_argv[0], v_scope, '{"op": "signal"}', tg_relid);
+    end loop;
+    return null;
+  end if;
+
+  v_table := to_json(case when pg_partition_root(tg_relid) is null then tg_table_name::text else
+    (pg_identify_object_as_address('pg_class'::regclass, pg_partition_root(tg_relid), 0)).object_names[2] end);
+  v_template := '{"op": "%s", "table": %s, "old": %s, "new": %s}'; -- faster than building jsonb
+  if tg_op = 'TRUNCATE' then
+    perform send_change(tg_argv[0], scope, format(v_template, 'truncate', v_table, 'null', 'null'), tg_relid)
        from unnest(v_scopes) scope;
     return null;
   end if;
 
-  begin
-    v_new := to_jsonb(new);
-    v_old := to_jsonb(old);
-  exception when data_exception or program_limit_exceeded then
-    -- jsonb holds at most 256 MB, and rejects some json values, such as an escaped NUL character.
-    v_by_column := true;
-    v_new := case when tg_op <> 'DELETE' then '{}' end;
-    v_old := case when tg_op <> 'INSERT' then '{}' end;
-  end;
-  -- Convert one column at a time if necessary. That includes virtual generated columns
-  -- (PostgreSQL 18), which are null in a trigger's rows and must be computed. The loop's query is
-  -- slow, so two cheaper tests come first.
-  if current_setting('server_version_num')::int >= 180000 and coalesce(v_new, v_old) @@ '$.* == null' then
-    v_has_virtual := exists (select from pg_attribute where attrelid = tg_relid and attnum > 0 and attgenerated = 'v');
-  end if;
-  if v_by_column or v_has_virtual then
-    for v_column in
-      select a.attname as name,
-             case a.attgenerated
-               when 'v' then (select format('(%s)::%s', pg_get_expr(d.adbin, d.adrelid),
-                                            format_type(a.atttypid, a.atttypmod))
-                                from pg_attrdef d where d.adrelid = a.attrelid and d.adnum = a.attnum)
-               else quote_ident(a.attname) end as expression
-        from pg_attribute a
-       where a.attrelid = tg_relid and a.attnum > 0 and not a.attisdropped and (v_by_column or a.attgenerated = 'v')
-    loop
-      continue when tg_nargs > 2 and v_column.name <> all (tg_argv[1:]);
-      begin
-        execute format('select (select $1 || jsonb_build_object(%1$L, %2$s)
-                                  from (select ($2).*, $5 as tableoid) r where $1 is not null),
-                               (select $3 || jsonb_build_object(%1$L, %2$s)
-                                  from (select ($4).*, $5 as tableoid) r where $3 is not null)',
-                       v_column.name, v_column.expression)
-           into v_new, v_old using v_new, new, v_old, old, tg_relid;
-      exception when data_exception or program_limit_exceeded then
-        -- The change is truncated to its primary key if it would include this value. A change
-        -- without a scope must not reach the empty scope, so it gets an invalid scope (a
-        -- control character) and becomes a dead letter.
-        v_truncated := v_truncated or tg_nargs <= 2 or v_column.name = any (tg_argv[2:]);
-        v_new := v_new || jsonb_build_object(v_column.name, E'\n');
-        v_old := v_old || jsonb_build_object(v_column.name, E'\n');
-      end;
-    end loop;
-    if v_truncated then v_template := '{"truncated": true, "op": "%s", "table": %s, "old": %s, "new": %s}'; end if;
-  end if;
-  v_new_scope := coalesce(coalesce(v_new, v_old)->>v_scope_column, '');
-  v_old_scope := coalesce(coalesce(v_old, v_new)->>v_scope_column, '');
-
-  -- tg_argv[1] is the scope column, and later arguments list the columns to send.
-  for i in (case when v_scope_column is null then 2 else 1 end) .. tg_nargs - 1 loop
-    if not jsonb_exists(coalesce(v_new, v_old), tg_argv[i]) then
-      raise exception using errcode = '42703',
-        message = format('fanfare: trigger %I on %I names column "%s", which does not exist',
-                         tg_name, tg_table_name, tg_argv[i]);
-    end if;
-    continue when i = 1;
-    -- An INSERT has no old row and a DELETE has no new row. The missing row stays null, because
-    -- jsonb_set returns null when given a null value.
-    v_selected_new := jsonb_set(coalesce(v_selected_new, '{}'), tg_argv[i : i], v_new->tg_argv[i]);
-    v_selected_old := jsonb_set(coalesce(v_selected_old, '{}'), tg_argv[i : i], v_old->tg_argv[i]);
-  end loop;
   if tg_nargs > 2 then
+    if not jsonb_exists_all(coalesce(v_new, v_old), v_columns) then
+      v_truncated := true;
+      v_columns := array(select name from unnest(v_columns) name where jsonb_exists(coalesce(v_new, v_old), name));
+    end if;
+    -- An INSERT has no old row and a DELETE has no new row. The missing row stays null.
+    v_selected_new := case when v_new is not null then jsonb '{}' end;
+    v_selected_old := case when v_old is not null then jsonb '{}' end;
+    foreach v_name in array v_columns loop
+      v_selected_new := jsonb_set(v_selected_new, array[v_name], v_new->v_name);
+      v_selected_old := jsonb_set(v_selected_old, array[v_name], v_old->v_name);
+    end loop;
     v_new := v_selected_new;
     v_old := v_selected_old;
   end if;
+  if v_truncated then v_template := '{"truncated": true, "op": "%s", "table": %s, "old": %s, "new": %s}'; end if;
 
-  if v_new_scope = v_old_scope then
-    -- An update that changes no sent value is skipped, unless the trigger lists only primary key
-    -- columns and the scope column, which makes every frame a signal to read the row. jsonb
-    -- treats 1.0 and 1.00 as equal, so the text is compared too.
-    if v_new = v_old and not v_truncated and v_new::text = v_old::text then
-      if tg_nargs <= 2 or not tg_argv[2:] <@ (tg_argv[1 : 1] || array(
-           select a.attname::text collate "default"
-             from pg_constraint c join pg_attribute a on a.attrelid = c.conrelid and a.attnum = any (c.conkey)
-            where c.conrelid = tg_relid and c.contype = 'p')) then
-        return null;
-      end if;
-    end if;
-    v_ignored := send_change(tg_argv[0], v_new_scope,
-      format(v_template, lower(tg_op collate "C"), to_json(v_table), coalesce(v_old, 'null'), coalesce(v_new, 'null')),
-      tg_relid);
-  else
-    v_ignored := send_change(tg_argv[0], v_old_scope, format(v_template, 'delete', to_json(v_table), v_old, 'null'),
-                             tg_relid);
-    v_ignored := send_change(tg_argv[0], v_new_scope, format(v_template, 'insert', to_json(v_table), 'null', v_new),
-                             tg_relid);
+  if v_new_scope <> v_old_scope then
+    v_ignored := send_change(tg_argv[0], v_old_scope, format(v_template, 'delete', v_table, v_old, 'null'), tg_relid);
+    v_ignored := send_change(tg_argv[0], v_new_scope, format(v_template, 'insert', v_table, 'null', v_new), tg_relid);
+    return null;
   end if;
+  -- An update that changes no sent value is skipped, unless the trigger lists only primary key
+  -- columns and scope columns, which makes every frame a request to read the row. jsonb treats
+  -- 1.0 and 1.00 as equal, so the text is compared too.
+  if v_new = v_old and v_truncated is null and v_new::text = v_old::text then
+    if tg_nargs <= 2 or not v_columns <@ (v_scope_columns || array(
+         select a.attname::text collate "default"
+           from pg_constraint c join pg_attribute a on a.attrelid = c.conrelid and a.attnum = any (c.conkey)
+          where c.conrelid = tg_relid and c.contype = 'p')) then
+      return null;
+    end if;
+  end if;
+  v_ignored := send_change(tg_argv[0], coalesce(v_new_scope, ''),
+    format(v_template, lower(tg_op collate "C"), v_table, coalesce(v_old, 'null'), coalesce(v_new, 'null')), tg_relid);
   return null;
 end $$;
 
 -- Returns a stream's newest position, which is 0-0 if the stream does not exist. STABLE makes
--- it use the snapshot of the calling statement. Error: 22023 invalid argument.
+-- it use the snapshot of the calling statement. The stream may be a feed. Error: 22023 invalid argument.
 --
 -- For a closed stream, it returns the position between the close and the reopening: the stream
 -- epoch with bit 62 cleared, and sequence 0. See backlog.ReopenPosition.
 create or replace function head(channel text, scope text) returns text
 language plpgsql stable security definer set search_path from current set enable_seqscan = off as $$
 begin
-  perform _check_text('channel', channel, 1, 255), _check_text('scope', scope, 0, 255);
+  if channel collate "C" is distinct from 'fanfare.feed' then perform _check_text('channel', channel, 1, 255); end if;
+  perform _check_text('scope', scope, 0, 255);
   return coalesce((select case when s.closed then format('%s-0', s.epoch # (1::bigint << 62))
                                else format('%s-%s', s.epoch # s.head_origin, s.head) end
                      from streams s

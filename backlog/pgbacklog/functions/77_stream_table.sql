@@ -1,0 +1,219 @@
+-- Functions that create send_row triggers, and read the rows that such a trigger sends. The
+-- triggers' arguments are the only configuration, so a dump of the table carries it.
+--
+-- These functions run with the caller's privileges, so they cannot call internal functions. They
+-- share SQL with each other and with fanfare doctor through the files in queries/ instead.
+
+-- Creates or replaces the row and TRUNCATE triggers that stream a table to a channel. They send
+-- signals, or row changes if columns is not null. It needs EXECUTE on send_row and the TRIGGER
+-- privilege on the table. Errors: 22023 invalid argument, 42703 unknown column.
+create or replace function stream_table("table" regclass, channel text default null, scope text[] default '{}',
+  columns text[] default null) returns void
+language plpgsql volatile security invoker set search_path from current as $$
+declare
+  v_schema    text collate "C" := current_schema();
+  v_class     pg_class := (select c from pg_class c where c.oid = "table");
+  v_channel   text collate "C" := coalesce(channel collate "C", v_class.relname);
+  v_scope     text[] collate "C" := array(select unnest(scope));
+  v_columns   text[] collate "C" := array(select unnest(columns));
+  v_key       text[] collate "C";
+  v_name      text collate "C";
+  v_arguments text;
+  v_problem   text;
+  r           record;
+begin
+  v_problem := case
+    when v_class.oid is null then 'table must name an existing table'
+    when v_class.relkind not in ('r', 'p') or v_class.relpersistence = 't'
+      then format('%s is not a permanent table', "table")
+    when v_class.relnamespace = quote_ident(v_schema)::regnamespace then format('%s belongs to Fanfare', "table")
+    when v_class.relispartition then format('%s is a partition; stream %s instead', "table", pg_partition_root("table"))
+    when v_class.relkind = 'r' and exists (select from pg_inherits where "table" in (inhparent, inhrelid))
+      then format('%s uses inheritance, so its triggers would miss changes', "table")
+    when octet_length(v_channel) not between 1 and 255 or v_channel ~ E'[\\x01-\\x1f\\x7f-\\u009f]'
+      then 'channel must have 1 to 255 bytes and no control characters'
+    when starts_with(v_channel, 'fanfare.') then 'channel must not begin with "fanfare.", which is reserved'
+    when scope is null then 'scope must not be null; omit it to send to the empty scope' end;
+  if v_problem is not null then raise exception using errcode = '22023', message = 'fanfare: ' || v_problem; end if;
+
+  -- A domain has the output function of its base type.
+  for r in select c.name, a.attnum, format_type(a.atttypid, a.atttypmod) as type, c.i <= cardinality(v_scope) as in_scope,
+                  t.typoutput = any ('{int2out,int4out,int8out,uuid_out,enum_out,textout,varcharout}'::regproc[])
+                    and l.collisdeterministic is not false as safe
+             from unnest(v_scope || v_columns) with ordinality c(name, i)
+             left join pg_attribute a on a.attrelid = "table" and a.attname::text = c.name and a.attnum > 0
+                                     and not a.attisdropped
+             left join pg_type t on t.oid = a.atttypid left join pg_collation l on l.oid = a.attcollation order by c.i
+  loop
+    if r.attnum is null then
+      raise exception using errcode = '42703', message = format('fanfare: column "%s" of %s does not exist', r.name, "table");
+    elsif r.in_scope and not r.safe then
+      raise exception using errcode = '22023', message = format(
+        'fanfare: scope column "%s" has type %s, but must be an integer, a uuid, an enum, or text with a '
+        'deterministic collation, so that equal values have equal text', r.name, r.type);
+    end if;
+  end loop;
+
+  if columns is not null then
+    v_key := array(select a.attname from pg_constraint c, unnest(c.conkey) with ordinality k(attnum, i), pg_attribute a
+                    where c.conrelid = "table" and c.contype = 'p' and a.attrelid = c.conrelid and a.attnum = k.attnum
+                    order by k.i);
+    if v_key = '{}' then
+      raise exception using errcode = '22023',
+        message = format('fanfare: %s has no primary key; add one, or omit columns to send signals', "table");
+    end if;
+    v_columns := array(select name from unnest(v_key || v_columns) with ordinality c(name, i) group by name order by min(i));
+  end if;
+
+  -- Triggers fire in name order, and these must fire first. The hash keeps the name within 63 bytes.
+  v_name := '0_fanfare_' || left(encode(sha256(convert_to(v_schema || E'\n' || v_channel, 'UTF8')), 'hex'), 16);
+  perform pg_advisory_xact_lock(hashtextextended(v_name, 12)); -- concurrent calls must see each other's triggers
+  for r in execute $q$select * from ({{triggers}}) t where channel = $2 order by name$q$ using v_schema, v_channel loop
+    if r.relation <> "table" then
+      -- A partition may have its own copy of the TRUNCATE trigger.
+      continue when r.signals and columns is null or r.type & 1 = 0 and pg_partition_root(r.relation) = "table";
+      v_problem := 'a channel carries either the rows of one table or only signals';
+    elsif r.hand_written and (columns is null or r.conditional) then
+      v_problem := 'replacing it would change what subscribers receive';
+    elsif r.name not in (v_name, v_name || '_truncate') then
+      execute format('drop trigger %I on %s', r.name, "table");
+    end if;
+    if v_problem is not null then
+      raise exception using errcode = '22023', hint = 'Choose another channel, or call unstream_table first.',
+        message = format('fanfare: trigger %I on %s already sends %s to channel "%s", and %s', r.name, r.relation,
+                         case when r.signals then 'signals' else 'rows' end, v_channel, v_problem);
+    end if;
+  end loop;
+
+  select string_agg(quote_literal(argument), ', ' order by i) into v_arguments
+    from unnest(array[v_channel, v_scope::text, ''] || v_columns) with ordinality a(argument, i);
+  execute format('create or replace trigger %I after insert or update or delete on %s '
+                 'for each row execute function send_row(%s)', v_name, "table", v_arguments);
+  execute format('create or replace trigger %I before truncate on %s execute function send_row(%s)',
+                 v_name || '_truncate', "table", v_arguments);
+
+  if columns is not null and v_class.relrowsecurity then
+    raise warning 'fanfare: frames ignore the row-level security of %, so subscribers get every row of their scope', "table"
+      using hint = 'Omit columns to send signals, which contain no row data.';
+  end if;
+  execute $q${{unprivileged_writers}}$q$ into r using v_schema, "table"::oid;
+  if r.roles is not null then
+    raise warning 'fanfare: these roles cannot run send_row, so their writes fail if they reach %: %', "table", r.roles
+      using hint = format('As the schema''s owner run: GRANT USAGE ON SCHEMA %1$I TO %2$s; '
+                          'GRANT EXECUTE ON FUNCTION %1$I.send_change TO %2$s', v_schema, r.roles);
+  end if;
+end $$;
+
+-- Drops the send_row triggers of a table and its partitions, including those written by hand. A
+-- null channel stands for all channels. The caller must own the table. Error: 22023 null table.
+create or replace function unstream_table("table" regclass, channel text default null) returns void
+language plpgsql volatile security invoker set search_path from current as $$
+declare
+  r record;
+begin
+  if "table" is null then
+    raise exception using errcode = '22023', message = 'fanfare: table must not be null';
+  end if;
+  for r in execute $q$select * from ({{triggers}}) t
+                       where (relation = $2 or relation in (select relid from pg_partition_tree($2)))
+                         and ($3 is null or channel = $3)$q$ using current_schema(), "table", channel loop
+    execute format('drop trigger %I on %s', r.name, r.relation);
+  end loop;
+  if not found then raise notice 'fanfare: % has no matching send_row trigger', "table"; end if;
+end $$;
+
+-- Returns {channel, scope, position, key, rows}: the rows of a scope as the channel's trigger
+-- sends them, and the position after which to subscribe. It needs EXECUTE on head and SELECT on
+-- the columns. Errors: 22023 invalid argument, 42703 the trigger names a missing column.
+--
+-- The table is read with the caller's search_path, which row-level security policies may need.
+-- The SET clause hides that path, so it arrives as the default of a parameter. Every name in that
+-- query is qualified, so that no object on the path can replace a function or an operator.
+create or replace function snapshot(channel text, scope text,
+  search_path text default current_setting('search_path')) returns jsonb
+language plpgsql stable security invoker set search_path from current
+  set timezone = 'UTC' set datestyle = 'ISO, MDY' set intervalstyle = postgres set bytea_output = hex
+  set extra_float_digits = 1 as $$
+declare
+  v_channel   text collate "C" := channel;
+  v_scope     text collate "C" := scope;
+  v_parts     text[] collate "C";
+  v_count     int;
+  v_table     text;
+  v_key       text[];
+  v_condition text;
+  v_typed     text;
+  v_where     text := 'true';
+  v_query     text;
+  v_result    jsonb;
+  v_trigger   record;
+  r           record;
+begin
+  perform head(v_channel, v_scope); -- validates both
+  execute $q$select *, count(*) over () as sources
+               from (select distinct relation, signals, scope_columns, columns from ({{triggers}}) t
+                      where channel = $2 and type & 1 = 1) t order by signals desc$q$
+     into v_trigger using current_schema(), v_channel;
+  if v_trigger.sources is distinct from 1 or v_trigger.signals then
+    raise exception using errcode = '22023', hint = 'snapshot needs one table that stream_table streams with columns.',
+      message = format('fanfare: channel "%s" %s', v_channel,
+        case when v_trigger.signals then 'carries signals, not rows'
+             when v_trigger.sources > 1 then 'has several row triggers that differ' else 'has no streamed table' end);
+  end if;
+  -- The rows of inheritance children do not fire the parent's trigger.
+  select format('%s %s.%I', case relkind when 'r' then 'only' end, relnamespace::regnamespace, relname) into v_table
+    from pg_class where oid = v_trigger.relation;
+
+  -- Only the last part may contain "/".
+  v_count := cardinality(v_trigger.scope_columns);
+  v_parts := case v_scope when '' then '{""}' else string_to_array(v_scope, '/') end;
+  if cardinality(v_parts) < v_count or v_count = 0 and v_scope <> '' then
+    raise exception using errcode = '22023', message = format('fanfare: scope "%s" of channel "%s" must %s',
+      v_scope, v_channel, coalesce('have the form ' || nullif(array_to_string(v_trigger.scope_columns, '/'), ''), 'be empty'));
+  end if;
+  v_parts := v_parts[1 : v_count - 1] || array_to_string(v_parts[v_count:], '/');
+
+  -- For the types that are marked as scalar, a scope is also a literal of the type.
+  for r in select c.name, c.i, a.attnum,
+                  (t.typcategory in ('B', 'D', 'E', 'N', 'S') or t.typoutput = 'uuid_out'::regproc)
+                    and not exists (select from pg_cast where castsource in (t.oid, t.typbasetype)
+                                       and casttarget in ('json'::regtype, 'jsonb'::regtype)) as scalar
+             from unnest(v_trigger.scope_columns || v_trigger.columns) with ordinality c(name, i)
+             left join pg_attribute a on a.attrelid = v_trigger.relation and a.attname::text = c.name and a.attnum > 0
+             left join pg_type t on t.oid = a.atttypid order by c.i
+  loop
+    if r.attnum is null then
+      raise exception using errcode = '42703', hint = 'Call stream_table again with the current columns.',
+        message = format('fanfare: column "%s" of %s does not exist', r.name, v_trigger.relation);
+    end if;
+    continue when r.i > v_count;
+    -- The exact text decides, so that 07 is not 7. The comparison by type lets an index find the rows.
+    v_condition := format($q$coalesce(pg_catalog.to_jsonb(t.%I) operator(pg_catalog.#>>) '{}', '')
+                               collate pg_catalog."C" operator(pg_catalog.=) %L$q$, r.name, v_parts[r.i]);
+    if r.scalar then
+      begin
+        v_typed := format('t.%I operator(pg_catalog.=) %L', r.name, v_parts[r.i]);
+        execute format('select %s from (select (null::%s).*) t', v_typed, v_trigger.relation);
+        v_condition := v_typed || ' and ' || v_condition;
+      exception
+        when data_exception then v_condition := 'false'; -- the type has no such value
+        when undefined_function then null; -- the type has no such operator
+      end;
+    end if;
+    if v_parts[r.i] = '' then v_condition := format('%s or t.%I is null', v_condition, r.name); end if;
+    v_where := format('%s and (%s)', v_where, v_condition);
+  end loop;
+
+  v_key := array(select a.attname from pg_constraint c, unnest(c.conkey) with ordinality k(attnum, i), pg_attribute a
+                  where c.conrelid = v_trigger.relation and c.contype = 'p' and a.attrelid = c.conrelid
+                    and a.attnum = k.attnum order by k.i);
+  -- One statement reads the position and the rows, so that no change falls between them.
+  v_query := format($q$
+    select pg_catalog.jsonb_build_object('channel', $1, 'scope', $2, 'position', %I.head($1, $2), 'key', $3,
+                                         'rows', coalesce(pg_catalog.jsonb_agg(r.*), '[]'))
+      from (select %s from %s t where %s) r$q$, current_schema(),
+    coalesce((select string_agg(format('t.%I', name), ', ') from unnest(v_trigger.columns) name), 't.*'), v_table, v_where);
+  perform set_config('search_path', search_path, true); -- until the function returns
+  execute v_query into v_result using v_channel, v_scope, v_key;
+  return v_result;
+end $$;
