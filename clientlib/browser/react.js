@@ -2,15 +2,40 @@
 
 // React hooks for fanfare.js. See react.d.ts for the API.
 
-import { createContext, createElement, useContext, useEffect, useMemo, useSyncExternalStore } from 'react';
+import { createContext, createElement, useCallback, useContext, useEffect, useMemo, useSyncExternalStore } from 'react';
+
+/** @import { Client, Frame, LiveQuery, LiveRowsOptions, LiveState } from './fanfare.js' */
+/** @import { Presence, PresenceOptions, PresenceState, QueryFunction, QueryState } from './fanfare.js' */
+/** @import { RowsState, StreamName, Streams, WatchOptions } from './fanfare.js' */
+/** @import { StreamState, UseStreamOptions } from './react.js' */
+/** @import { ReactNode } from 'react' */
+
+/**
+ * @template State, Options
+ * @typedef {object} Store
+ * @property {Client} client
+ * @property {StreamName[]} streams
+ * @property {Options} options the options of the latest committed render
+ * @property {State} state
+ * @property {() => State} getSnapshot
+ * @property {() => State} getServerSnapshot
+ * @property {(notify: () => void) => () => void} subscribe
+ * @property {string} [position] where useStream resumes
+ * @property {Presence} [presence]
+ * @property {string} [info] the latest `join` that was passed to `presence`
+ * @property {LiveQuery<any>} [query]
+ * @property {readonly unknown[]} [dependencies] the dependencies for which `query` fetches
+ */
 
 const defaultLimit = 1000;
 // The longest delay that setTimeout accepts, in milliseconds.
 const maxTimerMs = 2 ** 31 - 1;
+/** @type {readonly never[]} */
 const empty = Object.freeze([]);
 
-const ClientContext = createContext(undefined);
+const ClientContext = createContext(/** @type {Client | undefined} */ (undefined));
 
+/** @param {{ client: Client, children?: ReactNode }} props */
 export function FanfareProvider({ client, children }) {
   return createElement(ClientContext.Provider, { value: client }, children);
 }
@@ -21,18 +46,54 @@ export function useClient() {
   return client;
 }
 
+/**
+ * @param {StreamName | null | undefined} stream
+ * @param {UseStreamOptions} options
+ * @returns {StreamState}
+ */
 export function useStream(stream, options = {}) {
   const { after, last, from, limit = Math.max(defaultLimit, last ?? 0), maxAge = Infinity } = options;
   if (!(limit >= 0)) throw new TypeError(`invalid limit ${limit}; it must be 0 or more`);
   if (!(maxAge > 0)) throw new TypeError(`invalid maxAge ${maxAge}; it must be a positive number of milliseconds`);
-  const initial = { frames: empty, status: stream ? 'connecting' : 'idle' };
-  return useStore(stream, [after || null, last, from], { ...options, limit, maxAge }, initial, followStream).state;
+
+  return useStore(stream, [after || null, last, from], { ...options, limit, maxAge }, { frames: empty }, followStream)
+    .state;
 }
 
+/**
+ * @param {Streams | null | undefined} streams
+ * @param {QueryFunction<any>} fetch
+ * @param {readonly unknown[]} dependencies
+ * @param {WatchOptions} options
+ */
+export function useLiveQuery(streams, fetch, dependencies = empty, { jitter, interval } = {}) {
+  const options = { fetch, dependencies, jitter, interval };
+  const { state, store } = useStore(streams, [jitter, interval], options, { data: undefined }, followQuery);
+  useEffect(() => {
+    const previous = store.dependencies ?? dependencies;
+    store.dependencies = dependencies;
+    if (previous.length !== dependencies.length || previous.some((value, i) => !Object.is(value, dependencies[i]))) {
+      store.query?.refetch();
+    }
+  });
+  const refetch = useCallback(() => store.query?.refetch(), [store]);
+  return useMemo(() => ({ ...state, refetch }), [state, refetch]);
+}
+
+/**
+ * @param {StreamName | null | undefined} stream
+ * @param {Pick<LiveRowsOptions<any>, 'snapshot' | 'key'>} options
+ * @returns {RowsState<any>}
+ */
 export function useLiveRows(stream, options) {
   return useStore(stream, [options.key], options, { rows: empty }, followRows).state;
 }
 
+/**
+ * @param {StreamName | null | undefined} stream
+ * @param {PresenceOptions} options
+ * @returns {PresenceState}
+ */
 export function usePresence(stream, options = {}) {
   const { join, member } = options;
   const { state, store } = useStore(stream, [member], options, { members: empty }, followPresence);
@@ -51,15 +112,25 @@ export function usePresence(stream, options = {}) {
  *
  * `follow(store, update)` runs while the component is mounted, and returns a function that
  * stops it. It can run again for the same store, under StrictMode or <Activity>.
+ * @template {LiveState} State
+ * @template Options
+ * @param {Streams | null | undefined} stream
+ * @param {unknown[]} restartOn
+ * @param {Options} options
+ * @param {Omit<State, 'loading' | 'status'>} initial
+ * @param {(store: Store<State, Options>, update: (state: State) => void) => () => void} follow
  */
 function useStore(stream, restartOn, options, initial, follow) {
   const client = useClient();
-  const key = stream ? JSON.stringify([stream.channel, stream.scope ?? '', restartOn]) : null;
+  const streams = [stream || []].flat().map(({ channel, scope }) => ({ channel, scope: scope ?? '' }));
+  const key = stream ? JSON.stringify([streams, restartOn]) : null;
   const store = useMemo(() => {
-    const first = { ...initial, loading: Boolean(stream) };
+    const status = streams.length > 0 ? 'connecting' : 'idle';
+    const first = /** @type {State} */ ({ ...initial, loading: Boolean(stream), status });
+    /** @type {Store<State, Options>} */
     const store = {
       client,
-      stream: stream && { channel: stream.channel, scope: stream.scope },
+      streams,
       options,
       state: first,
       getSnapshot: () => store.state,
@@ -85,20 +156,31 @@ function useStore(stream, restartOn, options, initial, follow) {
 // When each frame arrived, by this machine's clock. frame.created uses the database's clock.
 const arrivals = new WeakMap();
 
+/**
+ * @param {Store<StreamState, UseStreamOptions & { limit: number, maxAge: number }>} store
+ * @param {(state: StreamState) => void} update
+ */
 function followStream(store, update) {
+  /** @param {Partial<StreamState>} changes */
   const set = (changes) => update({ ...store.state, ...changes });
+  /** @type {number | undefined} */
   let timer;
 
-  // Stores the frames that are within the limits, and schedules the next expiry.
+  /**
+   * Stores the frames that are within the limits, and schedules the next expiry.
+   * @param {readonly Frame[]} frames
+   */
   function retain(frames) {
     const { limit, maxAge } = store.options;
     const now = Date.now();
+    /** @param {Frame} frame */
     const remaining = (frame) => arrivals.get(frame) + maxAge - now;
     frames = frames.slice(Math.max(0, frames.length - limit));
     clearTimeout(timer);
     if (maxAge !== Infinity) {
       frames = frames.filter((frame) => remaining(frame) > 0);
-      if (frames.length > 0) timer = setTimeout(() => retain(store.state.frames), Math.min(remaining(frames[0]), maxTimerMs));
+      if (frames.length > 0)
+        timer = setTimeout(() => retain(store.state.frames), Math.min(remaining(frames[0]), maxTimerMs));
     }
     const previous = store.state.frames;
     if (frames.length !== previous.length || frames.at(-1) !== previous.at(-1)) set({ frames });
@@ -106,12 +188,15 @@ function followStream(store, update) {
 
   retain(store.state.frames);
   if (store.state.closed) return () => clearTimeout(timer);
+  /** @type {UseStreamOptions} */
   const { after, last, from } = store.position ? { after: store.position } : store.options;
   let stopped = false;
-  const subscription = store.client.subscribe(store.stream, {
+  let hasOpened = false;
+  const subscription = store.client.subscribe(store.streams[0], {
     after,
     last,
     from,
+    waitForCapacity: true,
     onframe(frame) {
       const { latestBy, onframe } = store.options;
       let { frames } = store.state;
@@ -132,8 +217,11 @@ function followStream(store, update) {
     onclosed: ({ last, sealed }) => set({ closed: { last, sealed } }),
     onstatus({ state, error }) {
       if (stopped) return;
+      hasOpened ||= state === 'open';
       if (state === 'ended') set({ status: state, error, loading: false });
-      else if (state !== store.state.status) set({ status: state, error: undefined });
+      // The same rule as in StatusTracker: reconnects of a stream that has worked are not errors.
+      else if (error && (!hasOpened || error.reason === 'LIMIT_REACHED')) set({ status: state, error });
+      else if (state !== store.state.status) set({ status: state, ...(state === 'open' && { error: undefined }) });
     },
   });
   return () => {
@@ -144,8 +232,28 @@ function followStream(store, update) {
   };
 }
 
+/**
+ * @param {Store<QueryState<any>, WatchOptions & { fetch: QueryFunction<any>, dependencies: readonly unknown[] }>} store
+ * @param {(state: QueryState<any>) => void} update
+ */
+function followQuery(store, update) {
+  const { dependencies, jitter, interval } = store.options;
+  const query = store.client.liveQuery(store.streams, (request) => store.options.fetch(request), {
+    jitter,
+    interval,
+    // After <Activity> has shown the component again, the old data stays until the first result.
+    onchange: (state) => update(state.loading ? { ...store.state, status: state.status, error: state.error } : state),
+  });
+  Object.assign(store, { query, dependencies });
+  return () => query.close();
+}
+
+/**
+ * @param {Store<RowsState<any>, LiveRowsOptions<any>>} store
+ * @param {(state: RowsState<any>) => void} update
+ */
 function followRows(store, update) {
-  const live = store.client.liveRows(store.stream, {
+  const live = store.client.liveRows(store.streams[0], {
     key: store.options.key,
     snapshot: (request) => store.options.snapshot(request),
     onchange: update,
@@ -153,9 +261,13 @@ function followRows(store, update) {
   return () => live.close();
 }
 
+/**
+ * @param {Store<PresenceState, PresenceOptions>} store
+ * @param {(state: PresenceState) => void} update
+ */
 function followPresence(store, update) {
   const { join, member } = store.options;
   store.info = join;
-  store.presence = store.client.presence(store.stream, { join, member, onchange: update });
-  return () => store.presence.close();
+  store.presence = store.client.presence(store.streams[0], { join, member, onchange: update });
+  return () => store.presence?.close();
 }

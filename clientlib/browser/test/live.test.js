@@ -13,7 +13,7 @@ async function followTable(rows, options) {
     return table.response?.() ?? { rows: table.rows, position: fixture.server.position('t') };
   };
   const live = fixture.client.liveRows({ channel: 't' }, { snapshot, onchange: (state) => states.push(state), ...options });
-  assert.deepEqual(live.state, { rows: [], loading: true });
+  assert.deepEqual(live.state, { rows: [], loading: true, status: 'connecting' });
   await fixture.env.settle();
   return { ...fixture, table, states, live };
 }
@@ -27,7 +27,7 @@ test('applies changes by key, including repeats and key changes', async () => {
   }
   server.ephemeral('t', 'typing');
   await env.advance(16);
-  assert.deepEqual(live.state, { rows: [{ id: 1, n: 2 }, { id: 4 }], loading: false });
+  assert.deepEqual(live.state, { rows: [{ id: 1, n: 2 }, { id: 4 }], loading: false, status: 'open' });
   assert.deepEqual(states.map(({ rows }) => rows.length), [3, 2]);
 });
 
@@ -40,7 +40,7 @@ test('keeps large and composite keys apart', async () => {
 });
 
 test('reloads when the stream no longer suffices, and keeps the old rows until then', async () => {
-  for (const [trigger, loads] of [
+  for (const [trigger, loads, status = 'open'] of [
     [(server) => server.publish('t', { ...change(null, { id: 2 }), truncated: true }), 2],
     [(server) => server.publish('t', { op: 'truncate' }), 2],
     [(server) => server.publish('t', 'not JSON'), 2],
@@ -48,7 +48,7 @@ test('reloads when the stream no longer suffices, and keeps the old rows until t
     [(server) => server.emit('t', 'fanfare.gap', { reason: 'AHEAD', oldest: '1', resume_after: '7-0' }), 2],
     [(server) => server.emit('t', 'fanfare.closed', { last: '7-0' }), 2],
     [(server) => server.emit('t', 'fanfare.gap', { reason: 'EPHEMERAL_MAYBE_MISSED', oldest: '1' }), 1],
-    [(server) => server.seal('t'), 1],
+    [(server) => server.seal('t'), 1, 'ended'],
   ]) {
     const { env, server, table, live } = await followTable([{ id: 1 }]);
     table.rows = [{ id: 2 }];
@@ -56,7 +56,7 @@ test('reloads when the stream no longer suffices, and keeps the old rows until t
     await env.advance(99);
     assert.deepEqual(live.state.rows, [{ id: 1 }]);
     await env.advance(60_000);
-    assert.deepEqual([table.loads, live.state], [loads, { rows: [{ id: loads }], loading: false }], String(trigger));
+    assert.deepEqual([table.loads, live.state], [loads, { rows: [{ id: loads }], loading: false, status }], String(trigger));
   }
 });
 
@@ -85,6 +85,8 @@ test('shows a failed snapshot and retries it', async () => {
     [() => new Response('', { status: 500 }), /HTTP 500/],
     [() => ({ rows: [] }), /invalid snapshot/],
     [() => ({ rows: [{ key: 1 }], position: '7-0' }), /no key column "id"/],
+    [() => ({ channel: 'u', scope: '', rows: [], position: '7-0' }), /snapshot of another stream/],
+    [() => ({ channel: 't', scope: '7', rows: [], position: '7-0' }), /snapshot of another stream/],
     [() => new Promise(() => {}), /timed out/],
   ]) {
     const { env, server, table, live } = await followTable([{ id: 1 }]);
@@ -95,7 +97,34 @@ test('shows a failed snapshot and retries it', async () => {
     assert.deepEqual(live.state.rows, [{ id: 1 }]);
     table.response = undefined;
     await env.advance(51_000);
-    assert.deepEqual(live.state, { rows: [], loading: false });
+    assert.deepEqual(live.state, { rows: [], loading: false, status: 'open' });
+  }
+});
+
+test('takes the key from the snapshot', async () => {
+  const snapshot = () => ({ channel: 't', scope: '', position: '7-0', key: ['id', 'n'], rows: [{ id: 1, n: 1 }, { id: 1, n: 2 }] });
+  const { env, server, live } = await followTable([], { snapshot });
+  server.publish('t', change({ id: 1, n: 2 }, null));
+  await env.advance(16);
+  assert.deepEqual(live.state.rows, [{ id: 1, n: 1 }]);
+});
+
+test('reports a fault that reloading does not cure, until the view is stable', async () => {
+  for (const [trigger, times, message] of [
+    [(server) => server.publish('t', change(null, { name: 'x' })), 1, /no key column "id"/],
+    [(server) => server.publish('t', { op: 'signal' }), 1, /not a row change/],
+    [(server) => server.emit('t', 'fanfare.gap', { reason: 'AHEAD', oldest: '1', resume_after: '7-0' }), 3, /reload loop/],
+  ]) {
+    const { env, server, table, live } = await followTable([]);
+    for (let i = 0; i < times; i++) {
+      assert.equal(live.state.error, undefined);
+      trigger(server);
+      await env.advance(1000);
+    }
+    assert.equal(table.loads, times + 1);
+    assert.match(live.state.error.message, message);
+    await env.advance(10_000);
+    assert.equal(live.state.error, undefined);
   }
 });
 
@@ -138,7 +167,7 @@ test('presence follows the members, and stays joined through reloads and updates
   room.update('away');
   server.publish(changes, { joined: [{ name: 'di', info: '' }], updated: [{ name: 'ann', info: 'away' }], left: ['cy'] });
   await env.advance(500);
-  assert.deepEqual([joins(server), room.state], [['away'], { members: [{ name: 'ann', info: 'away' }, { name: 'di', info: '' }], loading: false }]);
+  assert.deepEqual([joins(server), room.state], [['away'], { members: [{ name: 'ann', info: 'away' }, { name: 'di', info: '' }], loading: false, status: 'open' }]);
   assert.ok(server.connections.every(({ request }) => request.url.search.includes('join.')));
   room.close();
   await env.settle();
