@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
-	"os"
 	"regexp"
 	"slices"
 	"strings"
@@ -138,12 +137,6 @@ func testTroubleshooting(t *testing.T, p project) {
 			s.exec(`update orders set state = 'paid'`)
 			console := s.awaitConsole()
 			console.Wait("the stream that has the frame", `document.querySelector('[aria-labelledby=streams-title] .scope')?.innerText === '1'`, "document.body.innerText")
-			if dir := os.Getenv("SHOT"); dir != "" {
-				console.SetViewport(1280, 1000, false)
-				console.Screenshot(dir + "/a.png")
-				console.SetViewport(390, 900, true)
-				console.Screenshot(dir + "/b.png")
-			}
 		},
 		"NoTrigger": func(t *testing.T, s *shop) {
 			sql := s.sql
