@@ -129,7 +129,6 @@ func (d *diagnosis) run(ctx context.Context) []Finding {
 		{"schema", "connectivity", d.checkSchema},
 		{"privileges", "schema", d.checkPrivileges},
 		{"writes", "privileges", d.checkWrites},
-		{"streamed-tables", "privileges", d.checkStreamedTables},
 		{"triggers", "privileges", d.checkTriggers},
 		{"trigger-privileges", "privileges", d.checkTriggerPrivileges},
 		{"pooler", "connectivity", d.checkPooler},
@@ -390,15 +389,6 @@ select format('%I on %s %s', name, relation, problem)
                  where type <> 34 and not signals and channel in (select channel from t where signals)) p(problem)
  order by 1`
 
-func (d *diagnosis) checkTriggers(ctx context.Context) (Finding, error) {
-	problems, err := d.queryCommaSeparated(ctx, invalidTriggersSQL, d.cfg.Store.Schema)
-	if problems == "" {
-		return newFinding("no send_row trigger has the wrong kind or invalid arguments"), err
-	}
-	return newFinding("invalid send_row triggers: %s", problems).
-		fail("replace them with stream_table; until then, writes to these tables fail or do not reach subscribers"), err
-}
-
 // streamedTablesSQL describes every row trigger, and reports whether one of them does not fire in
 // ordinary sessions. The list is not shortened, because readers look for a table that is missing.
 var streamedTablesSQL = `
@@ -407,12 +397,19 @@ select current_database(), coalesce(string_agg(format('%s (channel %L, scope %s,
          ', ' order by relation::text, channel), 'none'), coalesce(bool_or(enabled in ('D', 'R')), false)
   from (` + triggersSQL + `) t where type & 1 = 1`
 
-func (d *diagnosis) checkStreamedTables(ctx context.Context) (Finding, error) {
+func (d *diagnosis) checkTriggers(ctx context.Context) (Finding, error) {
 	var database, tables string
 	var disabled bool
-	err := d.pool.QueryRow(ctx, streamedTablesSQL, d.cfg.Store.Schema).Scan(&database, &tables, &disabled)
+	if err := d.pool.QueryRow(ctx, streamedTablesSQL, d.cfg.Store.Schema).Scan(&database, &tables, &disabled); err != nil {
+		return Finding{}, err
+	}
 	f := newFinding("streamed tables in database %q: %s", database, tables)
-	if disabled {
+	problems, err := d.queryCommaSeparated(ctx, invalidTriggersSQL, d.cfg.Store.Schema)
+	switch {
+	case problems != "":
+		f.Evidence += "; invalid send_row triggers: " + problems
+		f = f.fail("call unstream_table and stream_table; until then, writes to these tables fail or do not reach subscribers")
+	case disabled:
 		f = f.warn("a disabled trigger sends nothing; enable it with ALTER TABLE ... ENABLE TRIGGER, or call unstream_table")
 	}
 	return f, err

@@ -118,25 +118,28 @@ declare
   v_ignored text; -- assignment is cheaper than PERFORM, which starts an executor
 begin
   if (p_headers is null and not p_seal and octet_length(p_channel) > 0 and octet_length(v_names) <= 255
-      and v_names !~ E'[\\x01-\\x1f\\x7f-\\u009f]' and not starts_with(p_channel collate "C", 'fanfare.')
+      and v_names ~ E'^[^\\x01-\\x1f\\x7f-\\u009f]*$' -- an anchored pattern is faster than a search
+      and not starts_with(p_channel collate "C", 'fanfare.')
       and not starts_with(p_event_type collate "C", 'fanfare.')) is not true then
     if p_fast_path_only then return false; end if;
     v_ignored := _check_frame(p_channel, p_scope, '', p_content_type, p_event_type, p_headers);
     if p_seal is not false then v_ignored := _check_seal(p_seal); end if;
   end if;
-  loop
-    -- The xid and created columns use their defaults, because volatile functions in this
-    -- select list would add a step to the query plan.
-    insert into outbox (by_pointer, seal, channel, scope, content_type, event_type, headers, payload)
-    select p_by_pointer, p_seal, p_channel, p_scope, p_content_type, p_event_type, p_headers, p_payload
-     where octet_length(p_payload) <= (select bytes from _max_frame_bytes())
-    returning ctid into v_row;
-    exit when found;
+  -- The xid and created columns use their defaults, because volatile functions in this select list
+  -- would add a step to the query plan. So would the subquery in _max_frame_bytes.
+  insert into outbox (by_pointer, seal, channel, scope, content_type, event_type, headers, payload)
+  select p_by_pointer, p_seal, p_channel, p_scope, p_content_type, p_event_type, p_headers, p_payload
+    from settings where octet_length(p_payload) <= max_frame_bytes
+  returning ctid into v_row;
+  if not found then
     if p_fast_path_only then return false; end if;
-    -- Raise the error for the payload. If the size limit has just been increased, there is
-    -- no error and the loop retries the insert.
+    -- Raise the error for the payload. There is none if the size limit has just been increased,
+    -- or if the settings are missing.
     v_ignored := _check_frame(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers);
-  end loop;
+    insert into outbox (by_pointer, seal, channel, scope, content_type, event_type, headers, payload)
+    values (p_by_pointer, p_seal, p_channel, p_scope, p_content_type, p_event_type, p_headers, p_payload)
+    returning ctid into v_row;
+  end if;
   if _must_wake() then v_ignored := _schedule_wake(v_row); end if;
   return true;
 end $$;

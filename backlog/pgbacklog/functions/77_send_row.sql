@@ -99,10 +99,10 @@ declare
   v_scope_columns text[] := case when tg_argv[2] = '' then tg_argv[1]::text[]
                                  when tg_argv[1] <> '' then tg_argv[1 : 1] else '{}' end;
   v_signal        boolean := tg_nargs = 3 and tg_argv[2] = '';
-  v_columns       text[]; -- to send; empty for all
+  v_columns       text[] := case when tg_argv[2] = '' then tg_argv[3:] when tg_nargs > 2 then tg_argv[2:] end;
   v_missing       text[]; -- scope columns that do not exist
-  v_template      text;
-  v_table         json;
+  v_start         text;
+  v_table         text;
   v_new           jsonb;
   v_old           jsonb;
   v_new_scope     text;
@@ -127,14 +127,11 @@ begin
   elsif tg_nargs = 0 then
     raise exception using errcode = '22023',
       message = format('fanfare: trigger %I on %I must pass a channel to send_row', tg_name, tg_table_name);
-  elsif to_regproc('send_change') is null then
-    -- send_change is invisible if the role lacks USAGE on its schema. Report that cause, because
-    -- PostgreSQL would only say that the function does not exist.
+  elsif to_regclass('outbox') is null then
+    -- Fanfare's objects are invisible if the role lacks USAGE on the schema. Report that cause,
+    -- because PostgreSQL would only say that send_change does not exist.
     raise exception using errcode = '42501',
       message = format('fanfare: permission denied: role %I needs USAGE on the schema of send_row', current_user);
-  end if;
-  if not v_signal then
-    v_columns := case when tg_argv[2] = '' then tg_argv[3:] else tg_argv[2:] end;
   end if;
 
   -- Find the scopes. Both branches join the columns with "/". A "/" in any column but the last
@@ -251,11 +248,11 @@ begin
     return null;
   end if;
 
-  v_table := to_json(case when pg_partition_root(tg_relid) is null then tg_table_name::text else
-    (pg_identify_object_as_address('pg_class'::regclass, pg_partition_root(tg_relid), 0)).object_names[2] end);
-  v_template := '{"op": "%s", "table": %s, "old": %s, "new": %s}'; -- faster than building jsonb
+  -- Changes are built by concatenation, which is faster than format or jsonb.
+  v_table := ', "table": ' || to_json(case when pg_partition_root(tg_relid) is null then tg_table_name::text else
+    (pg_identify_object_as_address('pg_class'::regclass, pg_partition_root(tg_relid), 0)).object_names[2] end)::text;
   if tg_op = 'TRUNCATE' then
-    perform send_change(tg_argv[0], scope, format(v_template, 'truncate', v_table, 'null', 'null'), tg_relid)
+    perform send_change(tg_argv[0], scope, '{"op": "truncate"' || v_table || ', "old": null, "new": null}', tg_relid)
        from unnest(v_scopes) scope;
     return null;
   end if;
@@ -265,21 +262,21 @@ begin
       v_truncated := true;
       v_columns := array(select name from unnest(v_columns) name where jsonb_exists(coalesce(v_new, v_old), name));
     end if;
-    -- An INSERT has no old row and a DELETE has no new row. The missing row stays null.
-    v_selected_new := case when v_new is not null then jsonb '{}' end;
-    v_selected_old := case when v_old is not null then jsonb '{}' end;
     foreach v_name in array v_columns loop
-      v_selected_new := jsonb_set(v_selected_new, array[v_name], v_new->v_name);
-      v_selected_old := jsonb_set(v_selected_old, array[v_name], v_old->v_name);
+      v_selected_new := jsonb_set(coalesce(v_selected_new, '{}'), array[v_name], v_new->v_name);
+      v_selected_old := jsonb_set(coalesce(v_selected_old, '{}'), array[v_name], v_old->v_name);
     end loop;
-    v_new := v_selected_new;
-    v_old := v_selected_old;
+    -- An INSERT has no old row and a DELETE has no new row. The missing row stays null.
+    v_new := case when v_new is not null then coalesce(v_selected_new, '{}') end;
+    v_old := case when v_old is not null then coalesce(v_selected_old, '{}') end;
   end if;
-  if v_truncated then v_template := '{"truncated": true, "op": "%s", "table": %s, "old": %s, "new": %s}'; end if;
+  v_start := case when v_truncated then '{"truncated": true, "op": "' else '{"op": "' end;
 
   if v_new_scope <> v_old_scope then
-    v_ignored := send_change(tg_argv[0], v_old_scope, format(v_template, 'delete', v_table, v_old, 'null'), tg_relid);
-    v_ignored := send_change(tg_argv[0], v_new_scope, format(v_template, 'insert', v_table, 'null', v_new), tg_relid);
+    v_ignored := send_change(tg_argv[0], v_old_scope,
+      v_start || 'delete"' || v_table || ', "old": ' || v_old::text || ', "new": null}', tg_relid);
+    v_ignored := send_change(tg_argv[0], v_new_scope,
+      v_start || 'insert"' || v_table || ', "old": null, "new": ' || v_new::text || '}', tg_relid);
     return null;
   end if;
   -- An update that changes no sent value is skipped, unless the trigger lists only primary key
@@ -294,7 +291,8 @@ begin
     end if;
   end if;
   v_ignored := send_change(tg_argv[0], coalesce(v_new_scope, ''),
-    format(v_template, lower(tg_op collate "C"), v_table, coalesce(v_old, 'null'), coalesce(v_new, 'null')), tg_relid);
+    v_start || lower(tg_op collate "C") || '"' || v_table || ', "old": ' || coalesce(v_old::text, 'null')
+            || ', "new": ' || coalesce(v_new::text, 'null') || '}', tg_relid);
   return null;
 end $$;
 
