@@ -114,8 +114,8 @@ export class Client {
   liveQuery<Data = any>(
     streams: Streams,
     fetch: QueryFunction<Data>,
-    options?: LiveQueryOptions<Data>,
-  ): LiveQuery<Data>;
+    options?: LiveQueryOptions<Parsed<Data>>,
+  ): LiveQuery<Parsed<Data>>;
   /**
    * Like {@link Client.liveQuery}, for a function that stores the result itself, such as in a
    * query cache. The promise that `refresh` returns must not resolve before the fetch has finished.
@@ -241,6 +241,9 @@ export interface LiveState {
 
 /** Fetches a result. `signal` is aborted when the result is no longer wanted. */
 export type QueryFunction<Data> = (request: { signal: AbortSignal }) => Response | Data | Promise<Response | Data>;
+
+/** The type of a query's `data`. Without a type argument, TypeScript infers Response where the body is meant. */
+export type Parsed<Data> = Data extends Response ? any : Data;
 
 /** Options for {@link Client.watch}. After each call, the client also rests for as long as the call took. */
 export interface WatchOptions {

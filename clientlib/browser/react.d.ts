@@ -16,6 +16,7 @@ import type {
   Frame,
   Gap,
   LiveRowsOptions,
+  Parsed,
   PresenceOptions,
   PresenceState,
   QueryFunction,
@@ -98,7 +99,7 @@ export function useLiveQuery<Data = any>(
   fetch: QueryFunction<Data>,
   dependencies?: readonly unknown[],
   options?: Pick<WatchOptions, 'jitter' | 'interval'>,
-): QueryState<Data> & {
+): QueryState<Parsed<Data>> & {
   /** Fetches now, and discards older results. Its identity changes only with the streams or options. */
   readonly refetch: () => void;
 };

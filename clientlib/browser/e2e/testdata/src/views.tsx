@@ -21,6 +21,7 @@ function show(children: ReactNode) {
 
 const Titles = ({ rows }: { rows?: readonly { title: string }[] }) => <output>{rows?.map((row) => row.title).join()}</output>;
 
+// The hook has no type argument, to check that `data` is not typed as a Response.
 function Query({ priority }: { priority: number }) {
   const { data } = useLiveQuery({ channel: 'tickets', scope: tenant }, ({ signal }) => fetch(`/api/view?priority=${priority}`, { signal }), [priority]);
   return <Titles rows={data} />;
