@@ -166,13 +166,14 @@ func testConvergence(t *testing.T, s *site) {
 
 // testRecipe runs one of the guide's recipes for query caches.
 func testRecipe(t *testing.T, s *site, show string) {
-	var fail atomic.Bool
+	var fail, slow atomic.Bool
 	s.mux.HandleFunc("GET /api/recipe", func(w http.ResponseWriter, r *http.Request) {
 		if fail.Swap(false) {
 			w.WriteHeader(http.StatusServiceUnavailable)
 			return
 		}
-		s.respond(w, r, `select json_agg(t) from tickets t, pg_sleep(0.2) where id = 1`)
+		// A slow fetch takes longer than the client's interval between fetches.
+		s.respond(w, r, `select json_agg(t) from tickets t, pg_sleep(1.3 * $1::bool::int) where id = 1`, slow.Load())
 	})
 	rename := func(title string) { s.exec(`update tickets set title = $1 where id = 1`, title) }
 	page := browsertest.Start(t).Open(s.url + "/?user=ann")
@@ -188,10 +189,12 @@ func testRecipe(t *testing.T, s *site, show string) {
 	awaitTexts(t, page, "output", "retried")
 	require.False(t, fail.Load())
 
+	slow.Store(true)
 	testenv.Eventually(t, "an update while changes come faster than results", func() bool {
 		rename(rand.Text())
 		return browsertest.Eval[bool](page, `texts('output')[0] !== 'retried'`)
 	})
+	slow.Store(false)
 	rename("last")
 	awaitTexts(t, page, "output", "last")
 	require.False(t, browsertest.Eval[bool](page, `window.stale`))
