@@ -76,7 +76,7 @@ func run(ctx context.Context, cfg config, out io.Writer) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return replica.Run(ctx) })
 	group.Go(func() error {
-		// Wait for the Fanfare server first. It installs the SQL function fanfare.send_row,
+		// Wait for the Fanfare server first. It installs the SQL function fanfare.stream_table,
 		// which schema.sql uses.
 		if err := replica.AwaitReady(ctx); err != nil {
 			return err

@@ -15,12 +15,9 @@ var (
 	static embed.FS
 )
 
-// snapshotSQL reads the orders and the stream's newest position in one statement, so both come
-// from the same database snapshot. A browser that subscribes after that position therefore
-// receives every change that the returned orders do not include.
-const snapshotSQL = `
-select json_build_object('position', fanfare.head('orders', ''), 'rows', coalesce(json_agg(o), '[]'))
-  from shop.orders o`
+// snapshotSQL returns the orders and the stream's position. A browser that subscribes after that
+// position receives every change that the returned orders do not include.
+const snapshotSQL = `select fanfare.snapshot('orders', '')`
 
 func newHandler(pool *pgxpool.Pool, fanfareURL string) http.Handler {
 	mux := http.NewServeMux()
