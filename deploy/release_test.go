@@ -136,7 +136,7 @@ func TestRelease_Archives(t *testing.T) {
 	pgtest.Exec(t, conn, s.example("README.md", "sql", "fanfare.stream_table("))
 	pgtest.Exec(t, conn, s.example("README.md", "sql", "fanfare.send("))
 	s.await("fanfare subscribe orders 4711", "paid")
-	s.await("fanfare subscribe orders ''", "orders")
+	s.await("fanfare subscribe orders ''", "signal")
 
 	// Unlike a page, Node.js has no origin against which to resolve the URL.
 	writeFile(t, s.dir+"/page.mjs", `class EventSource extends globalThis.EventSource {
