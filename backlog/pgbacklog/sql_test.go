@@ -542,10 +542,14 @@ func TestSQL_StreamNames(t *testing.T) {
 	for _, call := range []string{"publish($1, $2, '')", "send($1, $2, '')", "head($1, $2)", "close_stream($1, $2)"} {
 		for _, c := range testenv.StreamNames(t) {
 			_, err := conn.Exec(t.Context(), "select fanfare."+call, c.Channel, c.Scope)
-			if c.Write == "" {
+			field := c.Write
+			if strings.HasPrefix(call, "head") && c.Channel == "fanfare.feed" {
+				field = c.Read
+			}
+			if field == "" {
 				require.NoError(t, err, "%s %q", call, c)
 			} else {
-				require.ErrorContains(t, err, "fanfare: "+c.Write+" ", "%s %q", call, c)
+				require.ErrorContains(t, err, "fanfare: "+field+" ", "%s %q", call, c)
 			}
 		}
 	}

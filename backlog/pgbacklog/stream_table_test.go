@@ -328,7 +328,11 @@ func TestStreamTable_Privileges(t *testing.T) {
 	require.Equal(t, "app, pg_catalog", pgtest.Query[string](t, app, "show search_path"))
 	pgtest.Exec(t, app, "commit; create table own (id int primary key); select fanfare.stream_table('own', 'own', '{id}', '{}'), fanfare.unstream_table('own')")
 
-	pgtest.Exec(t, admin, "revoke select on t from "+role)
+	// Without SELECT, a TRUNCATE signals the scopes that already have a stream.
+	pgtest.Exec(t, admin, "revoke select on t from "+role+"; grant truncate on t to "+role+"; delete from fanfare.outbox; select fanfare.publish('signals', 'a', '')")
+	pgtest.Exec(t, app, "truncate t")
+	require.Equal(t, []string{"[a]"}, pgtest.Query[[]string](t, admin, sentSQL))
+
 	for _, call := range []string{"snapshot('rows', 'a')", "stream_table('t')", "unstream_table('t')"} {
 		_, err := app.Exec(t.Context(), "select fanfare."+call)
 		requireCode(t, err, codeInsufficientPrivilege)

@@ -63,7 +63,8 @@ begin
     insert into dead_letters (created, rejected, reason, by_pointer, channel, scope, content_type, event_type, payload)
     values (clock_timestamp(), clock_timestamp(),
             case when starts_with(scope collate "C", chr(30))
-                   then format('fanfare: a scope column of %s does not exist', coalesce(pg_partition_root(source), source))
+                   then format('fanfare: a scope column of %s does not exist',
+                               coalesce(pg_partition_root(source), source))
                  when strpos(scope collate "C", chr(31)) > 0
                    then 'fanfare: scope is ambiguous, because a scope column other than the last contains "/"'
                  else sqlerrm end,
@@ -303,9 +304,18 @@ end $$;
 -- epoch with bit 62 cleared, and sequence 0. See backlog.ReopenPosition.
 create or replace function head(channel text, scope text) returns text
 language plpgsql stable security definer set search_path from current set enable_seqscan = off as $$
+declare
+  v_source text collate "C";
 begin
-  if channel collate "C" is distinct from 'fanfare.feed' then perform _check_text('channel', channel, 1, 255); end if;
-  perform _check_text('scope', scope, 0, 255);
+  if channel collate "C" = 'fanfare.feed' then -- the scope names a channel, or its presence channel
+    v_source := regexp_replace(scope collate "C", '^fanfare[.]presence[.]', '');
+    perform _check_text('scope', v_source, 1, 255);
+    if starts_with(v_source, 'fanfare.') then
+      raise exception using errcode = '22023', message = 'fanfare: scope of a feed must not name a reserved channel';
+    end if;
+  else
+    perform _check_text('channel', channel, 1, 255), _check_text('scope', scope, 0, 255);
+  end if;
   return coalesce((select case when s.closed then format('%s-0', s.epoch # (1::bigint << 62))
                                else format('%s-%s', s.epoch # s.head_origin, s.head) end
                      from streams s

@@ -37,7 +37,8 @@ begin
   if v_problem is not null then raise exception using errcode = '22023', message = 'fanfare: ' || v_problem; end if;
 
   -- A domain has the output function of its base type.
-  for r in select c.name, a.attnum, format_type(a.atttypid, a.atttypmod) as type, c.i <= cardinality(v_scope) as in_scope,
+  for r in select c.name, a.attnum, format_type(a.atttypid, a.atttypmod) as type,
+                  c.i <= cardinality(v_scope) as in_scope,
                   t.typoutput = any ('{int2out,int4out,int8out,uuid_out,enum_out,textout,varcharout}'::regproc[])
                     and l.collisdeterministic is not false as safe
              from unnest(v_scope || v_columns) with ordinality c(name, i)
@@ -46,7 +47,8 @@ begin
              left join pg_type t on t.oid = a.atttypid left join pg_collation l on l.oid = a.attcollation order by c.i
   loop
     if r.attnum is null then
-      raise exception using errcode = '42703', message = format('fanfare: column "%s" of %s does not exist', r.name, "table");
+      raise exception using errcode = '42703',
+        message = format('fanfare: column "%s" of %s does not exist', r.name, "table");
     elsif r.in_scope and not r.safe then
       raise exception using errcode = '22023', message = format(
         'fanfare: scope column "%s" has type %s, but must be an integer, a uuid, an enum, or text with a '
@@ -62,7 +64,8 @@ begin
       raise exception using errcode = '22023',
         message = format('fanfare: %s has no primary key; add one, or omit columns to send signals', "table");
     end if;
-    v_columns := array(select name from unnest(v_key || v_columns) with ordinality c(name, i) group by name order by min(i));
+    v_columns := array(select name from unnest(v_key || v_columns) with ordinality c(name, i)
+                        group by name order by min(i));
   end if;
 
   -- Triggers fire in name order, and these must fire first. The hash keeps the name within 63 bytes.
@@ -93,8 +96,8 @@ begin
                  v_name || '_truncate', "table", v_arguments);
 
   if columns is not null and v_class.relrowsecurity then
-    raise warning 'fanfare: frames ignore the row-level security of %, so subscribers get every row of their scope', "table"
-      using hint = 'Omit columns to send signals, which contain no row data.';
+    raise warning 'fanfare: frames ignore the row-level security of %, so subscribers get every row of their scope',
+      "table" using hint = 'Omit columns to send signals, which contain no row data.';
   end if;
   execute $q${{unprivileged_writers}}$q$ into r using v_schema, "table"::oid;
   if r.roles is not null then
@@ -169,7 +172,8 @@ begin
   v_parts := case v_scope when '' then '{""}' else string_to_array(v_scope, '/') end;
   if cardinality(v_parts) < v_count or v_count = 0 and v_scope <> '' then
     raise exception using errcode = '22023', message = format('fanfare: scope "%s" of channel "%s" must %s',
-      v_scope, v_channel, coalesce('have the form ' || nullif(array_to_string(v_trigger.scope_columns, '/'), ''), 'be empty'));
+      v_scope, v_channel,
+      coalesce('have the form ' || nullif(array_to_string(v_trigger.scope_columns, '/'), ''), 'be empty'));
   end if;
   v_parts := v_parts[1 : v_count - 1] || array_to_string(v_parts[v_count:], '/');
 
@@ -212,7 +216,8 @@ begin
     select pg_catalog.jsonb_build_object('channel', $1, 'scope', $2, 'position', %I.head($1, $2), 'key', $3,
                                          'rows', coalesce(pg_catalog.jsonb_agg(r.*), '[]'))
       from (select %s from %s t where %s) r$q$, current_schema(),
-    coalesce((select string_agg(format('t.%I', name), ', ') from unnest(v_trigger.columns) name), 't.*'), v_table, v_where);
+    coalesce((select string_agg(format('t.%I', name), ', ') from unnest(v_trigger.columns) name), 't.*'),
+    v_table, v_where);
   perform set_config('search_path', search_path, true); -- until the function returns
   execute v_query into v_result using v_channel, v_scope, v_key;
   return v_result;

@@ -10,8 +10,10 @@ path(source, source_event, target, target_event) as (
   union all
   select inhparent, name, inhrelid, name from pg_inherits, event
   union all
-  select ev_class, name, refobjid, name from pg_rewrite r join pg_depend d on d.classid = 'pg_rewrite'::regclass and d.objid = r.oid, event
-   where refclassid = 'pg_class'::regclass and refobjid <> ev_class and pg_relation_is_updatable(ev_class, true) & bit <> 0),
+  select ev_class, name, refobjid, name
+    from pg_rewrite r join pg_depend d on d.classid = 'pg_rewrite'::regclass and d.objid = r.oid, event
+   where refclassid = 'pg_class'::regclass and refobjid <> ev_class
+     and pg_relation_is_updatable(ev_class, true) & bit <> 0),
 write(streamed, relation, event) as (
   select tgrelid, tgrelid, name from pg_trigger, event
    where tgfoid = format('%I.send_row', $1::text)::regproc and tgtype & bit <> 0 and tgenabled <> 'D'
@@ -22,5 +24,7 @@ select string_agg(distinct quote_ident(rolname), ', ') as roles,
        string_agg(distinct coalesce(pg_partition_root(streamed), streamed)::regclass::text, ', ') as tables
   from pg_roles r, write
  where not starts_with(rolname, 'pg_')
-   and not (has_schema_privilege(r.oid, $1::text, 'usage') and has_function_privilege(r.oid, format('%I.send_change', $1::text)::regproc, 'execute'))
-   and case when event in ('insert', 'update') then has_any_column_privilege(r.oid, relation, event) else has_table_privilege(r.oid, relation, event) end
+   and not (has_schema_privilege(r.oid, $1::text, 'usage')
+            and has_function_privilege(r.oid, format('%I.send_change', $1::text)::regproc, 'execute'))
+   and case when event in ('insert', 'update') then has_any_column_privilege(r.oid, relation, event)
+            else has_table_privilege(r.oid, relation, event) end
