@@ -45,6 +45,18 @@ func (c *chaosRun) deleteRows(f chaosFault) error {
 	return nil
 }
 
+// allowNeighboringEpochs lets a subscription that resumes from a deleted row continue with the
+// epoch of the next frame; see backlog.Hole. The sequence must still match.
+func (c *chaosRun) allowNeighboringEpochs(run servicetest.Run) {
+	for _, s := range run.Subscribers {
+		for i, e := range s.Events {
+			if e.Kind == servicetest.EventSubscribed && e.Resumed && slices.Contains(c.deleted[s.Stream], e.Requested.Sequence) {
+				s.Events[i].Requested.Epoch = e.Position.Epoch
+			}
+		}
+	}
+}
+
 // gapsCoverOnlyDeletedRows replaces the Gapless guarantee for the streams that lose rows.
 func (c *chaosRun) gapsCoverOnlyDeletedRows() servicetest.Guarantee {
 	validate := func(run servicetest.Run) (violations []string) {

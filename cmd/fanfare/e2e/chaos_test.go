@@ -52,6 +52,7 @@ func TestStreamChaos(t *testing.T) {
 	}
 	c.finish()
 	run := c.recorder.History()
+	c.allowNeighboringEpochs(run)
 	gapless := servicetest.GaplessExcept(func(s backlog.StreamName) bool { return mayHaveGaps(s) || losesRows(s) })
 	results := servicetest.Validate(run, gapless, c.gapsCoverOnlyDeletedRows(), c.finishPresence(presence))
 	c.printReport(run, results)
