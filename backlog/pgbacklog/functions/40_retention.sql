@@ -34,10 +34,6 @@ end;
 create or replace function _presence_retention(p_channel text) returns interval language sql immutable
   return case when starts_with(p_channel collate "C", 'fanfare.presence.') then interval '1 hour' end;
 
--- Returns the channel whose policies apply to a stream.
-create or replace function _policy_channel(p_channel text, p_scope text) returns text language sql immutable
-  return case when p_channel = 'fanfare.feed' then p_scope else p_channel end;
-
 -- Returns a channel's effective policy. Each field comes from the most specific policy
 -- that sets it: the exact channel, the longest prefix, then the built-in default. A null
 -- retention_age means unlimited. No prefix matches a reserved channel. p_scope matters only
@@ -58,15 +54,16 @@ language sql stable begin atomic
          coalesce(nullif((array_agg(p.retention_age order by p.prefix, octet_length(p.channel) desc)
                           filter (where p.retention_age is not null))[1], '0'),
                   case p_channel when 'fanfare.revocations' then interval '48 hours' end,
-                  _presence_retention(_policy_channel(p_channel, p_scope))),
+                  _presence_retention(case p_channel when 'fanfare.feed' then p_scope else p_channel end)),
          coalesce((array_agg(p.stream_retention order by p.prefix, octet_length(p.channel) desc)
                    filter (where p.stream_retention is not null))[1], _presence_retention(p_channel), '7 days')
-    from (select _policy_channel(p_channel, p_scope) as channel, false as prefix
+    from (select case p_channel when 'fanfare.feed' then p_scope else p_channel end) s(channel)
+   cross join lateral (
+          select s.channel, false as prefix
           union all
-          select left(_policy_channel(p_channel, p_scope), l.n), true
+          select left(s.channel, l.n), true
             from unnest((select array_agg(distinct length(q.channel)) from policies q where q.prefix)) l(n)
-           where l.n <= length(_policy_channel(p_channel, p_scope))
-             and not starts_with(_policy_channel(p_channel, p_scope) collate "C", 'fanfare.')) c
+           where l.n <= length(s.channel) and not starts_with(s.channel collate "C", 'fanfare.')) c
    join (select q.channel, q.prefix, q.retention_age,
                 case when p_channel <> 'fanfare.feed' then q.backlog end as backlog,
                 case when p_channel <> 'fanfare.feed' then q.stream_retention end as stream_retention
