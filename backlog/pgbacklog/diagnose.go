@@ -385,6 +385,14 @@ select format('%I on %s %s', name, relation, problem)
                 select format('names the missing column "%s"', c) from unnest(scope_columns || case when type <> 34 then columns end) c
                  where not exists (select from pg_attribute where attrelid = relation and attname::text = c and attnum > 0)
                 union all
+                select format('has the scope column "%s" of type %s, whose equal values can differ as text', attname, format_type(atttypid, atttypmod))
+                  from pg_attribute a join pg_type y on y.oid = atttypid left join pg_collation l on l.oid = attcollation
+                 where type <> 34 and not hand_written and attrelid = relation and attname::text = any (scope_columns)
+                   and (typoutput <> all ('{int2out,int4out,int8out,uuid_out,enum_out,textout,varcharout}'::regproc[]) or not collisdeterministic)
+                union all
+                select format('misses the changes of the child table %s', inhrelid::regclass) from pg_inherits join pg_class c on c.oid = inhparent
+                 where type <> 34 and not hand_written and inhparent = relation and c.relkind = 'r'
+                union all
                 select format('sends rows to channel %L, which carries signals', channel)
                  where type <> 34 and not signals and channel in (select channel from t where signals)) p(problem)
  order by 1`

@@ -153,8 +153,10 @@ func TestSendRow_TruncateOfHiddenRows(t *testing.T) {
 	s.execute(t, "create table t (s text);"+sendRowTrigger("c, s")+sendTruncateTrigger("c, s")+`
 		select fanfare.publish('c', 'published', ''), fanfare.seal_stream('c', 'sealed'), fanfare.publish('other', 'other', '');
 		grant execute on function fanfare.send_change to `+role+"; grant truncate on t to "+role)
-	// The role first lacks SELECT, and then sees no rows.
-	for _, setup := range []string{"", "alter table t enable row level security; grant select on t to " + role} {
+	// The role first lacks SELECT, then sees no rows, and then has a policy that fails.
+	for _, setup := range []string{
+		"", "alter table t enable row level security; grant select on t to " + role, "create policy p on t using (s = current_setting('app.unset'))",
+	} {
 		s.execute(t, "delete from fanfare.outbox; insert into t values ('pending');"+setup)
 		pgtest.Exec(t, app, "truncate t")
 		require.ElementsMatch(t, []string{"published", "pending"},

@@ -62,6 +62,9 @@ func TestStreamTable_Frames(t *testing.T) {
 	cases := []testCase{
 		{"one signal per scope", plain, signals, "update t set n = 1; delete from t; insert into t values (4, null), (5, '')", []string{"[a]", "[b]", "[]"}},
 		{"no scope", plain, "'c'", "update t set n = 1; truncate t", []string{"[]"}},
+		{"failing cast of another column", plain + `create type mood as enum ('ok'); alter table t add m mood default 'ok';
+			create function mood_json(mood) returns json language plpgsql as 'begin return (select to_json(t) from t limit 1); end';
+			create cast (mood as json) with function mood_json(mood);`, signals, "delete from t where id = 3", []string{"[b]"}},
 		{"scope change", plain, signals, "update t set s = 'c' where id = 3", []string{"[b]", "[c]"}},
 		{"upsert", plain, signals, "insert into t values (3, 'c'), (4, 'd') on conflict (id) do update set s = excluded.s", []string{"[b]", "[c]", "[d]"}},
 		{"merge", plain, signals, `merge into t using (values (1), (3), (4)) v(id) on t.id = v.id when matched and s = 'a' then delete

@@ -155,7 +155,7 @@ begin
           raise insufficient_privilege using message = 'row-level security applies';
         end if;
       end if;
-    exception when insufficient_privilege or data_exception then
+    exception when others then -- a row-level security policy can raise any error
       raise warning 'fanfare: cannot read all scopes of %, so the TRUNCATE goes to the existing streams '
                     'of channel "%", and misses scopes that have never had a frame: %',
         tg_relid::regclass, tg_argv[0], sqlerrm;
@@ -165,8 +165,9 @@ begin
     begin
       v_new := to_jsonb(new);
       v_old := to_jsonb(old);
-    exception when data_exception or program_limit_exceeded then
+    exception when others then
       -- jsonb holds at most 256 MB, and rejects some json values, such as an escaped NUL character.
+      -- A type's cast to json can raise any error.
       v_by_column := true;
       v_new := case when tg_op <> 'DELETE' then '{}' end;
       v_old := case when tg_op <> 'INSERT' then '{}' end;
@@ -197,7 +198,7 @@ begin
                                     from (select ($4).*, $5 as tableoid) r where $3 is not null)',
                          v_column.name, v_column.expression)
              into v_new, v_old using v_new, new, v_old, old, tg_relid;
-        exception when data_exception or program_limit_exceeded then
+        exception when others then
           -- The change is truncated to its primary key if it would include this value. A change
           -- without a scope must not reach the empty scope, so it gets an invalid scope (a
           -- control character) and becomes a dead letter.
