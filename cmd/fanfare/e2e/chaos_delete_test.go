@@ -18,7 +18,8 @@ import (
 func losesRows(s backlog.StreamName) bool { return s.Channel == "chat" || s.Channel == "bulk" }
 
 // deleteRows deletes two runs of rows from each stream that losesRows selects: its newest rows,
-// and some older ones.
+// and some older ones. It keeps the first row of each epoch. Without any, positions of that epoch
+// could not be verified, and would correctly cause a Gap and a replay.
 func (c *chaosRun) deleteRows(f chaosFault) error {
 	for _, s := range chaosStreams() {
 		if !losesRows(s) {
@@ -29,6 +30,8 @@ func (c *chaosRun) deleteRows(f chaosFault) error {
 				rows, _ := tx.Query(ctx, `delete from fanfare.channel_frames f using fanfare.streams s
 					 where s.channel = $1 and s.scope = $2 and f.stream_id = s.stream_id
 					   and (f.sequence > s.head - $3 or f.sequence - 1 - $4 % greatest(s.head, 1) between 0 and $3)
+					   and exists (select from fanfare.channel_frames e
+					                where e.stream_id = f.stream_id and e.origin = f.origin and e.sequence < f.sequence)
 					returning f.sequence`, s.Channel, s.Scope, int64(1+f.random%3), int64(f.random>>1))
 				sequences, err := pgx.CollectRows(rows, pgx.RowTo[uint64])
 				// Record the rows before the commit, whose outcome another fault may hide.
