@@ -1,6 +1,7 @@
 package pgbacklog
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -70,6 +71,9 @@ type Config struct {
 	MaxQueuedFrames int
 	MaxQueuedBytes  int64
 
+	// Connections is the maximum number of connections of a replica, including LISTEN; default
+	// 32. Values below 20 mean 20. It scales the defaults of Lanes, BatchConns and PageConns.
+	Connections int
 	// Lanes is the maximum number of connections used to publish to streams that another
 	// transaction has locked; default 8.
 	Lanes int
@@ -107,10 +111,11 @@ func (c Config) withDefaults() Config {
 	setDefault(&c.Replicas, 1)
 	setDefault(&c.MaxQueuedFrames, 10_000)
 	setDefault(&c.MaxQueuedBytes, 64<<20)
-	setDefault(&c.Lanes, 8)
-	setDefault(&c.BatchConns, 4)
 	setDefault(&c.LoadConns, 2)
-	setDefault(&c.PageConns, 4)
+	spare := max(cmp.Or(c.Connections, DefaultConnections), MinConnections) - Config{LoadConns: 2}.maxConnections()
+	setDefault(&c.BatchConns, spare/4)
+	setDefault(&c.PageConns, spare/4)
+	setDefault(&c.Lanes, spare-2*(spare/4))
 	setDefault(&c.ConnectTimeout, 5*time.Second)
 	setDefault(&c.JanitorInterval, 5*time.Second)
 	setDefault(&c.PresenceLease, backlog.DefaultPresenceLease)
@@ -141,7 +146,7 @@ func (c Config) validate() error {
 	}{
 		{"Replicas", int64(c.Replicas)}, {"MaxFrameBytes", int64(c.MaxFrameBytes)}, {"MaxQueuedFrames", int64(c.MaxQueuedFrames)},
 		{"MaxQueuedBytes", c.MaxQueuedBytes}, {"Lanes", int64(c.Lanes)}, {"BatchConns", int64(c.BatchConns)},
-		{"LoadConns", int64(c.LoadConns)}, {"PageConns", int64(c.PageConns)},
+		{"Connections", int64(c.Connections)}, {"LoadConns", int64(c.LoadConns)}, {"PageConns", int64(c.PageConns)},
 		{"ConnectTimeout", int64(c.ConnectTimeout)}, {"JanitorInterval", int64(c.JanitorInterval)}, {"PresenceLease", int64(c.PresenceLease)},
 		{"TaskRetention", int64(c.TaskRetention)}, {"DeadTaskRetention", int64(c.DeadTaskRetention)},
 	} {

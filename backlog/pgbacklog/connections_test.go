@@ -20,6 +20,11 @@ func TestConfig_ConnectionsMatchesPools(t *testing.T) {
 	n := s.cfg.maxConnections()
 	require.Equal(t, int(pooledConns)+listenerConns, n)
 	require.Equal(t, 32, n, "default number of connections per replica")
+	for n := MinConnections; n <= 100; n++ {
+		cfg := Config{Connections: n}.withDefaults()
+		require.Equal(t, n, cfg.maxConnections())
+		require.Positive(t, min(cfg.Lanes, cfg.BatchConns, cfg.PageConns))
+	}
 }
 
 func TestOpen_WarnsAboutConnectionLimits(t *testing.T) {

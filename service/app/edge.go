@@ -146,6 +146,7 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	for {
 		select {
 		case <-started:
+			cfg.Logger.Info("serving", "http", dialAddress(lis), "servers", cfg.Servers)
 			cfg.OnReady(Addresses{HTTP: dialAddress(lis)})
 			return e.awaitShutdown(ctx, lifecycle.Failed())
 		case <-startupWarning:

@@ -315,6 +315,7 @@ func (s *server) run(ctx context.Context) error {
 	s.replica.Serve(probeListener)
 	wg.Go(func() {
 		if awaitReady(ctx, probeListener) == nil {
+			s.cfg.Logger.Info("serving", "grpc", s.addresses.GRPC, "http", s.addresses.HTTP, "store", s.cfg.Service.Database)
 			s.cfg.OnReady(s.addresses)
 		}
 	})

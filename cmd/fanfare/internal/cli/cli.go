@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"os"
 	"os/signal"
 	"runtime/debug"
@@ -202,6 +203,11 @@ func (p *program) warn(cmd *cobra.Command, message string) { p.report(term.Warni
 
 // report writes message to standard error as a single line, prefixed by the command name.
 func (p *program) report(style term.Style, cmd *cobra.Command, message string) {
+	if format, _ := cmd.Flags().GetString("log-format"); format == "json" { // only servers have this flag
+		level := map[term.Style]slog.Level{term.Warning: slog.LevelWarn, term.Error: slog.LevelError}[style]
+		slog.New(slog.NewJSONHandler(p.stderr, nil)).Log(cmd.Context(), level, message)
+		return
+	}
 	d := p.display(p.stderr)
 	fmt.Fprintf(p.stderr, "%s %s\n", d.Paint(style, cmd.CommandPath()+":"), d.Escape(oneLine(message)))
 }

@@ -58,6 +58,7 @@ if there is a problem. The exit code is 1 if any check fails.`,
 	f.StringVar(&o.serve.listenURL, "listen-store", "", "direct database `URL` for LISTEN, if --store points to a connection pooler")
 	f.DurationVar(&o.serve.pollInterval, "poll-interval", 0, "the --poll-interval that your servers use; if set, NOTIFY delivery is not checked")
 	f.IntVar(&o.serve.replicas, "replicas", 1, "number of Fanfare servers that share the database")
+	f.IntVar(&o.serve.connections, "store-connections", pgbacklog.DefaultConnections, "maximum connections per server")
 	f.IntVar(&o.config.Workers, "failover-workers", 0, "number of application processes that connect directly to the database when their local Fanfare server fails (see docs/guides/host-hub.md)")
 	f.DurationVar(&o.config.MaxSnapshotAge, "max-snapshot-age", pgbacklog.DefaultMaxSnapshotAge, "warn about transactions that hold back VACUUM for this long")
 	f.DurationVar(&o.config.Timeout, "timeout", pgbacklog.DefaultCheckTimeout, "time limit for each check")
@@ -86,7 +87,7 @@ func (o *doctorOptions) check(env map[string]string, flags *pflag.FlagSet) error
 }
 
 func (p *program) runDoctor(ctx context.Context, o *doctorOptions) error {
-	o.config.Store = pgbacklog.Config{URL: o.serve.store, Schema: o.serve.schema, Replicas: o.serve.replicas}
+	o.config.Store = pgbacklog.Config{URL: o.serve.store, Schema: o.serve.schema, Replicas: o.serve.replicas, Connections: o.serve.connections}
 	if o.serve.pollInterval == 0 {
 		o.config.CheckListen = o.checkListen
 	}

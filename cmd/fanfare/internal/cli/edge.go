@@ -76,12 +76,15 @@ edge exits immediately.`,
 	o.token.addFlags(cmd)
 	f := cmd.Flags()
 	o.upstreamTLS.addFlags(f)
-	f.StringArrayVar(&o.servers, "server", []string{defaultAddress}, "server `ADDRESS`: HOST:PORT (repeatable), unix:///PATH, or dns:///NAME:PORT for every address that NAME resolves to")
+	f.StringArrayVar(&o.servers, "server", []string{defaultAddress}, "server `ADDRESS`: HOST:PORT (repeatable, comma-separated), unix:///PATH, or dns:///NAME:PORT for every address that NAME resolves to")
 	f.StringVar(&o.http, "http", defaultHTTPAddress, "HTTP listen `ADDRESS`: HOST:PORT or unix:///PATH for a Unix socket with file mode 0600")
 	return cmd
 }
 
 func (o *edgeOptions) check(ctx context.Context, flags *pflag.FlagSet) error {
+	if list := strings.Join(o.servers, ","); !strings.Contains(list, "/") { // a path may contain commas
+		o.servers = strings.Split(strings.ReplaceAll(list, " ", ""), ",")
+	}
 	for _, server := range o.servers {
 		if server == "" {
 			return usagef("--server must not be empty")

@@ -87,6 +87,12 @@ func TestEdge_WaitsForServer(t *testing.T) {
 	edge.stop().expect(exitOK)
 }
 
+func TestEdge_ServerList(t *testing.T) {
+	t.Parallel()
+	edge := newShell(t).start(edgeOnFreePort, "--server", deadAddress+", "+startServer(t).address)
+	awaitHealth(t, edge.url(), http.StatusOK, "")
+}
+
 func TestEdge_FailsOver(t *testing.T) {
 	t.Parallel()
 	database := pgtest.NewDatabase(t)

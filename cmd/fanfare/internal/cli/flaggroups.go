@@ -20,7 +20,7 @@ type flagGroup struct {
 // serverFlagGroups lists the help sections of serve and edge in display order. A flag belongs
 // to the first group that matches it.
 var serverFlagGroups = []flagGroup{
-	{"Store", "store data-dir schema migrate replicas listen-store poll-interval backlog"},
+	{"Store", "store data-dir schema migrate replicas store-connections listen-store poll-interval backlog"},
 	{"Upstream server", "server token-file tls tls-ca-file tls-server-name tls-client-cert-file tls-client-key-file"},
 	{"Network", "grpc http http-allowed-origin http-retry drain-delay presence-grace"},
 	{"TLS", "tls-*"},

@@ -28,6 +28,7 @@ type serveOptions struct {
 	storeOptions
 	serverOptions
 	replicas          int
+	connections       int
 	listenURL         string
 	migrate           string
 	grpc              string
@@ -118,6 +119,7 @@ func (o *serveOptions) addFlags(cmd *cobra.Command) {
 	o.serverOptions.addFlags(cmd)
 	f := cmd.Flags()
 	f.IntVar(&o.replicas, "replicas", 1, "number of servers sharing the database, used to check its connection limit at startup (PostgreSQL only)")
+	f.IntVar(&o.connections, "store-connections", pgbacklog.DefaultConnections, "maximum database connections (PostgreSQL only)")
 	f.StringVar(&o.listenURL, "listen-store", "", "direct database `URL` for LISTEN, if --store points to a connection pooler (PostgreSQL only)")
 	f.StringVar(&o.migrate, "migrate", "auto", "schema migration `MODE`: \"auto\" migrates at startup; with \"off\", run \"fanfare migrate\" yourself first (PostgreSQL only)")
 	f.StringVar(&o.grpc, "grpc", defaultAddress, "gRPC listen `ADDRESS`: HOST:PORT or unix:///PATH for a Unix socket with file mode 0600")
@@ -194,6 +196,9 @@ func (o *serveOptions) checkTasks(flags *pflag.FlagSet) error {
 }
 
 func (o *serveOptions) checkPostgreSQL() error {
+	if o.connections < pgbacklog.MinConnections || o.connections > 1000 {
+		return usagef("--store-connections must be between %d and 1000", pgbacklog.MinConnections)
+	}
 	if o.pollInterval != 0 && (o.pollInterval < minPollInterval || o.pollInterval > maxPollInterval) {
 		return usagef("--poll-interval must be between %s and %s, or 0 to use LISTEN", minPollInterval, formatDuration(maxPollInterval))
 	}
@@ -212,6 +217,8 @@ func (o *serveOptions) checkSQLite() error {
 	switch {
 	case o.replicas > 1:
 		return o.requiresPostgreSQLError(fmt.Sprintf("--replicas %d", o.replicas))
+	case o.connections != pgbacklog.DefaultConnections:
+		return o.requiresPostgreSQLError("--store-connections")
 	case o.listenURL != "":
 		return o.requiresPostgreSQLError("--listen-store")
 	case o.migrate == "off":
@@ -310,6 +317,7 @@ func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.
 			Backlog:           defaultBacklog,
 			MaxFrameBytes:     o.maxFrameBytes,
 			Replicas:          o.replicas,
+			Connections:       o.connections,
 			DisableTaskNotify: !o.taskNotify,
 			TaskRetention:     o.taskRetention,
 			DeadTaskRetention: o.deadTaskRetention,

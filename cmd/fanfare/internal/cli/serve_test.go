@@ -70,6 +70,21 @@ serving on %[3]s; try: fanfare subscribe chat/messages lobby --server %[3]s
 	s.stop().expect(exitOK)
 }
 
+func TestLogFormat_PrintsOnlyJSON(t *testing.T) {
+	t.Parallel()
+	sh := newShell(t).withEnv("FANFARE_LOG_FORMAT=json", "FANFARE_STORE=sqlite::memory:", "FANFARE_MISSPELLED=1")
+	server := sh.start(serveOnFreePorts)
+	address := server.await(`"msg":"serving","grpc":"([^"]+)"`)[1]
+	edge := sh.start(edgeOnFreePort, "--server", address)
+	edge.await(`"msg":"serving"`)
+	failed := sh.run("serve --grpc", address)
+	require.Contains(t, failed.stderr, `"level":"ERROR"`)
+	for _, r := range []result{failed, edge.stop(), server.stop()} {
+		require.Empty(t, r.stdout)
+		require.Equal(t, "WARN", decodeLines(t, r.stderr)[0]["level"], "the misspelled variable")
+	}
+}
+
 func TestMigrate_SQLitePaths(t *testing.T) {
 	dir := t.TempDir()
 	t.Chdir(dir)

@@ -145,6 +145,9 @@ func (p *program) runServer(ctx context.Context, o *serverOptions, run func(*slo
 	if err != nil {
 		return err
 	}
+	if o.logFormat == "json" {
+		p.stdout = io.Discard // suppress the startup banner; the log has the same addresses
+	}
 	if err := o.tls.load(logger); err != nil {
 		return err
 	}
