@@ -123,7 +123,7 @@ test-caddy: $(CADDY) # Build Caddy and test deploy/caddy with it
 
 # The subst call joins the directories of the prerequisite tools with colons, for use in
 # PATH.
-test-deploy: $(DEPLOY_TOOLS) # Check the Docker, Compose, Helm, systemd and GoReleaser files (needs systemd-analyze)
+test-deploy: $(DEPLOY_TOOLS) # Check the deployment files, and the chart on a Kubernetes API server (needs systemd-analyze)
 	PATH="$$PATH":'$(subst $() ,:,$(^D))' $(WITH_POSTGRES) $(GO_TEST) -tags deploy -count 1 ./deploy
 
 .PHONY: test-cluster

@@ -3,8 +3,10 @@
 package deploy_test
 
 import (
+	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -15,9 +17,14 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
+const (
+	chart          = "helm/fanfare"
+	requiredValues = "image.repository=fanfare,postgres.secretName=db,auth.secretName=auth"
+)
+
 func helm(verb, values string, args ...string) *exec.Cmd {
-	return exec.Command("helm", append([]string{verb, "helm/fanfare", "--kube-version", "1.27.0",
-		"--set", "image.repository=fanfare,image.tag=dev,postgres.secretName=db,auth.secretName=auth", "--set", values}, args...)...)
+	return exec.Command("helm", append([]string{verb, chart, "--kube-version", "1.27.0",
+		"--set", requiredValues, "--set", values}, args...)...)
 }
 
 // containerSpec holds the fields of a pod's container that the tests use.
@@ -132,19 +139,61 @@ func TestHelm_DrainSettings(t *testing.T) {
 	}
 }
 
+func TestHelm_DefaultsFitPostgreSQL(t *testing.T) {
+	t.Parallel()
+	spec, c := renderPod(t, "", pgtest.Start(t, "max_connections=100").URL("postgres"))
+	var config struct{ Data map[string]string }
+	require.NoError(t, yaml.Unmarshal([]byte(run(t, helm("template", "", "--show-only", "templates/configmap.yaml"))), &config))
+	for replicas, wantWarning := range map[string]bool{config.Data["FANFARE_REPLICAS"]: false, "5": true} {
+		cmd := c.command(spec.Args...)
+		cmd.Env = append(cmd.Env, "FANFARE_REPLICAS="+replicas)
+		server := servicetest.Launch(t, cmd)
+		testenv.Eventually(t, "the pod is ready", func() bool { return spec.Readiness.passes(c) })
+		server.Kill()
+		require.Equal(t, wantWarning, strings.Contains(server.Log(), "may need more connections"), replicas)
+	}
+}
+
+// Helm reads numbers in a values file as floats, unlike those in --set.
+func TestHelm_NumericTag(t *testing.T) {
+	t.Parallel()
+	for tag, want := range map[string]string{
+		"20261226":          `image: "fanfare:20261226"`,
+		"1.5":               `image: "fanfare:1.5"`,
+		"20261226123000001": "image.tag must be quoted",
+	} {
+		out, _ := helm("template", "", "--values", writeFile(t, t.TempDir()+"/values.yaml", "image: {tag: "+tag+"}")).CombinedOutput()
+		require.Contains(t, string(out), want)
+	}
+}
+
+func TestHelm_Subchart(t *testing.T) {
+	t.Parallel()
+	parent := t.TempDir()
+	require.NoError(t, os.CopyFS(parent+"/charts/fanfare", os.DirFS(chart)))
+	writeFile(t, parent+"/Chart.yaml", `{apiVersion: v2, name: app, version: 1.0.0, dependencies: [{name: fanfare, version: "*", condition: fanfare.enabled}]}`)
+	writeFile(t, parent+"/values.yaml", `
+global: {region: eu}
+fanfare: {enabled: true, replicaCount: "4", image: {repository: fanfare}, postgres: {secretName: db}, auth: {secretName: auth}}`)
+	require.Contains(t, run(t, exec.Command("helm", "template", parent, "--kube-version", "1.27.0")), "replicas: 4")
+}
+
 func TestHelm_RejectsInvalidValues(t *testing.T) {
 	t.Parallel()
 	for values, want := range map[string]string{
-		"store=sqlite,replicaCount=2": "SQLite allows only one replica",
-		"store=mysql":                 "store must be",
-		"flags.store=sqlite:":         "flags.store",
-		"flags.tls-cert-file=a":       "flags.tls-cert-file",
-		"flags.migrate=false":         "flags.migrate",
-		"drainDelaySeconds=5s":        "drainDelaySeconds",
-		"auth.secretName=":            "authentication is required",
-		"postgres.secretName=":        "postgres.secretName",
-		"image.repository=":           "image.repository",
-		"tls.clientCASecretName=ca":   "requires tls.secretName",
+		"store=sqlite,replicaCount=2":       "SQLite allows only one replica",
+		"store=mysql":                       "store",
+		"flags.store=sqlite:":               "flags.store",
+		"flags.tls-cert-file=a":             "flags.tls-cert-file",
+		"flags.migrate=false":               "flags.migrate",
+		"drainDelaySeconds=5s":              "drainDelaySeconds",
+		"replicas=3":                        "replicas",
+		"tls.secret=tls":                    "secret",
+		"postgres.connectionsPerReplica=19": "connectionsPerReplica",
+		"auth.secretName=":                  "authentication is required",
+		"postgres.secretName=":              "postgres.secretName",
+		"image.repository=":                 "image.repository",
+		"tls.clientCASecretName=ca":         "requires tls.secretName",
 	} {
 		out, err := helm("template", values).CombinedOutput()
 		require.Error(t, err, values)

@@ -221,7 +221,8 @@ $(TOOLS)/buildah-rpath/buildah:
 	deploy/debian.sh '$(@D)' buildah patchelf
 	'$(@D)/run' patchelf --force-rpath --set-rpath "$$('$(@D)/run' printenv LD_LIBRARY_PATH)" --output '$@' '$(@D)/usr/bin/buildah'
 
-DEPLOY_TOOLS = $(HELM) $(COMPOSE) $(GORELEASER) $(call prebuilt,caddy,caddy) $(call prebuilt,openssl,openssl)
+DEPLOY_TOOLS = $(HELM) $(COMPOSE) $(GORELEASER) $(call prebuilt,caddy,caddy) $(call prebuilt,openssl,openssl) \
+	$(call prebuilt,etcd,etcd) $(call prebuilt,kubernetes-server,kube-apiserver) $(call prebuilt,kubernetes-client,kubectl)
 HELM := $(call prebuilt,kubernetes-helm,helm)
 COMPOSE := $(call prebuilt,docker-compose,docker-compose)
 GORELEASER := $(call prebuilt,goreleaser,goreleaser)

@@ -8,11 +8,37 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
 {{- define "fanfare.metadata" -}}
-name: {{ include "fanfare.name" . }}
 namespace: {{ .Release.Namespace | quote }}
 labels:
   {{- include "fanfare.selector" . | nindent 2 }}
   app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{- end }}
+
+{{/* Formats a value as text. toJson keeps large numbers out of scientific notation. */}}
+{{- define "fanfare.text" -}}
+{{ kindIs "string" . | ternary . (toJson .) }}
+{{- end }}
+
+{{/* Renders the Deployment's replicas field, unless "kubectl scale" or an autoscaler owns it.
+Server-side apply, the default in Helm 4, fails if it would change a field that another
+manager owns. See https://kubernetes.io/docs/reference/using-api/server-side-apply/. */}}
+{{- define "fanfare.replicas" -}}
+{{- $count := .Values.replicaCount }}
+{{- $live := lookup "apps/v1" "Deployment" .Release.Namespace (include "fanfare.name" .) }}
+{{- $scaled := false }}
+{{- range dig "metadata" "managedFields" list $live }}
+  {{- $fields := dig "fieldsV1" "f:spec" dict . }}
+  {{- if and (eq .operation "Apply") (hasKey $fields "f:selector") }}
+    {{- $scaled = not (hasKey $fields "f:replicas") }}
+  {{- end }}
+{{- end }}
+{{- if kindIs "invalid" $count }}
+  {{- /* Removing a field that Helm still owns would reset the count to 1. */}}
+  {{- if and $live (not $scaled) }}replicas: {{ $live.spec.replicas }}{{ end }}
+{{- else }}
+  {{- $previous := dig "metadata" "annotations" "fanfare/replica-count" (toString $count) $live }}
+  {{- if or (not $scaled) (ne $previous (toString $count)) }}replicas: {{ $count }}{{ end }}
+{{- end }}
 {{- end }}
 
 {{/* Kubernetes gRPC probes cannot use TLS, and HTTPS probes cannot present a client
@@ -27,13 +53,8 @@ timeoutSeconds: 3
 {{- end }}
 
 {{- define "fanfare.validate" -}}
-{{- if not (has .store (list "postgres" "sqlite")) }}
-  {{- fail (printf "store must be postgres or sqlite, got %v" .store) }}
-{{- end }}
-{{- range $name, $value := pick . "replicaCount" "drainDelaySeconds" }}
-  {{- if not (regexMatch "^[0-9]+$" (toString $value)) }}
-    {{- fail (printf "%s must be a whole number, got %v" $name $value) }}
-  {{- end }}
+{{- if and (kindIs "float64" .image.tag) (ge (float64 .image.tag) 9007199254740992.0) }}
+  {{- fail "image.tag must be quoted; Helm rounds numbers of 2^53 or more" }}
 {{- end }}
 {{- if and (eq .store "sqlite") (gt (int .replicaCount) 1) }}
   {{- fail (printf "SQLite allows only one replica, got %v; set replicaCount=1 or store=postgres" .replicaCount) }}

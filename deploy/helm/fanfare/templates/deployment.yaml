@@ -2,13 +2,19 @@
 {{- $sqlite := eq .Values.store "sqlite" }}
 {{- $tls := .Values.tls.secretName }}
 {{- $secrets := dict "auth" .Values.auth.secretName "tls" $tls "client-ca" .Values.tls.clientCASecretName }}
+{{- /* "helm upgrade --reuse-values" omits the defaults of values that were added after 0.1.0. */}}
+{{- $account := .Values.serviceAccount | default dict }}
+{{- $podSecurity := hasKey .Values "podSecurityContext" | ternary .Values.podSecurityContext (dict "fsGroup" 65532) }}
 {{- $liveness := include "fanfare.probe" (dict "tls" $tls "path" "/livez" "service" "liveness") -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
+  name: {{ include "fanfare.name" . }}
   {{- include "fanfare.metadata" . | nindent 2 }}
+  annotations:
+    fanfare/replica-count: {{ toString .Values.replicaCount | replace "<nil>" "" | quote }}
 spec:
-  replicas: {{ .Values.replicaCount }}
+  {{- include "fanfare.replicas" . | nindent 2 }}
   strategy:
     {{- if $sqlite }}
     type: Recreate
@@ -26,29 +32,44 @@ spec:
     metadata:
       labels:
         {{- include "fanfare.selector" . | nindent 8 }}
+        {{- range $name, $value := omit (.Values.podLabels | default dict) "app.kubernetes.io/name" "app.kubernetes.io/instance" }}
+        {{ quote $name }}: {{ include "fanfare.text" $value | quote }}
+        {{- end }}
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       # The server exits within 20 seconds after the drain delay. Add a 5-second margin.
       terminationGracePeriodSeconds: {{ add .Values.drainDelaySeconds 25 }}
-      automountServiceAccountToken: false
+      {{- if or $account.create $account.name }}
+      {{- $name := $account.name | default (include "fanfare.name" .) | quote }}
+      serviceAccountName: {{ $name }}
+      # Unless Helm also manages this deprecated alias, Kubernetes restores a removed name from it.
+      serviceAccount: {{ $name }}
+      {{- end }}
+      automountServiceAccountToken: {{ $account.automount | default false }}
       # Service links would add FANFARE_* environment variables, and the server uses that prefix
       # for its own settings.
       enableServiceLinks: false
       securityContext:
-        runAsNonRoot: true
-        fsGroup: 65532
-        seccompProfile: { type: RuntimeDefault }
-      {{- pick .Values "imagePullSecrets" "nodeSelector" "tolerations" "affinity" | toYaml | nindent 6 }}
+        {{- $defaults := dict "runAsNonRoot" true "seccompProfile" (dict "type" "RuntimeDefault") }}
+        {{- mergeOverwrite $defaults ($podSecurity | default dict) | toYaml | nindent 8 }}
+      {{- pick .Values "imagePullSecrets" "nodeSelector" "tolerations" "affinity" "initContainers" | toYaml | nindent 6 }}
+      {{- with .Values.priorityClassName }}
+      priorityClassName: {{ quote . }}
+      {{- end }}
       topologySpreadConstraints:
+        {{- range .Values.topologySpreadConstraints }}
+        - {{ toJson . }}
+        {{- else }}
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels:
               {{- include "fanfare.selector" . | nindent 14 }}
+        {{- end }}
       containers:
         - name: fanfare
-          image: "{{ required "image.repository is required" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: "{{ required "image.repository is required" .Values.image.repository }}:{{ include "fanfare.text" (.Values.image.tag | default .Chart.AppVersion) }}"
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - serve
@@ -58,9 +79,6 @@ spec:
             - --drain-delay={{ .Values.drainDelaySeconds }}s
             {{- if $sqlite }}
             - --store=sqlite:/var/lib/fanfare/fanfare.db
-            {{- else }}
-            # Count two extra pods, because a rollout adds one starting and one draining pod.
-            - --replicas={{ add .Values.replicaCount 2 }}
             {{- end }}
             {{- if .Values.auth.secretName }}
             - --jwt-secret-file=/etc/fanfare/auth/jwt-secret
@@ -74,21 +92,27 @@ spec:
             {{- end }}
             {{- range $name, $value := .Values.flags }}
             {{- range kindIs "slice" $value | ternary $value (list $value) }}
-            {{- /* toJson keeps large numbers out of scientific notation. */}}
-            - {{ printf "--%s=%s" $name (kindIs "string" . | ternary . (toJson .)) | quote }}
+            - {{ printf "--%s=%s" $name (include "fanfare.text" .) | quote }}
             {{- end }}
             {{- end }}
+          {{- if not $sqlite }}
+          envFrom:
+            - configMapRef: { name: {{ include "fanfare.name" . }}-replicas }
+          {{- end }}
           env:
             {{- if $sqlite }}
             - { name: SQLITE_TMPDIR, value: /var/lib/fanfare }
             {{- else }}
-            {{- $secret := required "postgres.secretName is required" .Values.postgres.secretName | quote }}
+            {{- $secret := required "postgres.secretName is required" .Values.postgres.secretName | include "fanfare.text" | quote }}
             - name: FANFARE_STORE
               valueFrom:
                 secretKeyRef: { name: {{ $secret }}, key: url }
             - name: FANFARE_LISTEN_STORE
               valueFrom:
                 secretKeyRef: { name: {{ $secret }}, key: listen-url, optional: true }
+            {{- with .Values.postgres.connectionsPerReplica }}
+            - { name: FANFARE_STORE_CONNECTIONS, value: {{ quote . }} }
+            {{- end }}
             {{- end }}
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
@@ -108,9 +132,8 @@ spec:
             periodSeconds: 2
           resources: {{ toJson .Values.resources }}
           securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
+            {{- $defaults := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
+            {{- mergeOverwrite $defaults (.Values.securityContext | default dict) | toYaml | nindent 12 }}
           volumeMounts:
             {{- if $sqlite }}
             - { name: data, mountPath: /var/lib/fanfare }
@@ -123,6 +146,9 @@ spec:
             {{- range .Values.extraVolumeMounts }}
             - {{ toJson . }}
             {{- end }}
+        {{- range .Values.extraContainers }}
+        - {{ toJson . }}
+        {{- end }}
       volumes:
         {{- if $sqlite }}
         - name: data
@@ -131,7 +157,7 @@ spec:
         {{- range $name, $secret := $secrets }}
         {{- if $secret }}
         - name: {{ $name }}
-          secret: { secretName: {{ quote $secret }} }
+          secret: { secretName: {{ include "fanfare.text" $secret | quote }} }
         {{- end }}
         {{- end }}
         {{- range .Values.extraVolumes }}

@@ -1,7 +1,8 @@
-{{- if gt (int .Values.replicaCount) 1 -}}
+{{- if and (eq .Values.store "postgres") (or (kindIs "invalid" .Values.replicaCount) (gt (int .Values.replicaCount) 1)) -}}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
+  name: {{ include "fanfare.name" . }}
   {{- include "fanfare.metadata" . | nindent 2 }}
 spec:
   maxUnavailable: 1

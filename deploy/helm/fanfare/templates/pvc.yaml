@@ -2,13 +2,14 @@
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
+  name: {{ include "fanfare.name" . }}
   {{- include "fanfare.metadata" . | nindent 2 }}
   annotations:
     helm.sh/resource-policy: keep
 spec:
   accessModes: [ReadWriteOnce]
   {{- with .Values.sqlite.storageClassName }}
-  storageClassName: {{ quote . }}
+  storageClassName: {{ include "fanfare.text" . | quote }}
   {{- end }}
   resources:
     requests:

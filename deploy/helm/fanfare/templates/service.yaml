@@ -1,6 +1,7 @@
 apiVersion: v1
 kind: Service
 metadata:
+  name: {{ include "fanfare.name" . }}
   {{- include "fanfare.metadata" . | nindent 2 }}
   annotations: {{ toJson .Values.service.annotations }}
 spec:
@@ -15,3 +16,18 @@ spec:
     - name: http
       port: 7480
       appProtocol: {{ empty .Values.tls.secretName | ternary "http" "https" }}
+---
+# This name resolves to the ready pods, so that gRPC clients can choose a replica.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "fanfare.name" . | trunc 54 }}-headless
+  {{- include "fanfare.metadata" . | nindent 2 }}
+spec:
+  clusterIP: None
+  selector:
+    {{- include "fanfare.selector" . | nindent 4 }}
+  ports:
+    - name: grpc
+      port: 7420
+      appProtocol: {{ empty .Values.tls.secretName | ternary "kubernetes.io/h2c" "https" }}
