@@ -115,7 +115,7 @@ func TestKubernetes(t *testing.T) {
 		}
 
 		// An autoscaler writes to the same subresource as "kubectl scale".
-		upgrade("3", "--set", "replicaCount=null")
+		upgrade("3", "--set", "replicaCount=")
 		n.kubectl("scale", "deployment/fanfare", "--replicas", "7")
 		upgrade("7", "--set", "replicaCount=null")
 		n.kubectl("get", "poddisruptionbudget/fanfare")

@@ -6,7 +6,7 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Set this to null if an autoscaler owns the count. Then also set flags.replicas to the
+# Set this to "" if an autoscaler owns the count. Then also set flags.replicas to the
 # autoscaler's maximum plus 2, so that pods warn if the database has too few connections.
 #
 # With server-side apply (Helm 4), an upgrade keeps a count set by "kubectl scale". To

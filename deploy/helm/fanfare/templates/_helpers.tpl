@@ -19,11 +19,16 @@ labels:
 {{ kindIs "string" . | ternary . (toJson .) }}
 {{- end }}
 
+{{/* Returns replicaCount as text, which is empty if an autoscaler owns the count. */}}
+{{- define "fanfare.replicaCount" -}}
+{{ kindIs "invalid" .Values.replicaCount | ternary "" .Values.replicaCount }}
+{{- end }}
+
 {{/* Renders the Deployment's replicas field, unless "kubectl scale" or an autoscaler owns it.
 Server-side apply, the default in Helm 4, fails if it would change a field that another
 manager owns. See https://kubernetes.io/docs/reference/using-api/server-side-apply/. */}}
 {{- define "fanfare.replicas" -}}
-{{- $count := .Values.replicaCount }}
+{{- $count := include "fanfare.replicaCount" . }}
 {{- $live := lookup "apps/v1" "Deployment" .Release.Namespace (include "fanfare.name" .) }}
 {{- $scaled := false }}
 {{- range dig "metadata" "managedFields" list $live }}
@@ -32,12 +37,12 @@ manager owns. See https://kubernetes.io/docs/reference/using-api/server-side-app
     {{- $scaled = not (hasKey $fields "f:replicas") }}
   {{- end }}
 {{- end }}
-{{- if kindIs "invalid" $count }}
+{{- if not $count }}
   {{- /* Removing a field that Helm still owns would reset the count to 1. */}}
   {{- if and $live (not $scaled) }}replicas: {{ $live.spec.replicas }}{{ end }}
 {{- else }}
-  {{- $previous := dig "metadata" "annotations" "fanfare/replica-count" (toString $count) $live }}
-  {{- if or (not $scaled) (ne $previous (toString $count)) }}replicas: {{ $count }}{{ end }}
+  {{- $previous := dig "metadata" "annotations" "fanfare/replica-count" $count $live }}
+  {{- if or (not $scaled) (ne $previous $count) }}replicas: {{ $count }}{{ end }}
 {{- end }}
 {{- end }}
 

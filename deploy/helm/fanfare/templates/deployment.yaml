@@ -12,7 +12,7 @@ metadata:
   name: {{ include "fanfare.name" . }}
   {{- include "fanfare.metadata" . | nindent 2 }}
   annotations:
-    fanfare/replica-count: {{ toString .Values.replicaCount | replace "<nil>" "" | quote }}
+    fanfare/replica-count: {{ include "fanfare.replicaCount" . | quote }}
 spec:
   {{- include "fanfare.replicas" . | nindent 2 }}
   strategy:

@@ -1,4 +1,4 @@
-{{- if and (eq .Values.store "postgres") (or (kindIs "invalid" .Values.replicaCount) (gt (int .Values.replicaCount) 1)) -}}
+{{- if and (eq .Values.store "postgres") (or (not (include "fanfare.replicaCount" .)) (gt (int .Values.replicaCount) 1)) -}}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
