@@ -33,15 +33,20 @@ func ReopenPosition(closedStreamEpoch uint64) Position {
 	return Position{Epoch: closedStreamEpoch ^ 1<<62}
 }
 
+// PrecedesOpen reports whether p is 0-0 or a [ReopenPosition], which belong to no stream epoch.
+func (p Position) PrecedesOpen() bool { return p.Sequence == 0 && p.Epoch&(1<<62) == 0 }
+
 // IsZero reports whether p is 0-0.
 func (p Position) IsZero() bool { return p == Position{} }
 
 // String returns the text form EPOCH-SEQUENCE, both decimal.
-func (p Position) String() string {
-	b := make([]byte, 0, 40)
+func (p Position) String() string { return string(p.Append(make([]byte, 0, 40))) }
+
+// Append appends the text form, at most 39 bytes for a valid position, to b.
+func (p Position) Append(b []byte) []byte {
 	b = strconv.AppendUint(b, p.Epoch, 10)
 	b = append(b, '-')
-	return string(strconv.AppendUint(b, p.Sequence, 10))
+	return strconv.AppendUint(b, p.Sequence, 10)
 }
 
 // ParsePosition parses EPOCH-SEQUENCE: two decimal numbers below 2^63 without signs,

@@ -165,6 +165,10 @@ AI_SDK_NPM := ai@7.1.5 zod@4.6.7 resumable-stream@2.2.13 vite@8.4.6
 export FANFARE_TEST_AI_SDK := $(TOOLS)/ai-sdk-$(firstword $(shell echo $(AI_SDK_NPM) | cksum))
 E2E_TOOLS += $(FANFARE_TEST_AI_SDK)/installed
 
+# The Python with which cmd/fanfare/e2e runs docs/guides/stubs.md.
+export FANFARE_TEST_GRPCIO_TOOLS := $(GRPCIO_TOOLS)/bin/python
+E2E_TOOLS += $(GRPCIO_TOOLS)/installed
+
 $(FANFARE_TEST_AI_SDK)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(AI_SDK_NPM)
 	touch '$@'

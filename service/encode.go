@@ -13,7 +13,8 @@ import (
 // message and a field: framePayload is the number of Frame.payload. Tests check that the
 // encoders produce the same bytes as the generated code.
 const (
-	responseFrames = 1 // SubscribeResponse.frames and SessionResponse.frames
+	responseFrames      = 1  // SubscribeResponse.frames and SessionResponse.frames
+	responseResumeToken = 12 // also the same in both messages
 
 	framePosition    = 1
 	framePayload     = 2
@@ -68,6 +69,22 @@ func EncodeFrame(f backlog.Frame) []byte {
 		b = appendVarintField(b, frameEphemeral, 1)
 	}
 	return b
+}
+
+// encodeSuffix returns the fields that follow a response's shared frames or its notice: the
+// resume token and, in a session, the encoded subscription ID.
+func encodeSuffix(resume backlog.Position, encodedID []byte) *[]byte {
+	// This runs for every message to every subscriber, so the slice and its array share
+	// one allocation.
+	suffix := new(struct {
+		bytes []byte
+		array [56]byte
+	})
+	var text [40]byte
+	b := protowire.AppendTag(suffix.array[:0], responseResumeToken, protowire.BytesType)
+	b = protowire.AppendBytes(b, resume.Append(text[:0]))
+	suffix.bytes = append(b, encodedID...)
+	return &suffix.bytes
 }
 
 func sizeFrame(f backlog.Frame) int {

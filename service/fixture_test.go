@@ -397,6 +397,9 @@ func (c *fakeCall) read(n int) {
 				c.fixture.t.Fatalf("frame %d has the wrong position (%v) or payload (%d bytes)", c.frameCount, f.GetPosition(), len(f.GetPayload()))
 			}
 		}
+		if c.frameCount > 0 && response.GetClosed() == nil {
+			require.Equal(c.fixture.t, backlog.Position{Epoch: fakeEpoch, Sequence: uint64(c.frameCount)}.String(), response.GetResumeToken())
+		}
 		c.responses = append(c.responses, response)
 	}
 }
@@ -577,6 +580,9 @@ func summarize(r *fanfarev1.SessionResponse) string {
 // check validates a response and updates the client's state.
 func (s *fakeSession) check(r *fanfarev1.SessionResponse) error {
 	if len(r.GetSubscriptionIds()) == 0 {
+		if r.GetResumeToken() != "" {
+			return errors.New("resume token in a response for all subscriptions")
+		}
 		switch r.GetNotice().(type) {
 		case *fanfarev1.SessionResponse_Heartbeat, *fanfarev1.SessionResponse_Status, *fanfarev1.SessionResponse_Reconnect,
 			*fanfarev1.SessionResponse_Authenticated:

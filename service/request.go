@@ -60,6 +60,15 @@ func parseStart(req *fanfarev1.SubscribeRequest) (hub.Start, error) {
 	case *fanfarev1.SubscribeRequest_After:
 		p, err := parsePosition("after", start.After)
 		return hub.After(p), err
+	case *fanfarev1.SubscribeRequest_ResumeToken:
+		if start.ResumeToken == "" {
+			return hub.Oldest(), nil
+		}
+		p, err := backlog.ParsePosition(start.ResumeToken)
+		if err != nil {
+			return hub.Start{}, &backlog.LimitError{Field: "resume_token", Message: "must be EPOCH-SEQUENCE, two decimal numbers below 2^63 without leading zeros"}
+		}
+		return hub.After(p), nil
 	case *fanfarev1.SubscribeRequest_Last:
 		return hub.Last(start.Last), nil
 	default:

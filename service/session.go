@@ -220,7 +220,7 @@ func (s *session) setDeliveryLocked() {
 		s.setMessageLocked(noticeProto(delivery.Notice))
 	}
 	if !delivery.broadcast {
-		s.pending.Suffix = &delivery.member.encodedID
+		s.pending.Suffix = encodeSuffix(delivery.Resume, delivery.member.encodedID)
 	}
 	s.pendingKind = kindDelivery
 }

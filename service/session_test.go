@@ -574,9 +574,10 @@ func TestSession_SendsNeverBlock(t *testing.T) {
 	}
 }
 
-func TestSession_EncodedIDFitsInMaxSuffixBytes(t *testing.T) {
+func TestSession_SuffixFitsInMaxSuffixBytes(t *testing.T) {
 	t.Parallel()
-	require.LessOrEqual(t, len(encodeSubscriptionID(math.MaxUint32)), grpcsend.MaxSuffixBytes)
+	longest := backlog.Position{Epoch: backlog.MaxPositionValue, Sequence: backlog.MaxPositionValue}
+	require.LessOrEqual(t, len(*encodeSuffix(longest, encodeSubscriptionID(math.MaxUint32))), grpcsend.MaxSuffixBytes)
 }
 
 func TestSession_ControlResponsesOvertakeFrames(t *testing.T) {

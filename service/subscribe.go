@@ -69,6 +69,8 @@ type subscribeCall struct {
 	pendingPosition backlog.Position
 	// sentPosition is the client's position after all messages passed to grpc-go.
 	sentPosition backlog.Position
+	// pendingResume and sentResume are the resume tokens at the same two points.
+	pendingResume, sentResume backlog.Position
 }
 
 func (c *subscribeCall) prepareNextLocked() bool {
@@ -99,7 +101,13 @@ func (c *subscribeCall) prepareNextLocked() bool {
 	} else {
 		c.setMessageLocked(noticeProto(next.Notice))
 	}
+	c.setResumeLocked(next.Resume)
 	return true
+}
+
+// setResumeLocked adds a resume token to the pending message.
+func (c *subscribeCall) setResumeLocked(resume backlog.Position) {
+	c.pendingResume, c.pending.Suffix = resume, encodeSuffix(resume, nil)
 }
 
 // tryNext returns sub's next delivery, which can only be a notice if noticesOnly is true.
@@ -110,8 +118,9 @@ func tryNext(sub *hub.Subscription, noticesOnly bool) (hub.Delivery, bool, error
 	return sub.TryNext(grpcsend.MaxMessageBytes)
 }
 
-func (c *subscribeCall) setNoticeLocked(notice *fanfarev1.SubscribeResponse, last backlog.Position) {
+func (c *subscribeCall) setNoticeLocked(notice *fanfarev1.SubscribeResponse, last, resume backlog.Position) {
 	c.setMessageLocked(notice)
+	c.setResumeLocked(resume)
 	c.pendingPosition, c.atEnd = last, false
 }
 
@@ -123,14 +132,14 @@ func (c *subscribeCall) queueReconnectLocked() bool {
 		c.endLocked(c.closeErr)
 		return false
 	}
-	c.setNoticeLocked(reconnectProto(c.sentPosition, c.closeErr.retryIn), c.sentPosition)
+	c.setNoticeLocked(reconnectProto(c.sentPosition, c.closeErr.retryIn), c.sentPosition, c.sentResume)
 	c.pendingIsFinal = true
 	return true
 }
 
 func (c *subscribeCall) onSentLocked() (mayHaveMore bool) {
 	c.subscribedSent = true
-	c.sentPosition = c.pendingPosition
+	c.sentPosition, c.sentResume = c.pendingPosition, c.pendingResume
 	return !c.atEnd || c.closeErr != nil
 }
 
@@ -140,7 +149,7 @@ func (c *subscribeCall) discardLocked() {}
 
 func (c *subscribeCall) queueHeartbeatLocked() {
 	position := c.sub.Position()
-	c.setNoticeLocked(heartbeatProto(position), position)
+	c.setNoticeLocked(heartbeatProto(position), position, c.sub.ResumePosition())
 }
 
 func (c *subscribeCall) writeTimeoutErrorLocked() *rpcError {

@@ -184,6 +184,8 @@ paths:
                         description: If present, the URL joins the stream with this info. Requires the presence permission.
                 seconds:
                   type: integer
+                  minimum: 0
+                  maximum: 3600
                   description: The lifetime in seconds of the URL and its connections, at most 3600. If it is 0 or omitted, the lifetime is 60 seconds.
       responses:
         '200':

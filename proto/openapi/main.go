@@ -119,8 +119,37 @@ func buildDocument(documentPath, swaggerPath string) (*openapi3.T, error) {
 	return resolvedDoc, resolvedDoc.Validate(context.Background())
 }
 
+// requiredFields lists, by message, the fields without which the server rejects a request.
+// The proto files cannot say so without depending on the google.api annotations.
+var requiredFields = map[string][]string{
+	"CancelTaskRequest":     {"task_id"},
+	"ClaimTaskRequest":      {"task_id"},
+	"CloseStreamRequest":    {"channel"},
+	"CompleteTaskRequest":   {"task_id", "lease_token"},
+	"EnqueueRequest":        {"channel", "group"},
+	"ExtendTaskRequest":     {"task_id", "lease_token"},
+	"FailTaskRequest":       {"task_id", "lease_token"},
+	"FrameInput":            {"channel"},
+	"Member":                {"name"},
+	"PresenceChange":        {"channel", "member"},
+	"PublishBatchRequest":   {"frames"},
+	"PublishRequest":        {"frame"},
+	"ReportPresenceRequest": {"holder", "sequence"},
+	"RequeueTaskRequest":    {"task_id"},
+	"RevokeRequest":         {"subject"},
+	"SealStreamRequest":     {"channel"},
+	"SetPolicyRequest":      {"policy"},
+}
+
+// requiredParams lists the required query parameters by path.
+var requiredParams = map[string][]string{
+	"/v1/frames":      {"channel"},
+	"/v1/presence":    {"channel"},
+	"/v1/streams/get": {"channel"},
+}
+
 // mergeOperations adds the RPC operations to doc. It gives each one the default error
-// response, and marks the "channel" parameter as required for single-stream operations.
+// response, and marks the required and unsigned fields.
 func mergeOperations(doc, rpcDoc *openapi3.T) error {
 	for path, item := range rpcDoc.Paths.Map() {
 		if doc.Paths.Value(path) != nil {
@@ -130,8 +159,9 @@ func mergeOperations(doc, rpcDoc *openapi3.T) error {
 			operation.Responses.Set("default", &openapi3.ResponseRef{Ref: "#/components/responses/Problem"})
 			operation.Responses.Value("200").Value.Description = openapi3.Ptr("Success.")
 			mergePositionParams(operation)
-			if path == "/v1/streams/get" || path == "/v1/frames" {
-				markChannelRequired(operation)
+			markRequiredParams(operation, requiredParams[path])
+			for _, parameter := range operation.Parameters {
+				markUnsigned(parameter.Value.Schema.Value)
 			}
 		}
 		doc.Paths.Set(path, item)
@@ -141,6 +171,10 @@ func mergeOperations(doc, rpcDoc *openapi3.T) error {
 			return fmt.Errorf("schema %s is defined in both the proto file and the document", name)
 		}
 		applyRESTMapping(name, schema.Value)
+		schema.Value.Required = requiredFields[name]
+		for _, property := range schema.Value.Properties {
+			markUnsigned(property.Value)
+		}
 		doc.Components.Schemas[name] = schema
 	}
 	doc.Tags = append(rpcDoc.Tags, doc.Tags...)
@@ -188,8 +222,21 @@ func mergePositionParams(operation *openapi3.Operation) {
 	operation.Parameters = params
 }
 
-func markChannelRequired(operation *openapi3.Operation) {
-	if parameter := operation.Parameters.GetByInAndName(openapi3.ParameterInQuery, "channel"); parameter != nil {
-		parameter.Required = true
+func markRequiredParams(operation *openapi3.Operation, names []string) {
+	for _, name := range names {
+		operation.Parameters.GetByInAndName(openapi3.ParameterInQuery, name).Required = true
+	}
+}
+
+// markUnsigned excludes negative values from the schema of an unsigned field.
+// protoc-gen-openapiv2 writes uint32 as an integer with the format int64, and all 64-bit types as
+// strings, to which a minimum does not apply. schema is nil for a reference.
+func markUnsigned(schema *openapi3.Schema) {
+	switch {
+	case schema == nil:
+	case schema.Type.Is(openapi3.TypeInteger) && schema.Format == "int64":
+		schema.WithMin(0)
+	case schema.Format == "uint64":
+		schema.WithPattern("^[0-9]+$")
 	}
 }

@@ -200,7 +200,7 @@ func (s *session) dispatch(response *fanfarev1.SessionResponse) error {
 }
 
 func toSubscribeResponse(response *fanfarev1.SessionResponse) *fanfarev1.SubscribeResponse {
-	out := &fanfarev1.SubscribeResponse{Frames: response.GetFrames()}
+	out := &fanfarev1.SubscribeResponse{Frames: response.GetFrames(), ResumeToken: response.GetResumeToken()}
 	switch n := response.GetNotice().(type) {
 	case *fanfarev1.SessionResponse_Subscribed:
 		out.Notice = &fanfarev1.SubscribeResponse_Subscribed{Subscribed: n.Subscribed}

@@ -415,6 +415,7 @@ type openAPIDocument struct {
 		Schemas    map[string]struct {
 			Type       string
 			Properties map[string]any
+			Required   []string
 		}
 	}
 }
@@ -475,6 +476,19 @@ func TestOpenAPI_MatchesRoutes(t *testing.T) {
 				assert.Equal(t, strings.ToLower(property), property, name)
 			}
 		}
+	})
+	t.Run("every request body has required fields, which exist", func(t *testing.T) {
+		for name, schema := range doc.Components.Schemas {
+			if strings.HasSuffix(name, "Request") {
+				assert.NotEmpty(t, schema.Required, name)
+			}
+			for _, field := range schema.Required {
+				assert.Contains(t, schema.Properties, field, name)
+			}
+		}
+	})
+	t.Run("unsigned parameters have a minimum", func(t *testing.T) {
+		require.Regexp(t, `"name": "limit",\s+"schema": {[^}]*"minimum": 0`, servedDocument)
 	})
 	t.Run("documented event stream parameters match the accepted parameters", func(t *testing.T) {
 		// The error for an unknown parameter ends with a list of the valid ones.

@@ -10,6 +10,9 @@ type Delivery struct {
 	// Last is the subscription's position after this delivery. Ephemeral frames do not
 	// advance it.
 	Last backlog.Position
+	// Resume is where a client that has handled this delivery resumes. It differs from Last
+	// after a close, and until a closed stream's next durable frame.
+	Resume backlog.Position
 	// Notice is nil if there are Frames.
 	Notice Notice
 	// AtEnd is true if nothing more is available. The caller need not call TryNext again

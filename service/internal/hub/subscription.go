@@ -96,6 +96,28 @@ func (s *Subscription) Position() backlog.Position {
 	return s.cursor
 }
 
+// ResumePosition returns the current value of [Delivery.Resume] for a subscription that has
+// not ended.
+func (s *Subscription) ResumePosition() backlog.Position {
+	s.stream.mu.Lock()
+	defer s.stream.mu.Unlock()
+	return s.resumePositionLocked()
+}
+
+func (s *Subscription) resumePositionLocked() backlog.Position {
+	switch t := s.tail; {
+	case !s.cursor.PrecedesOpen(), t == nil:
+		return s.cursor
+	case s.pendingGap != nil && s.pendingGap.gap.Reason != 0:
+		return s.cursor // resuming must report the Gap again
+	case t.previousEpoch != 0:
+		// The cursor may be 0-0, which causes a Gap on a stream that was ever closed.
+		return backlog.ReopenPosition(t.previousEpoch)
+	default:
+		return backlog.Position{} // the stream was never closed, or retention has removed it
+	}
+}
+
 // SetWake sets the hook that signals when to call TryNext again. Call it before the
 // first TryNext, and do not combine it with Next, which installs its own hook.
 //
@@ -134,6 +156,9 @@ func (s *Subscription) tryRead(maxBytes int) (Delivery, bool, error) {
 	for {
 		switch d, result := s.stepLocked(maxBytes); result {
 		case stepDelivered:
+			if s.tail != nil { // Closed has left the tail and set Resume
+				d.Resume = s.resumePositionLocked()
+			}
 			d.AtEnd = s.armWakeIfAtEndLocked()
 			s.countDeliveryLocked(&d)
 			return d, true, nil
@@ -355,7 +380,11 @@ func (s *Subscription) handleEndOfTailLocked() (Delivery, stepResult) {
 		s.err = io.EOF
 		s.cursor = t.head // the cursor is still zero if the stream had no durable frames
 		s.leaveTailLocked()
-		return Delivery{Last: t.head, Notice: Closed{Last: t.head, Sealed: t.isSealed()}}, stepDelivered
+		resume := backlog.ReopenPosition(t.streamEpoch)
+		if t.isSealed() {
+			resume = t.head
+		}
+		return Delivery{Last: t.head, Resume: resume, Notice: Closed{Last: t.head, Sealed: t.isSealed()}}, stepDelivered
 	case t.end == endedDiverged:
 		s.queueDivergenceGapLocked()
 		return Delivery{}, stepContinue

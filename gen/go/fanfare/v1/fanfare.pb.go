@@ -1080,6 +1080,7 @@ type SubscribeRequest struct {
 	//	*SubscribeRequest_Live
 	//	*SubscribeRequest_After
 	//	*SubscribeRequest_Last
+	//	*SubscribeRequest_ResumeToken
 	Start isSubscribeRequest_Start `protobuf_oneof:"start"`
 	// If set, the caller is a member of the stream from before Subscribed until a grace period
 	// after the subscription has ended. On a stream of presence changes, the caller joins the
@@ -1180,6 +1181,15 @@ func (x *SubscribeRequest) GetLast() uint64 {
 	return 0
 }
 
+func (x *SubscribeRequest) GetResumeToken() string {
+	if x != nil {
+		if x, ok := x.Start.(*SubscribeRequest_ResumeToken); ok {
+			return x.ResumeToken
+		}
+	}
+	return ""
+}
+
 func (x *SubscribeRequest) GetJoin() *Member {
 	if x != nil {
 		return x.Join
@@ -1212,6 +1222,13 @@ type SubscribeRequest_Last struct {
 	Last uint64 `protobuf:"varint,6,opt,name=last,proto3,oneof"`
 }
 
+type SubscribeRequest_ResumeToken struct {
+	// Resume from a SubscribeResponse.resume_token, or after any position in its text form,
+	// EPOCH-SEQUENCE. Works like `after`. Empty is equivalent to oldest. A 0.1.0 server
+	// ignores this field and starts with the oldest frame.
+	ResumeToken string `protobuf:"bytes,8,opt,name=resume_token,json=resumeToken,proto3,oneof"`
+}
+
 func (*SubscribeRequest_Oldest) isSubscribeRequest_Start() {}
 
 func (*SubscribeRequest_Live) isSubscribeRequest_Start() {}
@@ -1219,6 +1236,8 @@ func (*SubscribeRequest_Live) isSubscribeRequest_Start() {}
 func (*SubscribeRequest_After) isSubscribeRequest_Start() {}
 
 func (*SubscribeRequest_Last) isSubscribeRequest_Start() {}
+
+func (*SubscribeRequest_ResumeToken) isSubscribeRequest_Start() {}
 
 // Member is a subject that is present on a stream.
 type Member struct {
@@ -1294,7 +1313,16 @@ type SubscribeResponse struct {
 	//	*SubscribeResponse_Status
 	//	*SubscribeResponse_Closed
 	//	*SubscribeResponse_Reconnect
-	Notice        isSubscribeResponse_Notice `protobuf_oneof:"notice"`
+	Notice isSubscribeResponse_Notice `protobuf_oneof:"notice"`
+	// Where to resume. After handling a response, save its token if it has one, and send that
+	// as SubscribeRequest.resume_token. No durable frame, Gap or Closed is then repeated or
+	// skipped, except that a sealed stream sends Closed again. A Gap takes the place of a
+	// missed Closed if the stream has since reopened, or if the token is 0-0. Ephemeral frames,
+	// and Gaps that only concern them, are not replayed.
+	//
+	// The token is a position in its text form, which HTTP also accepts as `after`. On a closed
+	// stream and after a close, it is Stream.head. A 0.1.0 server sends no tokens.
+	ResumeToken   string `protobuf:"bytes,12,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1404,6 +1432,13 @@ func (x *SubscribeResponse) GetReconnect() *Reconnect {
 		}
 	}
 	return nil
+}
+
+func (x *SubscribeResponse) GetResumeToken() string {
+	if x != nil {
+		return x.ResumeToken
+	}
+	return ""
 }
 
 type isSubscribeResponse_Notice interface {
@@ -2261,6 +2296,9 @@ type SessionResponse struct {
 	//	*SessionResponse_Ended
 	//	*SessionResponse_Authenticated
 	Notice isSessionResponse_Notice `protobuf_oneof:"notice"`
+	// As in SubscribeResponse, for the listed subscriptions. It costs no credit. Empty in
+	// Unsubscribed, Ended and responses without subscription IDs.
+	ResumeToken string `protobuf:"bytes,12,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
 	// The subscriptions that this response applies to, without duplicates. Empty means
 	// all.
 	SubscriptionIds []uint32 `protobuf:"varint,15,rep,packed,name=subscription_ids,json=subscriptionIds,proto3" json:"subscription_ids,omitempty"`
@@ -2400,6 +2438,13 @@ func (x *SessionResponse) GetAuthenticated() *Authenticated {
 		}
 	}
 	return nil
+}
+
+func (x *SessionResponse) GetResumeToken() string {
+	if x != nil {
+		return x.ResumeToken
+	}
+	return ""
 }
 
 func (x *SessionResponse) GetSubscriptionIds() []uint32 {
@@ -4667,19 +4712,20 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x06reason\x18\x03 \x01(\x0e2\x17.fanfare.v1.ErrorReasonR\x06reason\x12\x14\n" +
 	"\x05field\x18\x04 \x01(\tR\x05field\x120\n" +
 	"\bposition\x18\x05 \x01(\v2\x14.fanfare.v1.PositionR\bposition\x124\n" +
-	"\bretry_in\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\aretryIn\"\xe7\x01\n" +
+	"\bretry_in\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\aretryIn\"\x8c\x02\n" +
 	"\x10SubscribeRequest\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
 	"\x05scope\x18\x02 \x01(\tR\x05scope\x12\x18\n" +
 	"\x06oldest\x18\x03 \x01(\bH\x00R\x06oldest\x12\x14\n" +
 	"\x04live\x18\x04 \x01(\bH\x00R\x04live\x12,\n" +
 	"\x05after\x18\x05 \x01(\v2\x14.fanfare.v1.PositionH\x00R\x05after\x12\x14\n" +
-	"\x04last\x18\x06 \x01(\x04H\x00R\x04last\x12&\n" +
+	"\x04last\x18\x06 \x01(\x04H\x00R\x04last\x12#\n" +
+	"\fresume_token\x18\b \x01(\tH\x00R\vresumeToken\x12&\n" +
 	"\x04join\x18\a \x01(\v2\x12.fanfare.v1.MemberR\x04joinB\a\n" +
 	"\x05start\"0\n" +
 	"\x06Member\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
-	"\x04info\x18\x02 \x01(\tR\x04info\"\xb2\x03\n" +
+	"\x04info\x18\x02 \x01(\tR\x04info\"\xd5\x03\n" +
 	"\x11SubscribeResponse\x12)\n" +
 	"\x06frames\x18\x01 \x03(\v2\x11.fanfare.v1.FrameR\x06frames\x128\n" +
 	"\n" +
@@ -4690,7 +4736,8 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\theartbeat\x18\x05 \x01(\v2\x15.fanfare.v1.HeartbeatH\x00R\theartbeat\x12,\n" +
 	"\x06status\x18\x06 \x01(\v2\x12.fanfare.v1.StatusH\x00R\x06status\x12,\n" +
 	"\x06closed\x18\a \x01(\v2\x12.fanfare.v1.ClosedH\x00R\x06closed\x125\n" +
-	"\treconnect\x18\b \x01(\v2\x15.fanfare.v1.ReconnectH\x00R\treconnectB\b\n" +
+	"\treconnect\x18\b \x01(\v2\x15.fanfare.v1.ReconnectH\x00R\treconnect\x12!\n" +
+	"\fresume_token\x18\f \x01(\tR\vresumeTokenB\b\n" +
 	"\x06noticeJ\x04\b\t\x10\fJ\x04\b\x0f\x10\x10\"\xef\x01\n" +
 	"\n" +
 	"Subscribed\x12(\n" +
@@ -4736,7 +4783,7 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x0fsubscription_id\x18\x01 \x01(\rR\x0esubscriptionId\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"+\n" +
 	"\x13SessionAuthenticate\x12\x14\n" +
-	"\x05token\x18\x01 \x01(\tR\x05token\"\xfd\x04\n" +
+	"\x05token\x18\x01 \x01(\tR\x05token\"\xa0\x05\n" +
 	"\x0fSessionResponse\x12)\n" +
 	"\x06frames\x18\x01 \x03(\v2\x11.fanfare.v1.FrameR\x06frames\x128\n" +
 	"\n" +
@@ -4751,7 +4798,8 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\funsubscribed\x18\t \x01(\v2\x18.fanfare.v1.UnsubscribedH\x00R\funsubscribed\x12)\n" +
 	"\x05ended\x18\n" +
 	" \x01(\v2\x11.fanfare.v1.EndedH\x00R\x05ended\x12A\n" +
-	"\rauthenticated\x18\v \x01(\v2\x19.fanfare.v1.AuthenticatedH\x00R\rauthenticated\x12)\n" +
+	"\rauthenticated\x18\v \x01(\v2\x19.fanfare.v1.AuthenticatedH\x00R\rauthenticated\x12!\n" +
+	"\fresume_token\x18\f \x01(\tR\vresumeToken\x12)\n" +
 	"\x10subscription_ids\x18\x0f \x03(\rR\x0fsubscriptionIdsB\b\n" +
 	"\x06notice\"\x0e\n" +
 	"\fUnsubscribed\"E\n" +
@@ -5174,6 +5222,7 @@ func file_fanfare_v1_fanfare_proto_init() {
 		(*SubscribeRequest_Live)(nil),
 		(*SubscribeRequest_After)(nil),
 		(*SubscribeRequest_Last)(nil),
+		(*SubscribeRequest_ResumeToken)(nil),
 	}
 	file_fanfare_v1_fanfare_proto_msgTypes[12].OneofWrappers = []any{
 		(*SubscribeResponse_Subscribed)(nil),

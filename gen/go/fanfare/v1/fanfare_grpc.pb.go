@@ -76,7 +76,8 @@ const (
 //
 // Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
 // (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
-// BadRequest if a field is invalid.
+// BadRequest if a field is invalid. An error without ErrorInfo comes from gRPC or a proxy.
+// Whatever its code, the request may have taken effect.
 type FanfareServiceClient interface {
 	// Publish stores and announces one frame in a single transaction, and returns after
 	// the commit. An ephemeral frame is announced but not stored.
@@ -89,9 +90,12 @@ type FanfareServiceClient interface {
 	//   - FAILED_PRECONDITION (EPHEMERAL_UNAVAILABLE): the server accepts only durable
 	//     frames.
 	//   - RESOURCE_EXHAUSTED: a queue or the store's disk is full.
-	//   - UNAVAILABLE: the store is unavailable.
+	//   - UNAVAILABLE with an ErrorInfo reason, such as STORE_UNAVAILABLE.
 	//
-	// After UNKNOWN (OUTCOME_UNKNOWN), the frame may or may not have been published.
+	// After UNKNOWN (OUTCOME_UNKNOWN), or any error without a reason, the frame may or may
+	// not have been published. gRPC itself reports a broken connection as UNAVAILABLE, so
+	// that code alone guarantees nothing. Set idempotency_key before retrying. The same
+	// holds for all attempts together if a library or proxy retries the call.
 	Publish(ctx context.Context, in *PublishRequest, opts ...grpc.CallOption) (*PublishResponse, error)
 	// PublishBatch publishes several frames atomically. The frames may belong to different
 	// streams; those of the same stream are published in request order.
@@ -111,7 +115,8 @@ type FanfareServiceClient interface {
 	//     its response. Requests without a response were not published.
 	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
 	//   - UNKNOWN (OUTCOME_UNKNOWN): the client stopped reading responses. Requests
-	//     without a response may have been published.
+	//     without a response may have been published. The same is true after any error
+	//     without a reason, including UNAVAILABLE.
 	PublishPipeline(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[PublishPipelineRequest, PublishPipelineResponse], error)
 	// Subscribe replays a stream's backlog from the requested start, then delivers frames
 	// as they commit, in order and exactly once. Ephemeral frames that commit during
@@ -124,8 +129,8 @@ type FanfareServiceClient interface {
 	// When the server shuts down (DRAINING) or the call reaches its maximum age
 	// (MAX_CALL_AGE), the server sends Reconnect before the status. A client that is not
 	// reading may get only the status. Wait for retry_in, then subscribe on any replica
-	// with `after` set to the last position received. No durable frame is lost or
-	// repeated.
+	// with the last resume_token received, as after a broken connection. No durable frame
+	// is lost or repeated.
 	//
 	// The guarantees for ephemeral frames apply within a single call. Ephemeral frames
 	// published between two calls are missed, and no Gap reports them.
@@ -149,7 +154,7 @@ type FanfareServiceClient interface {
 	// subscriptions end and the call ends with OK.
 	//
 	// On shutdown or at the maximum age, the server sends one Reconnect for the entire
-	// session. Resume each subscription from its last position.
+	// session. Resume each subscription from its last resume_token.
 	//
 	// Errors that end the call:
 	//   - INVALID_ARGUMENT: the request type is unknown, or the subscription ID is zero or
@@ -483,7 +488,8 @@ func (c *fanfareServiceClient) ReportPresence(ctx context.Context, in *ReportPre
 //
 // Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
 // (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
-// BadRequest if a field is invalid.
+// BadRequest if a field is invalid. An error without ErrorInfo comes from gRPC or a proxy.
+// Whatever its code, the request may have taken effect.
 type FanfareServiceServer interface {
 	// Publish stores and announces one frame in a single transaction, and returns after
 	// the commit. An ephemeral frame is announced but not stored.
@@ -496,9 +502,12 @@ type FanfareServiceServer interface {
 	//   - FAILED_PRECONDITION (EPHEMERAL_UNAVAILABLE): the server accepts only durable
 	//     frames.
 	//   - RESOURCE_EXHAUSTED: a queue or the store's disk is full.
-	//   - UNAVAILABLE: the store is unavailable.
+	//   - UNAVAILABLE with an ErrorInfo reason, such as STORE_UNAVAILABLE.
 	//
-	// After UNKNOWN (OUTCOME_UNKNOWN), the frame may or may not have been published.
+	// After UNKNOWN (OUTCOME_UNKNOWN), or any error without a reason, the frame may or may
+	// not have been published. gRPC itself reports a broken connection as UNAVAILABLE, so
+	// that code alone guarantees nothing. Set idempotency_key before retrying. The same
+	// holds for all attempts together if a library or proxy retries the call.
 	Publish(context.Context, *PublishRequest) (*PublishResponse, error)
 	// PublishBatch publishes several frames atomically. The frames may belong to different
 	// streams; those of the same stream are published in request order.
@@ -518,7 +527,8 @@ type FanfareServiceServer interface {
 	//     its response. Requests without a response were not published.
 	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
 	//   - UNKNOWN (OUTCOME_UNKNOWN): the client stopped reading responses. Requests
-	//     without a response may have been published.
+	//     without a response may have been published. The same is true after any error
+	//     without a reason, including UNAVAILABLE.
 	PublishPipeline(grpc.BidiStreamingServer[PublishPipelineRequest, PublishPipelineResponse]) error
 	// Subscribe replays a stream's backlog from the requested start, then delivers frames
 	// as they commit, in order and exactly once. Ephemeral frames that commit during
@@ -531,8 +541,8 @@ type FanfareServiceServer interface {
 	// When the server shuts down (DRAINING) or the call reaches its maximum age
 	// (MAX_CALL_AGE), the server sends Reconnect before the status. A client that is not
 	// reading may get only the status. Wait for retry_in, then subscribe on any replica
-	// with `after` set to the last position received. No durable frame is lost or
-	// repeated.
+	// with the last resume_token received, as after a broken connection. No durable frame
+	// is lost or repeated.
 	//
 	// The guarantees for ephemeral frames apply within a single call. Ephemeral frames
 	// published between two calls are missed, and no Gap reports them.
@@ -556,7 +566,7 @@ type FanfareServiceServer interface {
 	// subscriptions end and the call ends with OK.
 	//
 	// On shutdown or at the maximum age, the server sends one Reconnect for the entire
-	// session. Resume each subscription from its last position.
+	// session. Resume each subscription from its last resume_token.
 	//
 	// Errors that end the call:
 	//   - INVALID_ARGUMENT: the request type is unknown, or the subscription ID is zero or

@@ -56,7 +56,8 @@ class FanfareServiceStub(object):
 
     Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
     (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
-    BadRequest if a field is invalid.
+    BadRequest if a field is invalid. An error without ErrorInfo comes from gRPC or a proxy.
+    Whatever its code, the request may have taken effect.
     """
 
     def __init__(self, channel):
@@ -188,7 +189,8 @@ class FanfareServiceServicer(object):
 
     Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
     (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
-    BadRequest if a field is invalid.
+    BadRequest if a field is invalid. An error without ErrorInfo comes from gRPC or a proxy.
+    Whatever its code, the request may have taken effect.
     """
 
     def Publish(self, request, context):
@@ -203,9 +205,12 @@ class FanfareServiceServicer(object):
         - FAILED_PRECONDITION (EPHEMERAL_UNAVAILABLE): the server accepts only durable
         frames.
         - RESOURCE_EXHAUSTED: a queue or the store's disk is full.
-        - UNAVAILABLE: the store is unavailable.
+        - UNAVAILABLE with an ErrorInfo reason, such as STORE_UNAVAILABLE.
 
-        After UNKNOWN (OUTCOME_UNKNOWN), the frame may or may not have been published.
+        After UNKNOWN (OUTCOME_UNKNOWN), or any error without a reason, the frame may or may
+        not have been published. gRPC itself reports a broken connection as UNAVAILABLE, so
+        that code alone guarantees nothing. Set idempotency_key before retrying. The same
+        holds for all attempts together if a library or proxy retries the call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -235,7 +240,8 @@ class FanfareServiceServicer(object):
         its response. Requests without a response were not published.
         - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
         - UNKNOWN (OUTCOME_UNKNOWN): the client stopped reading responses. Requests
-        without a response may have been published.
+        without a response may have been published. The same is true after any error
+        without a reason, including UNAVAILABLE.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -253,8 +259,8 @@ class FanfareServiceServicer(object):
         When the server shuts down (DRAINING) or the call reaches its maximum age
         (MAX_CALL_AGE), the server sends Reconnect before the status. A client that is not
         reading may get only the status. Wait for retry_in, then subscribe on any replica
-        with `after` set to the last position received. No durable frame is lost or
-        repeated.
+        with the last resume_token received, as after a broken connection. No durable frame
+        is lost or repeated.
 
         The guarantees for ephemeral frames apply within a single call. Ephemeral frames
         published between two calls are missed, and no Gap reports them.
@@ -283,7 +289,7 @@ class FanfareServiceServicer(object):
         subscriptions end and the call ends with OK.
 
         On shutdown or at the maximum age, the server sends one Reconnect for the entire
-        session. Resume each subscription from its last position.
+        session. Resume each subscription from its last resume_token.
 
         Errors that end the call:
         - INVALID_ARGUMENT: the request type is unknown, or the subscription ID is zero or
@@ -579,7 +585,8 @@ class FanfareService(object):
 
     Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
     (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
-    BadRequest if a field is invalid.
+    BadRequest if a field is invalid. An error without ErrorInfo comes from gRPC or a proxy.
+    Whatever its code, the request may have taken effect.
     """
 
     @staticmethod

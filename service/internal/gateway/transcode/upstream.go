@@ -249,8 +249,8 @@ func (u *upstream) transportErrorStatus(r *http.Request, err error) *status.Stat
 			return st
 		}
 	} else if u.methods[r.URL.Path].UnsafeToRetry {
-		// The request may have reached the server. Report UNKNOWN, because clients take
-		// UNAVAILABLE to mean that nothing was stored.
+		// The request may have reached the server. Report UNKNOWN, because proxies and
+		// client libraries retry UNAVAILABLE automatically.
 		return statusWithReason(codes.Unknown, clientlib.ReasonOutcomeUnknown, "connection to the server lost; the request may or may not have been committed")
 	}
 	return status.New(codes.Unavailable, "server unreachable or connection lost")

@@ -44,7 +44,7 @@ public final class Example {
     } else if ((args.length == 3 || args.length == 4) && args[0].equals("subscribe")) {
       var request = SubscribeRequest.newBuilder().setChannel(args[1]).setScope(args[2]);
       if (args.length == 4) {
-        request.setAfter(parse(args[3]));
+        request.setResumeToken(args[3]); // A position is a valid token.
       }
       subscribe(stub, request);
     } else {
@@ -88,26 +88,20 @@ public final class Example {
     }
   }
 
-  /** Prints a response and records the position to resume from in the next request. */
+  /** Prints a response and saves its resume token in the next request. */
   private static void handle(SubscribeResponse response, SubscribeRequest.Builder nextRequest) {
     for (Frame frame : response.getFramesList()) {
       String label = frame.getEphemeral() ? "ephemeral" : format(frame.getPosition());
       System.out.println(label + " " + frame.getPayload().toStringUtf8());
-      if (!frame.getEphemeral()) {
-        nextRequest.setAfter(frame.getPosition());
-      }
     }
-    if (response.hasSubscribed() && !nextRequest.hasAfter()) {
-      nextRequest.setAfter(response.getSubscribed().getResumeAfter());
-      if (response.getSubscribed().getOldest() > 1) {
-        System.out.println("earlier frames were trimmed");
-      }
-    } else if (response.hasGap()) {
+    if (response.hasGap()) {
       // Frames are missing. An application would reload its state here.
       System.out.println("gap: " + response.getGap().getReason());
-      nextRequest.setAfter(response.getGap().getResumeAfter());
     } else if (response.hasClosed()) {
       System.out.println(response.getClosed().getSealed() ? "sealed" : "closed");
+    }
+    if (!response.getResumeToken().isEmpty()) {
+      nextRequest.setResumeToken(response.getResumeToken());
     }
   }
 
@@ -117,7 +111,7 @@ public final class Example {
    */
   private static void waitOrRethrow(StatusRuntimeException e) throws InterruptedException {
     switch (e.getStatus().getCode()) {
-      case UNAVAILABLE, UNKNOWN, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED -> {
+      case UNAVAILABLE, UNKNOWN, INTERNAL, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED -> {
         System.err.println("retrying after " + e.getMessage());
         Thread.sleep(ThreadLocalRandom.current().nextLong(500, 1500));
       }
@@ -127,17 +121,5 @@ public final class Example {
 
   private static String format(Position position) {
     return position.getEpoch() + "-" + position.getSequence();
-  }
-
-  private static Position parse(String text) {
-    String[] parts = text.split("-", 2);
-    try {
-      return Position.newBuilder()
-          .setEpoch(Long.parseLong(parts[0]))
-          .setSequence(Long.parseLong(parts.length == 2 ? parts[1] : ""))
-          .build();
-    } catch (NumberFormatException e) {
-      throw new IllegalArgumentException("invalid position " + text + ": use EPOCH-SEQUENCE", e);
-    }
   }
 }
