@@ -286,6 +286,14 @@ func TestRPC_PublishAndSubscribe(t *testing.T) {
 			require.NotNil(t, next().GetCaughtUp())
 			f.publish(t, "c", name, "live")
 			require.Equal(t, "live", nextPayload())
+			start := &fanfarev1.SubscribeRequest_ResumeToken{ResumeToken: stream.Msg().GetResumeToken()}
+			require.NoError(t, stream.Close())
+			subscriber := newRPCClient[fanfarev1.SubscribeRequest, fanfarev1.SubscribeResponse](t, protocol, f.url+subscribeMethod)
+			stream, err = subscriber.CallServerStream(t.Context(), connect.NewRequest(&fanfarev1.SubscribeRequest{Channel: "c", Scope: name, Start: start}))
+			require.NoError(t, err)
+			defer stream.Close()
+			require.True(t, next().GetSubscribed().GetResumed())
+			require.NotNil(t, next().GetCaughtUp())
 			f.closeStream(t, "c", name)
 			require.EqualValues(t, 2, next().GetClosed().GetLast().GetSequence())
 			require.False(t, stream.Receive())
@@ -415,6 +423,7 @@ type openAPIDocument struct {
 		Schemas    map[string]struct {
 			Type       string
 			Properties map[string]any
+			Required   []string
 		}
 	}
 }
@@ -475,6 +484,19 @@ func TestOpenAPI_MatchesRoutes(t *testing.T) {
 				assert.Equal(t, strings.ToLower(property), property, name)
 			}
 		}
+	})
+	t.Run("every request body has required fields, which exist", func(t *testing.T) {
+		for name, schema := range doc.Components.Schemas {
+			if strings.HasSuffix(name, "Request") {
+				assert.NotEmpty(t, schema.Required, name)
+			}
+			for _, field := range schema.Required {
+				assert.Contains(t, schema.Properties, field, name)
+			}
+		}
+	})
+	t.Run("unsigned parameters have a minimum", func(t *testing.T) {
+		require.Regexp(t, `"name": "limit",\s+"schema": {[^}]*"minimum": 0`, servedDocument)
 	})
 	t.Run("documented event stream parameters match the accepted parameters", func(t *testing.T) {
 		// The error for an unknown parameter ends with a list of the valid ones.
