@@ -11,6 +11,8 @@ import (
 	"unicode/utf8"
 
 	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/fanfare-io/fanfare/internal/pgurl"
 )
 
 // Default values for the fields of Config.
@@ -95,6 +97,7 @@ func (c Config) connConfig() (*pgconn.Config, error) {
 	if err != nil {
 		return nil, fmt.Errorf("invalid listen database URL: %w", err)
 	}
+	pgurl.RemoveClientOptions(config.RuntimeParams)
 	for name := range config.RuntimeParams {
 		if name == "application_name" || isClientSetting(name) {
 			delete(config.RuntimeParams, name)

@@ -15,6 +15,7 @@ import (
 	"github.com/cenkalti/backoff/v5"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/internal/pgurl"
 )
 
 // ErrNotListening means that LISTEN is not active on the notify channel. It is returned
@@ -118,6 +119,7 @@ func New(config Config) (*Listener, error) {
 	if _, err := config.connConfig(); err != nil {
 		return nil, err
 	}
+	pgurl.LogClientOptions(config.Logger, "listen", config.URL)
 	return &Listener{
 		config:   config,
 		logger:   config.Logger,
@@ -129,7 +131,8 @@ func New(config Config) (*Listener, error) {
 
 // Run connects, listens and reconnects until ctx ends, and then returns nil. A
 // *ProbeError means that the first connection cannot receive notifications, and
-// that trying again would not help. Run may be called once.
+// that trying again would not help. Run also fails if PostgreSQL refuses a parameter of
+// the first connection. Run may be called once.
 func (l *Listener) Run(ctx context.Context) error {
 	l.mu.Lock()
 	started := l.started
@@ -392,7 +395,7 @@ func (l *Listener) keepConnected(ctx context.Context) error {
 		switch {
 		case ctx.Err() != nil:
 			return nil
-		case errors.As(err, &probeErr):
+		case errors.As(err, &probeErr), lastSessionID == 0 && pgurl.IsRefusedParameter(err):
 			return err
 		}
 		if uptime >= 0 {

@@ -404,9 +404,18 @@ func TestNew_ParsesURL(t *testing.T) {
 		require.NotContains(t, err.Error(), "s3cret", url)
 	}
 	// The URL may be shared with the pool, so pool settings must be ignored.
-	url := pgtest.NewDatabase(t) + "&pool_max_conns=3&application_name=mine&default_query_exec_mode=exec"
+	url := pgtest.NewDatabase(t) + "&pool_max_conns=3&application_name=mine&default_query_exec_mode=exec&schema=public&keepalives=1"
 	l, _ := startListener(t, Config{URL: url})
 	ensureListening(t, l, "a")
+}
+
+func TestListener_StopsOnRefusedParameter(t *testing.T) {
+	t.Parallel()
+	l, err := New(Config{URL: pgtest.NewDatabase(t) + "&no_such_setting=1"})
+	require.NoError(t, err)
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	defer cancel()
+	require.ErrorContains(t, l.Run(ctx), "no_such_setting")
 }
 
 // To add or remove a channel, the listener interrupts its wait for notifications. This

@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/internal/pgurl"
 )
 
 // schemaVersion is the number of the newest embedded migration. This binary can use a
@@ -278,6 +279,8 @@ func wrapConnectError(err error) error {
 	switch {
 	case hasCode(err, codeInvalidPassword), hasCode(err, codeInvalidAuthorization):
 		return fmt.Errorf("PostgreSQL authentication failed for role %q; check the URL's user and password, and pg_hba.conf: %w", user, err)
+	case pgurl.IsRefusedParameter(err):
+		return fmt.Errorf("PostgreSQL refused a connection parameter; correct it or remove it from the URL: %w", err)
 	case hasCode(err, codeInvalidCatalogName):
 		return fmt.Errorf("database %q does not exist; create it with CREATE DATABASE, ENCODING 'UTF8': %w", database, err)
 	case hasCode(err, codeInsufficientPrivilege):

@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/internal/pgurl"
 )
 
 // DefaultSchema is the schema used when none is configured.
@@ -212,6 +213,7 @@ func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 	if err := applyUserTimeout(&p.ConnConfig.Config); err != nil {
 		return nil, err
 	}
+	pgurl.RemoveClientOptions(p.ConnConfig.RuntimeParams)
 	p.ConnConfig.OnNotice = recordCanceledWait
 	pinEncoding(p.ConnConfig)
 	return p, nil

@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/internal/pgurl"
 )
 
 // Verdict is the outcome of a check.
@@ -83,6 +84,7 @@ func Diagnose(ctx context.Context, cfg DiagnoseConfig) ([]Finding, error) {
 	if err != nil {
 		return nil, err
 	}
+	pgurl.LogClientOptions(cfg.Store.Logger, "doctor", cfg.Store.URL)
 	d := &diagnosis{cfg: cfg}
 	d.urlEnablesPreparedStatements = cfg.Store.setsExecMode() && config.ConnConfig.DefaultQueryExecMode != poolerExecMode
 	connCtx, abortConnections := context.WithCancel(ctx)

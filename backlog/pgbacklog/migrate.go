@@ -16,6 +16,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/fanfare-io/fanfare/internal/pgurl"
 )
 
 //go:embed migrations functions
@@ -71,6 +73,7 @@ func Migrate(ctx context.Context, url, schema string, logger *slog.Logger) error
 		return classifyStartupError(wrapConnectError(err))
 	}
 	defer conn.Close(context.WithoutCancel(ctx))
+	pgurl.LogClientOptions(cfg.Logger, "migrate", url)
 
 	if err := migrateIfNeeded(ctx, conn, cfg); err != nil {
 		return fmt.Errorf("migrate schema %q: %w", cfg.Schema, wrapMigrationError(cfg.Schema, classifyStartupError(err)))

@@ -17,6 +17,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/internal/holderexpiry"
+	"github.com/fanfare-io/fanfare/internal/pgurl"
 )
 
 // Store is a backlog.Store and backlog.TaskStore on PostgreSQL. Create one with [Open].
@@ -71,6 +72,7 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 		s.Close()
 		return nil, classifyStartupError(err)
 	}
+	pgurl.LogClientOptions(cfg.Logger, "store", cfg.URL)
 	cfg.loops = &s.loops
 	s.committer = newCommitter(s.publishPool, cfg.committerConfig(), s.logger)
 	s.janitor = newJanitor(s.publishPool, s.sql, cfg)

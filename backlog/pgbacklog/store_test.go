@@ -114,6 +114,37 @@ func TestOpen_ServerUnreachable(t *testing.T) {
 	require.NotContains(t, err.Error(), "secret")
 }
 
+func TestOpen_IgnoresClientOptions(t *testing.T) {
+	t.Parallel()
+	u := pgtest.NewDatabase(t)
+	c, err := pgx.ParseConfig(u)
+	require.NoError(t, err)
+	const options = "connection_limit=5 gssencmode=disable keepalives=1 keepalives_idle=9 pgbouncer=true pool_timeout=3 schema=public"
+	for _, connString := range []string{
+		u + "&" + strings.ReplaceAll(options, " ", "&"),
+		fmt.Sprintf("host=%s port=%d user=%s password='%s' dbname=%s %s", c.Host, c.Port, c.User, c.Password, c.Database, options),
+	} {
+		var logs testenv.Logs
+		cfg := Config{URL: connString, Logger: logs.Logger()}
+		require.NoError(t, Migrate(t.Context(), connString, "", cfg.Logger))
+		require.NoError(t, Admit(t.Context(), cfg, func(context.Context) error { return nil }))
+		store, err := Open(t.Context(), cfg)
+		require.NoError(t, err)
+		store.Close()
+		assert.Len(t, logs.Lines("connection_limit gssencmode keepalives keepalives_idle pgbouncer pool_timeout schema"), 2)
+	}
+}
+
+func TestOpen_RefusedParameter(t *testing.T) {
+	t.Parallel()
+	u := pgtest.NewDatabase(t)
+	for _, parameter := range []string{"no_such_setting=1", "gssencmode=require", "work_mem=much", "shared_buffers=1GB", "options=nonsense"} {
+		err := openError(t, Config{URL: u + "&" + parameter})
+		assert.ErrorContains(t, err, "refused a connection parameter", parameter)
+		assert.NotErrorIs(t, err, backlog.ErrUnavailable, parameter)
+	}
+}
+
 // A connection lost at any step of startup must count as a transient failure.
 func TestOpen_ConnectionLost(t *testing.T) {
 	t.Parallel()

@@ -1,0 +1,43 @@
+// Package pgurl handles the parameters of a PostgreSQL connection string.
+package pgurl
+
+import (
+	"errors"
+	"log/slog"
+	"slices"
+	"strings"
+
+	"github.com/jackc/pgx/v5/pgconn"
+)
+
+// RemoveClientOptions deletes Prisma's and libpq's options from params, and returns their sorted
+// names. pgx would send them to PostgreSQL, which would refuse the connection. Options that
+// demand security stay, so that they fail instead of being ignored.
+func RemoveClientOptions(params map[string]string) (removed []string) {
+	prisma := []string{"schema", "pgbouncer", "connection_limit", "pool_timeout", "socket_timeout", "statement_cache_size"}
+	for name, value := range params {
+		if slices.Contains(prisma, name) || strings.HasPrefix(name, "keepalives") || name == "gssencmode" && value != "require" {
+			delete(params, name)
+			removed = append(removed, name)
+		}
+	}
+	slices.Sort(removed)
+	return removed
+}
+
+// LogClientOptions logs the options of url that RemoveClientOptions removes, if there are any.
+func LogClientOptions(logger *slog.Logger, connection, url string) {
+	if config, err := pgconn.ParseConfig(url); err == nil {
+		if names := RemoveClientOptions(config.RuntimeParams); len(names) > 0 {
+			logger.Info("ignoring client options in the database URL", "options", names, "connection", connection)
+		}
+	}
+}
+
+// IsRefusedParameter reports whether PostgreSQL refused a connection because of a startup parameter.
+// Other errors share 42501, so it counts only if it comes from the code that applies settings.
+func IsRefusedParameter(err error) bool {
+	_, connecting := errors.AsType[*pgconn.ConnectError](err)
+	e, ok := errors.AsType[*pgconn.PgError](err)
+	return connecting && ok && (e.File == "guc.c" || slices.Contains([]string{"22023", "42601", "42704"}, e.Code))
+}
