@@ -107,6 +107,7 @@ test-compat: $(COMPAT_TOOLS) test-metrics test-sse-clients test-java test-python
 	$(MAKE) test-react REACT_VERSION=18
 	clientlib/typescript/setup.sh
 	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -skip 'Upgrade$$' ./service/compat
+	$(GO_TEST) -tags e2e,compat -count 1 -timeout 10m -run '^TestDNSName$$' ./clientlib/conformance
 
 POSTGRES_VERSIONS := 15 16 17 18
 SUITES := test-long test-upgrade test-compat test-cluster chaos chaos-tasks test-caddy test-deploy

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/balancer/roundrobin"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/resolver"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
@@ -56,7 +57,7 @@ type affinityBuilder struct{}
 func (affinityBuilder) Name() string { return BalancerName }
 
 func (affinityBuilder) Build(cc balancer.ClientConn, options balancer.BuildOptions) balancer.Balancer {
-	a := &affinity{ClientConn: cc, failedAt: map[string]time.Time{}}
+	a := &affinity{ClientConn: cc, failedAt: map[string]time.Time{}, resolvedAt: time.Now()}
 	return healthCheckBalancer{endpointsharding.NewBalancer(a, options, balancer.Get(pickfirst.Name).Build, endpointsharding.Options{DisableAutoReconnect: true})}
 }
 
@@ -77,6 +78,7 @@ type affinity struct {
 	// failedAt holds the time of the latest failure of each address that is cooling down.
 	failedAt   map[string]time.Time
 	reconnects map[string]reconnectState
+	resolvedAt time.Time // time of the latest request for a DNS lookup
 }
 
 // reconnectState holds the reconnect backoff for one address. A busy server closes
@@ -140,6 +142,12 @@ func (a *affinity) preferred() (readyReplica, bool) {
 	defer a.mu.Unlock()
 	if len(a.ready) == 0 {
 		return readyReplica{}, false
+	}
+	// gRPC looks up a name only after a connection fails, so it would miss added replicas. Ask
+	// rarely if there is no other replica to use, because a lookup delays the next one by 30 s.
+	if age := time.Since(a.resolvedAt); age > 5*time.Minute || age > 30*time.Second && len(a.reconnects) > 1 {
+		a.resolvedAt = time.Now()
+		a.ResolveNow(resolver.ResolveNowOptions{})
 	}
 	maps.DeleteFunc(a.failedAt, func(_ string, t time.Time) bool { return time.Since(t) >= replicaCooldown })
 	return slices.MinFunc(a.ready, func(x, y readyReplica) int {

@@ -12,11 +12,15 @@ import base64
 import dataclasses
 import json
 import logging
+import os
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
+from pathlib import Path
 from typing import Any, Callable, Optional, Union
+
+import grpc
 
 from fanfare import (
     CaughtUp,
@@ -43,6 +47,9 @@ from fanfare import (
 )
 
 Message = dict[str, Any]
+
+CA_FILE = os.getenv("FANFARE_CONFORMANCE_CA_FILE")
+CREDENTIALS = grpc.ssl_channel_credentials(Path(CA_FILE).read_bytes()) if CA_FILE else None
 
 UNARY_OPS = (
     "publish",
@@ -103,7 +110,8 @@ class Agent:
     def handle(self, command: Message) -> None:
         op, id = command["op"], command.get("id", "")
         if op == "connect":
-            self.client = Client(command["targets"], token=self.tokens.get if command.get("tokens") else None)
+            token = self.tokens.get if command.get("tokens") else None
+            self.client = Client(command["targets"], credentials=CREDENTIALS, token=token)
             self.publisher = self.client.publisher()
             emit("connected", language="python", features=[])
         elif op == "tokens":
@@ -177,7 +185,8 @@ class AioAgent:
     async def handle(self, command: Message) -> None:
         op, id = command["op"], command.get("id", "")
         if op == "connect":
-            self.client = aio.Client(command["targets"], token=self.token if command.get("tokens") else None)
+            token = self.token if command.get("tokens") else None
+            self.client = aio.Client(command["targets"], credentials=CREDENTIALS, token=token)
             self.publisher = self.client.publisher()
             emit("connected", language="python", features=[])
         elif op == "tokens":

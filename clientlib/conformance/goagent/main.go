@@ -5,6 +5,8 @@ package main
 import (
 	"bufio"
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -127,6 +129,15 @@ func (a *agent) connect(ctx context.Context, c command) (err error) {
 		return errors.New("already connected")
 	}
 	var options []clientlib.Option
+	if file := os.Getenv("FANFARE_CONFORMANCE_CA_FILE"); file != "" {
+		ca, err := os.ReadFile(file)
+		if err != nil {
+			return err
+		}
+		roots := x509.NewCertPool()
+		roots.AppendCertsFromPEM(ca)
+		options = append(options, clientlib.WithTLS(&tls.Config{RootCAs: roots}))
+	}
 	if c.Session {
 		options = append(options, clientlib.WithSession())
 	}

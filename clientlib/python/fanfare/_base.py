@@ -1,4 +1,4 @@
-"""I/O-free logic shared by the threaded and asyncio clients."""
+"""Non-blocking logic shared by the threaded and asyncio clients."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from typing import Any, Callable, Generic, Optional, TypeVar, Union
 import grpc
 
 from ._auth import AuthState, TokenCache
+from ._dns import Name, Options, parse_name
 from ._presence import PresenceTracker
 from ._requests import check_join, check_stream, frames_in_request
 from ._resumption import BufferedEvent, Resumption, SequenceError
@@ -54,6 +55,14 @@ MAX_SUBSCRIPTIONS_PER_CONNECTION = 90
 
 # How long publish calls avoid a target after a failure.
 COOLDOWN_SECONDS = 30.0
+
+# How often a client in use looks up its DNS name, normally and after a failure.
+LOOKUP_SECONDS = 30.0
+LOOKUP_AFTER_FAILURE_SECONDS = 1.0
+# How long calls wait for a lookup if the client has no recent addresses.
+LOOKUP_WAIT_SECONDS = 1.0
+# How long unary calls have to finish on an address that the name no longer has.
+REMOVED_TARGET_SECONDS = 120.0
 
 Connection = TypeVar("Connection")
 
@@ -119,20 +128,31 @@ class Targets(Generic[Connection]):
     Calls use the current target until it fails. The initial target is chosen at random to
     spread load. Publishes instead prefer the target that sorts first, so that one replica
     can commit the frames of all clients in large batches. This is called publish affinity.
+
+    If the only target is a DNS name with several addresses, those addresses replace it.
     """
 
-    def __init__(self, targets: Union[str, Sequence[str]], connect: Callable[[str], Connection]) -> None:
+    def __init__(
+        self, targets: Union[str, Sequence[str]], options: Options, connect: Callable[[str, Options], Connection]
+    ) -> None:
         self._targets = [targets] if isinstance(targets, str) else sorted(targets)
         if not self._targets:
             raise ValueError("a client needs at least one target, as in Client('127.0.0.1:7420')")
+        self._configured = self._targets
+        self._name = parse_name(self._targets[0], options) if len(self._targets) == 1 else None
+        self._options = (*options, *CHANNEL_OPTIONS)
         self._connect = connect
+        self.lookup_done = threading.Event()  # clear while a lookup runs
+        self.lookup_done.set()
         self._pid: Optional[int] = None  # the process that first used the client
         self._lock = threading.Lock()  # guards the fields below
-        self._connections: dict[tuple[int, int], Connection] = {}
-        self._groups: list[weakref.WeakSet[object]] = [weakref.WeakSet()]
+        self._connections: dict[tuple[str, int], Connection] = {}
+        self._groups: list[weakref.WeakSet[Any]] = [weakref.WeakSet()]
         self._closed = False
-        self._current = random.randrange(len(self._targets))
-        self._avoid_until = [float("-inf")] * len(self._targets)
+        self._current = self._targets[random.randrange(len(self._targets))]
+        self._avoid_until: dict[str, float] = {}
+        self._removed_at: dict[str, float] = {}
+        self._last_lookup = self._next_lookup = self._wait_until = float("-inf")
 
     def is_inherited(self) -> bool:
         """Reports whether the client was used before this process was forked."""
@@ -177,8 +197,50 @@ class Targets(Generic[Connection]):
             f" HTTP/2 streams (subscriptions: {count}); allow at least 100",
         )
 
-    def current(self, group: int = 0, affinity: bool = False) -> tuple[int, Connection]:
-        """Returns the current target's index and connection.
+    def refresh(self) -> tuple[float, list[Connection]]:
+        """Starts a DNS lookup in the background if one is due.
+
+        Returns the seconds for which the caller should wait for ``lookup_done``, and the
+        connections that it must close.
+        """
+        if self._name is None:
+            return 0.0, []
+        with self._lock:
+            now, unused = time.monotonic(), []
+            if now >= self._next_lookup and self.lookup_done.is_set() and not self._closed:
+                if now - self._last_lookup > 2 * LOOKUP_SECONDS:
+                    self._wait_until = now + LOOKUP_WAIT_SECONDS
+                self._last_lookup, self._next_lookup = now, now + LOOKUP_SECONDS
+                # Python 3.12 starts no threads at exit. The known addresses then stay in use.
+                with contextlib.suppress(RuntimeError):
+                    threading.Thread(target=self._look_up, args=(self._name,), name="fanfare-dns", daemon=True).start()
+                    self.lookup_done.clear()
+                unused = self._take_unused(now)
+            return 0.0 if self.lookup_done.is_set() else max(0.0, self._wait_until - now), unused
+
+    def _look_up(self, name: Name) -> None:
+        addresses = name.look_up()
+        with self._lock:
+            if addresses is not None:
+                targets = addresses or self._configured
+                self._removed_at.update(dict.fromkeys(self._targets, time.monotonic()))
+                self._removed_at = {t: at for t, at in self._removed_at.items() if t not in targets}
+                self._avoid_until = {t: until for t, until in self._avoid_until.items() if t in targets}
+                self._targets = targets
+                if self._current not in targets:
+                    self._current = random.choice(targets)
+            self.lookup_done.set()
+
+    def _take_unused(self, now: float) -> list[Connection]:
+        """Forgets removed targets that no subscription or worker uses, and returns their connections."""
+        expired = {target for target, at in self._removed_at.items() if now - at >= REMOVED_TARGET_SECONDS}
+        expired -= {member._target for members in self._groups for member in members}
+        for target in expired:
+            del self._removed_at[target]
+        return [self._connections.pop(key) for key in list(self._connections) if key[0] in expired]
+
+    def current(self, group: int = 0, affinity: bool = False) -> tuple[str, Connection]:
+        """Returns the current target and its connection.
 
         Publishes set ``affinity`` to get the first target, in sorted order, that has not
         failed recently. If every target has failed recently, the target with the oldest
@@ -187,22 +249,24 @@ class Targets(Generic[Connection]):
         with self._lock:
             if self._closed:
                 raise ClientClosed
-            index = self._current
+            target = self._current
             if affinity:
                 now = time.monotonic()
-                index = min(range(len(self._targets)), key=lambda i: max(now, self._avoid_until[i]))
-            if (index, group) not in self._connections:
-                self._connections[index, group] = self._connect(self._targets[index])
+                target = min(self._targets, key=lambda t: max(now, self._avoid_until.get(t, now)))
+            if (target, group) not in self._connections:
+                name_options = self._name.options if self._name and target not in self._configured else ()
+                self._connections[target, group] = self._connect(target, (*self._options, *name_options))
                 _prepare_for_forks()
-            return index, self._connections[index, group]
+            return target, self._connections[target, group]
 
-    def fail_over(self, index: int, affinity: bool = False) -> None:
-        """Moves away from the failed target at ``index``, unless another call has already done so."""
+    def fail_over(self, target: str, affinity: bool = False) -> None:
+        """Moves away from a failed target, unless another call has already done so."""
         with self._lock:
+            self._next_lookup = self._last_lookup + LOOKUP_AFTER_FAILURE_SECONDS
             if affinity:
-                self._avoid_until[index] = time.monotonic() + COOLDOWN_SECONDS
-            elif index == self._current:
-                self._current = (index + 1) % len(self._targets)
+                self._avoid_until[target] = time.monotonic() + COOLDOWN_SECONDS
+            elif target == self._current:
+                self._current = next((t for t in self._targets if t > target), self._targets[0])
 
     def close(self) -> list[Connection]:
         """Prevents new connections and returns the existing ones for the caller to close."""
@@ -219,7 +283,8 @@ class ClientBase(Generic[Connection]):
     def __init__(
         self,
         targets: Union[str, Sequence[str]],
-        connect: Callable[[str], Connection],
+        options: Options,
+        connect: Callable[[str, Options], Connection],
         timeout: float,
         attempt_timeout: float,
         idle_timeout: float,
@@ -234,7 +299,7 @@ class ClientBase(Generic[Connection]):
             ("idle_timeout", idle_timeout),
         ):
             check_seconds(name, seconds)
-        self._targets = Targets(targets, connect)
+        self._targets = Targets(targets, options, connect)
         self._timeout = timeout
         self._attempt_timeout = attempt_timeout
         self._idle_timeout = idle_timeout
@@ -281,6 +346,7 @@ class SubscriptionBase(Generic[Connection]):
 
     def __init__(self, targets: Targets[Connection], resumption: Resumption, auth: AuthState) -> None:
         self._targets = targets
+        self._target = ""
         self._group = targets.join(self)
         self._resumption = resumption
         self._auth = auth
@@ -289,7 +355,6 @@ class SubscriptionBase(Generic[Connection]):
         self._failure: Optional[FanfareError] = None
         self._finished = False
         self._call: Any = None
-        self._target_index = 0
         self._resume_at = 0.0
 
     @property
@@ -340,7 +405,7 @@ class SubscriptionBase(Generic[Connection]):
         """Handles the end of the current call."""
         self._call = None
         if error is not None and should_fail_over(error):
-            self._targets.fail_over(self._target_index)
+            self._targets.fail_over(self._target)
         self._schedule_retry(error)
 
     def _schedule_retry(self, error: Optional[FanfareError]) -> None:

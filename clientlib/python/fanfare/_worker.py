@@ -86,8 +86,8 @@ class WorkerBase(abc.ABC):
         self._release_timeout = client._attempt_timeout
         self._auth = client._new_auth_state()
         self._targets = client._targets
+        self._target = ""
         self._connection_group = client._targets.join(self)
-        self._target_index = 0
         self._backoff = Backoff(*client._backoff)
         self._leases: set[Lease] = set()
         # The leases whose handlers are still running. A canceled handler counts toward
@@ -310,7 +310,7 @@ class WorkerBase(abc.ABC):
         if is_permanent(error) and not self._auth.try_refresh(error):
             raise error
         if should_fail_over(error):
-            self._targets.fail_over(self._target_index)
+            self._targets.fail_over(self._target)
         if call_seconds >= BACKOFF_RESET_SECONDS:
             self._backoff.reset()
         delay = self._backoff.next(error.retry_in)

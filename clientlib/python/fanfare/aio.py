@@ -30,7 +30,8 @@ import grpc
 import grpc.aio
 
 from ._auth import AuthState, Metadata, expires_soon, token_error
-from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_non_connection_errors
+from ._base import ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_non_connection_errors
+from ._dns import Options
 from ._pipeline import Batch, Call, PipelineBase
 from ._presence import PresenceTracker, members_from_proto
 from ._publisher import PublisherBase
@@ -89,9 +90,7 @@ class Client(ClientBase[_Connection]):
         token: Optional[Callable[[bool], Union[str, Awaitable[str]]]] = None,
         publish_affinity: bool = True,
     ) -> None:
-        all_options = (*options, *CHANNEL_OPTIONS)
-
-        def connect(target: str) -> _Connection:
+        def connect(target: str, all_options: Options) -> _Connection:
             if credentials is None:
                 channel = grpc.aio.insecure_channel(target, all_options)
             else:
@@ -99,7 +98,15 @@ class Client(ClientBase[_Connection]):
             return _Connection(channel, Stub(channel, _Pipeline))
 
         super().__init__(
-            targets, connect, timeout, attempt_timeout, idle_timeout, backoff, token is not None, publish_affinity
+            targets,
+            options,
+            connect,
+            timeout,
+            attempt_timeout,
+            idle_timeout,
+            backoff,
+            token is not None,
+            publish_affinity,
         )
         self._token = token
         # Serializes token callbacks. Created lazily so that it binds to the running
@@ -321,8 +328,9 @@ class Client(ClientBase[_Connection]):
         error: Optional[FanfareError] = None
         while True:
             try:
+                await self._refresh_targets()
                 metadata = await self._auth_metadata(auth)
-                index, connection = self._targets.current(affinity=affinity)
+                target, connection = self._targets.current(affinity=affinity)
                 if retries.must_connect_first:
                     with suppress_non_connection_errors():
                         await _await_response(connection.stub.check_health(b"", timeout=retries.timeout()))
@@ -345,8 +353,15 @@ class Client(ClientBase[_Connection]):
             if refreshing_token and not error.retry_in:
                 continue
             if should_fail_over(error):
-                self._targets.fail_over(index, affinity)
+                self._targets.fail_over(target, affinity)
             await asyncio.sleep(retries.record_failure(error, refreshing_token))
+
+    async def _refresh_targets(self) -> None:
+        wait, unused = self._targets.refresh()
+        for connection in unused:
+            await connection.channel.close()
+        if wait:
+            await asyncio.to_thread(self._targets.lookup_done.wait, wait)
 
     async def _auth_metadata(self, auth: AuthState) -> Metadata:
         """Returns the authorization metadata. Raises `FanfareError` if the callback fails."""
@@ -572,6 +587,7 @@ class Subscription(SubscriptionBase[_Connection]):
 
     async def _start_call(self) -> None:
         try:
+            await self._client._refresh_targets()
             metadata = await self._client._auth_metadata(self._auth)
         except FanfareError as error:
             self._resumption.next_request()  # called only to reset the state of the previous call
@@ -582,7 +598,7 @@ class Subscription(SubscriptionBase[_Connection]):
 
     def _open_call(self, metadata: Metadata) -> None:
         self._read, self._timed_out = None, False
-        self._target_index, connection = self._targets.current(self._group)
+        self._target, connection = self._targets.current(self._group)
         self._call = connection.stub.Subscribe(self._resumption.next_request(), metadata=metadata)
 
     async def _receive(self) -> None:
@@ -796,8 +812,9 @@ class Worker(WorkerBase):
 
     async def _run_call(self) -> None:
         """Runs one Work call. Raises `FanfareError` unless it ends with OK."""
+        await self._client._refresh_targets()
         metadata = await self._client._auth_metadata(self._auth)
-        self._target_index, connection = self._targets.current(self._connection_group)
+        self._target, connection = self._targets.current(self._connection_group)
         call = connection.stub.Work(metadata=metadata)
         requests: asyncio.Queue[Optional[WorkRequest]] = asyncio.Queue()
         requests.put_nowait(self._start_request)

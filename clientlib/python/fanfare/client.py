@@ -19,7 +19,8 @@ from typing import Any, Callable, NamedTuple, Optional, Union
 import grpc
 
 from ._auth import AuthState, Metadata, expires_soon, token_error
-from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_non_connection_errors
+from ._base import ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_non_connection_errors
+from ._dns import Options
 from ._pipeline import Batch, Call, PipelineBase
 from ._presence import PresenceTracker, members_from_proto
 from ._publisher import PublisherBase
@@ -102,7 +103,8 @@ class Client(ClientBase[_Connection]):
 
     Args:
         targets: One or more gRPC targets, "host:port" or "unix:///path". Calls use one
-            target until it fails, then move to the next.
+            target until it fails, then move to the next. If the only target is a DNS name,
+            each of its addresses counts as a target. They are looked up every 30 seconds.
         credentials: Enables TLS, for example ``grpc.ssl_channel_credentials()``.
         options: gRPC channel options. They take precedence over the client's defaults.
         timeout: Seconds allowed for a unary call, including retries. A publish with a
@@ -136,9 +138,7 @@ class Client(ClientBase[_Connection]):
         token: Optional[Callable[[bool], str]] = None,
         publish_affinity: bool = True,
     ) -> None:
-        all_options = (*options, *CHANNEL_OPTIONS)
-
-        def connect(target: str) -> _Connection:
+        def connect(target: str, all_options: Options) -> _Connection:
             _adapt_to_gevent()
             if credentials is None:
                 channel = grpc.insecure_channel(target, all_options)
@@ -147,7 +147,15 @@ class Client(ClientBase[_Connection]):
             return _Connection(channel, Stub(channel, _Pipeline))
 
         super().__init__(
-            targets, connect, timeout, attempt_timeout, idle_timeout, backoff, token is not None, publish_affinity
+            targets,
+            options,
+            connect,
+            timeout,
+            attempt_timeout,
+            idle_timeout,
+            backoff,
+            token is not None,
+            publish_affinity,
         )
         self._token = token
         self._token_lock = threading.Lock()  # serializes token callbacks
@@ -454,8 +462,9 @@ class Client(ClientBase[_Connection]):
         error: Optional[FanfareError] = None
         while True:
             try:
+                self._refresh_targets()
                 metadata = self._auth_metadata(auth)
-                index, connection = self._targets.current(affinity=affinity)
+                target, connection = self._targets.current(affinity=affinity)
                 if retries.must_connect_first:
                     with suppress_non_connection_errors():
                         connection.stub.check_health(b"", timeout=retries.timeout())
@@ -475,7 +484,7 @@ class Client(ClientBase[_Connection]):
             if refreshing_token and not error.retry_in:
                 continue
             if should_fail_over(error):
-                self._targets.fail_over(index, affinity)
+                self._targets.fail_over(target, affinity)
             self._wait_for_retry(retries.record_failure(error, refreshing_token), affinity)
             if self._closing.is_set():
                 raise retries.final_error(error)
@@ -484,6 +493,13 @@ class Client(ClientBase[_Connection]):
         """Waits before the next attempt, unless the client is closed."""
         with contextlib.suppress(ClientClosed), _keep_reconnecting(self._targets.current(affinity=affinity)[1]):
             self._closing.wait(seconds)
+
+    def _refresh_targets(self) -> None:
+        wait, unused = self._targets.refresh()
+        for connection in unused:
+            connection.channel.close()
+        if wait:
+            self._targets.lookup_done.wait(wait)
 
     def _auth_metadata(self, auth: AuthState) -> Metadata:
         """Returns the authorization metadata. Raises `FanfareError` if the callback fails."""
@@ -684,13 +700,14 @@ class Subscription(SubscriptionBase[_Connection]):
             return
         request = self._resumption.next_request()
         try:
+            self._client._refresh_targets()
             metadata = self._client._auth_metadata(self._auth)
         except FanfareError as error:
             self._schedule_retry(error)
             return
         with self._lock:
             if not self._closing.is_set():
-                self._target_index, connection = self._targets.current(self._group)
+                self._target, connection = self._targets.current(self._group)
                 self._call = connection.stub.subscribe_bidirectional(iter([request]), metadata=metadata)
 
     def _receive(self) -> None:
@@ -885,11 +902,12 @@ class Worker(WorkerBase):
         requests.put(self._start_request)
         watchdog, timed_out = self._client._watchdog, False
         try:
+            self._client._refresh_targets()
             metadata = self._client._auth_metadata(self._auth)
             with self._lock:
                 if self._exited.is_set():
                     return None
-                self._target_index, connection = self._targets.current(self._connection_group)
+                self._target, connection = self._targets.current(self._connection_group)
                 self._call = connection.stub.Work(iter(requests.get, None), metadata=metadata)
             # For a Work call, the idle timeout applies only to the first response.
             watchdog.begin(self._call)

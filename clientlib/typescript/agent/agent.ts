@@ -1,9 +1,13 @@
 // The conformance suite runs this program to test the TypeScript client through its public
 // API. The program reads commands from standard input and writes events to standard output,
 // one JSON object per line. See clientlib/conformance/README.md for the protocol.
+import { readFileSync } from 'node:fs';
 import { createInterface } from 'node:readline';
 
 import { Client, FanfareError, Position, type Event, type FrameInput, type Published, type Publisher, type Start } from '@fanfare/client';
+import { credentials } from '@grpc/grpc-js';
+
+const caFile = process.env.FANFARE_CONFORMANCE_CA_FILE;
 
 interface FrameCommand {
   channel: string;
@@ -56,6 +60,7 @@ async function run(command: Command): Promise<void> {
     case 'connect':
       client = new Client({
         targets: command.targets,
+        credentials: caFile ? credentials.createSsl(readFileSync(caFile)) : undefined,
         channelOptions: { 'grpc.enable_http_proxy': 0 },
         ...(command.tokens && { token: currentToken }),
       });

@@ -23,7 +23,8 @@ import { Worker, type TaskHandler, type WorkOptions } from './worker.js';
 export interface ClientOptions {
   /**
    * One address or a list of replicas, such as `'127.0.0.1:7420'`,
-   * `'dns:///fanfare:7420'` or `'unix:///run/fanfare.sock'`.
+   * `'dns:///fanfare:7420'` or `'unix:///run/fanfare.sock'`. If the only target is a DNS name,
+   * each of its addresses counts as a target. They are looked up every 30 s.
    */
   targets: string | readonly string[];
   /**

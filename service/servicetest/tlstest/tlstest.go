@@ -18,9 +18,12 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// Name is a host name for tests that provide their own name resolution.
+const Name = "replicas.test"
+
 // Files holds the paths of three PEM files: a CA certificate, a leaf certificate issued by
 // that CA, and the leaf's private key. The leaf is valid as a client certificate, and as a
-// server certificate for localhost and 127.0.0.1.
+// server certificate for localhost, 127.0.0.1 and Name.
 type Files struct{ CA, Cert, Key string }
 
 // New generates a CA, a certificate and a key, and writes them to a temporary directory.
@@ -37,7 +40,7 @@ func (f Files) Rotate(t testing.TB) { f.RotateWithExpiry(t, time.Now().Add(24*ti
 // RotateWithExpiry is like Rotate, but the new certificates expire at the given time.
 func (f Files) RotateWithExpiry(t testing.TB, expiry time.Time) {
 	ca := &x509.Certificate{IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign}
-	leaf := &x509.Certificate{DNSNames: []string{"localhost"}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}
+	leaf := &x509.Certificate{DNSNames: []string{"localhost", Name}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}
 	caKey, key := newKey(t), newKey(t)
 	issue := func(path string, template *x509.Certificate, key *ecdsa.PrivateKey) {
 		template.Subject = pkix.Name{CommonName: filepath.Base(path)}

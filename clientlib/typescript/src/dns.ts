@@ -1,0 +1,40 @@
+import dns from 'node:dns';
+
+import type { ChannelOptions } from '@grpc/grpc-js';
+
+/** A host name and port that may stand for several replicas. */
+export interface Name {
+  readonly host: string;
+  readonly port: string;
+  /** Channel options that make a connection to one of the addresses verify and send the name. */
+  readonly options: ChannelOptions;
+}
+
+/** Returns undefined unless the target is `host:port` or `dns:///host:port`, and no HTTP proxy resolves it. */
+export function parseName(target: string, options: ChannelOptions): Name | undefined {
+  const [, host, port] = /^(?:dns:(?:\/\/\/)?)?(?!unix:)([\w.-]*[a-z][\w.-]*):(\d+)$/i.exec(target) ?? [];
+  if (host === undefined || port === undefined || usesProxy(host, options)) {
+    return undefined;
+  }
+  return { host, port, options: { 'grpc.default_authority': `${host}:${port}`, 'grpc.ssl_target_name_override': host, ...options, 'grpc.enable_http_proxy': 0 } };
+}
+
+/** Reads the same settings as grpc-js. */
+function usesProxy(host: string, options: ChannelOptions): boolean {
+  const { grpc_proxy, https_proxy, http_proxy, no_grpc_proxy, no_proxy } = process.env;
+  const exempt = (no_grpc_proxy || no_proxy || '').split(',').some((suffix) => suffix !== '' && host.endsWith(suffix));
+  return options['grpc.enable_http_proxy'] !== 0 && Boolean(grpc_proxy || https_proxy || http_proxy) && !exempt;
+}
+
+/**
+ * Returns the replicas, spelled as in the Go client, or undefined if the lookup fails. The list
+ * is empty if the name has at most one address per IP version. That is one server.
+ */
+export async function lookUp({ host, port }: Name): Promise<string[] | undefined> {
+  const found = await dns.promises.lookup(host, { all: true }).catch(() => undefined);
+  if (found === undefined) {
+    return undefined;
+  }
+  const addresses = new Set(found.map(({ address, family }) => (family === 6 ? `[${address}]:${port}` : `${address}:${port}`)));
+  return addresses.size > new Set(found.map(({ family }) => family)).size ? [...addresses] : [];
+}
