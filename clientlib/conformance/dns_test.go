@@ -101,7 +101,10 @@ func TestDNSName(t *testing.T) {
 	resolveTo("127.0.0.4", "127.0.0.3")
 	awaitReplica("127.0.0.3", lookupTimeout)
 
+	// These publishes have had a minute. They have failed or, in Go, are still being retried.
 	for language, a := range misdirected {
-		require.Equal(t, "error", a.nextWithin(lookupTimeout, "p").text("event"), "%s accepted a certificate for another name", language)
+		event, _, err := a.pop("p")
+		require.NoError(t, err)
+		require.NotEqual(t, "published", event.text("event"), "%s accepted a certificate for another name", language)
 	}
 }
