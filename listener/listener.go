@@ -15,7 +15,7 @@ import (
 	"github.com/cenkalti/backoff/v5"
 
 	"github.com/fanfare-io/fanfare/backlog"
-	"github.com/fanfare-io/fanfare/internal/pgurl"
+	"github.com/fanfare-io/fanfare/backlog/pgurl"
 )
 
 // ErrNotListening means that LISTEN is not active on the notify channel. It is returned

@@ -12,7 +12,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/fanfare-io/fanfare/backlog"
-	"github.com/fanfare-io/fanfare/internal/pgurl"
+	"github.com/fanfare-io/fanfare/backlog/pgurl"
 )
 
 // schemaVersion is the number of the newest embedded migration. This binary can use a

@@ -13,7 +13,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/fanfare-io/fanfare/backlog"
-	"github.com/fanfare-io/fanfare/internal/pgurl"
+	"github.com/fanfare-io/fanfare/backlog/pgurl"
 )
 
 // DefaultSchema is the schema used when none is configured.

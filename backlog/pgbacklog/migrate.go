@@ -17,7 +17,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"github.com/fanfare-io/fanfare/internal/pgurl"
+	"github.com/fanfare-io/fanfare/backlog/pgurl"
 )
 
 //go:embed migrations functions

@@ -17,7 +17,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/internal/holderexpiry"
-	"github.com/fanfare-io/fanfare/internal/pgurl"
+	"github.com/fanfare-io/fanfare/backlog/pgurl"
 )
 
 // Store is a backlog.Store and backlog.TaskStore on PostgreSQL. Create one with [Open].
