@@ -167,6 +167,14 @@ func TestHelm_NumericTag(t *testing.T) {
 	}
 }
 
+func TestHelm_ConvertsAnnotationsAndAcceptsNullFlags(t *testing.T) {
+	t.Parallel()
+	values := writeFile(t, t.TempDir()+"/values.yaml", "{podAnnotations: {port: 7490, scrape: true}, flags: null}")
+	out, err := helm("template", "", "--values", values).CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	require.Contains(t, string(out), `{"port":"7490","scrape":"true"}`)
+}
+
 func TestHelm_Subchart(t *testing.T) {
 	t.Parallel()
 	parent := t.TempDir()

@@ -19,6 +19,15 @@ labels:
 {{ kindIs "string" . | ternary . (toJson .) }}
 {{- end }}
 
+{{/* Renders annotations as JSON. Kubernetes accepts only strings as their values. */}}
+{{- define "fanfare.annotations" -}}
+{{- $annotations := dict }}
+{{- range $name, $value := . }}
+  {{- $_ := set $annotations $name (include "fanfare.text" $value) }}
+{{- end }}
+{{- toJson $annotations }}
+{{- end }}
+
 {{/* Returns replicaCount as text, which is empty if an autoscaler owns the count. */}}
 {{- define "fanfare.replicaCount" -}}
 {{ kindIs "invalid" .Values.replicaCount | ternary "" .Values.replicaCount }}
@@ -58,6 +67,7 @@ timeoutSeconds: 3
 {{- end }}
 
 {{- define "fanfare.validate" -}}
+{{- $_ := set . "flags" (.flags | default dict) }}
 {{- if and (kindIs "float64" .image.tag) (ge (float64 .image.tag) 9007199254740992.0) }}
   {{- fail "image.tag must be quoted; Helm rounds numbers of 2^53 or more" }}
 {{- end }}

@@ -35,7 +35,7 @@ spec:
         {{- range $name, $value := omit (.Values.podLabels | default dict) "app.kubernetes.io/name" "app.kubernetes.io/instance" }}
         {{ quote $name }}: {{ include "fanfare.text" $value | quote }}
         {{- end }}
-      annotations: {{ toJson .Values.podAnnotations }}
+      annotations: {{ include "fanfare.annotations" .Values.podAnnotations }}
     spec:
       # The server exits within 20 seconds after the drain delay. Add a 5-second margin.
       terminationGracePeriodSeconds: {{ add .Values.drainDelaySeconds 25 }}

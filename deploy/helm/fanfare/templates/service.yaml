@@ -3,7 +3,7 @@ kind: Service
 metadata:
   name: {{ include "fanfare.name" . }}
   {{- include "fanfare.metadata" . | nindent 2 }}
-  annotations: {{ toJson .Values.service.annotations }}
+  annotations: {{ include "fanfare.annotations" .Values.service.annotations }}
 spec:
   type: {{ .Values.service.type }}
   selector:

@@ -4,5 +4,5 @@ kind: ServiceAccount
 metadata:
   name: {{ .Values.serviceAccount.name | default (include "fanfare.name" .) | quote }}
   {{- include "fanfare.metadata" . | nindent 2 }}
-  annotations: {{ toJson .Values.serviceAccount.annotations }}
+  annotations: {{ include "fanfare.annotations" .Values.serviceAccount.annotations }}
 {{- end }}
