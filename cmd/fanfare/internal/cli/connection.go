@@ -401,6 +401,9 @@ func portHint(server string) string {
 	if strings.Contains(server, "/") || strings.HasPrefix(server, "unix:") {
 		return ""
 	}
+	if strings.Contains(server, ",") {
+		return "pass one address; only fanfare edge accepts a list"
+	}
 	if _, _, err := net.SplitHostPort(server); err == nil {
 		return ""
 	}
