@@ -291,6 +291,8 @@ func wrapConnectError(err error) error {
 		return fmt.Errorf("connection pooler does not support prepared statements; set default_query_exec_mode=cache_describe in the URL: %w", err)
 	case errors.Is(err, errStandby), errors.Is(err, errReadOnly):
 		return err
+	case lacksRequiredTLS(err):
+		return fmt.Errorf("PostgreSQL lacks the TLS support that the URL requires; check its sslmode and channel_binding: %w", err)
 	case isTLSAlert(err):
 		return fmt.Errorf("PostgreSQL rejected the TLS handshake; check the URL's sslcert and sslkey: %w", err)
 	}

@@ -34,8 +34,10 @@ const policyConns = 1
 const revocationConns = 2
 
 const (
-	// DefaultConnections and MinConnections are the default and the minimum of Config.Connections.
-	DefaultConnections, MinConnections = 32, 20
+	// DefaultConnections is the default of Config.Connections.
+	DefaultConnections = 32
+	// MinConnections is the minimum of Config.Connections.
+	MinConnections = 20
 	// taskBatchConns provides one connection for each kind of batched task write: enqueues,
 	// retried enqueues and updates.
 	taskBatchConns = 3

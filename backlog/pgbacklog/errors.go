@@ -197,6 +197,16 @@ func isTransientCode(code string) bool {
 	return code != codeProtocolViolation && (strings.HasPrefix(code, "57P") || strings.HasPrefix(code, "08") || strings.HasPrefix(code, "53"))
 }
 
+// lacksRequiredTLS reports whether connecting failed only because the server offers no TLS or no
+// channel binding, for which pgx has no error types. An attempt that failed in another way, such
+// as the fallback of sslmode=prefer or another host, may succeed later.
+func lacksRequiredTLS(err error) bool {
+	_, refused := errors.AsType[*pgconn.PgError](err)
+	_, unreachable := errors.AsType[net.Error](err)
+	return !refused && !unreachable && !errors.Is(err, io.EOF) && !errors.Is(err, io.ErrUnexpectedEOF) &&
+		(strings.Contains(err.Error(), "server refused TLS connection") || strings.Contains(err.Error(), "channel binding required"))
+}
+
 // isTLSAlert reports whether the server rejected the TLS handshake, for example because
 // of an untrusted client certificate.
 func isTLSAlert(err error) bool {

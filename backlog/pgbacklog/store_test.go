@@ -106,6 +106,16 @@ func TestOpen_MissingSchemaOrDatabase(t *testing.T) {
 	}
 }
 
+func TestOpen_ServerWithoutRequiredTLS(t *testing.T) {
+	t.Parallel()
+	u := pgtest.Start(t).URL("postgres")
+	for _, parameters := range []string{"sslmode=require", "channel_binding=require"} {
+		err := openError(t, Config{URL: strings.Replace(u, "sslmode=disable", parameters, 1)})
+		requireErrorContains(t, err, "sslmode and channel_binding")
+		require.NotErrorIs(t, err, backlog.ErrUnavailable)
+	}
+}
+
 func TestOpen_ServerUnreachable(t *testing.T) {
 	t.Parallel()
 	err := openError(t, Config{URL: "postgres://u:secret@127.0.0.1:1/db"})
