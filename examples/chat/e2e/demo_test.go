@@ -243,7 +243,7 @@ func TestDemo_RestrictsAccess(t *testing.T) {
 			require.NotContains(t, body, `"code"`, "%s %s reached a replica", method, path)
 		}
 	}
-	for path, want := range map[string]string{"/fanfare.js": "class Client", "/v1/events?channel=chat/messages&scope=lobby": "UNAUTHENTICATED"} {
+	for path, want := range map[string]string{"/fanfare.js": "EventStreamParser", "/v1/events?channel=chat/messages&scope=lobby": "UNAUTHENTICATED"} {
 		_, body := d.request(t, http.MethodGet, path, "")
 		require.Contains(t, body, want, path)
 	}
