@@ -68,7 +68,7 @@ func startAgent(t *testing.T, command []string, targets []string, session bool, 
 	t.Cleanup(func() {
 		a.quit(outputDone)
 		if t.Failed() {
-			t.Logf("agent stderr:\n%s", &stderr)
+			t.Logf("agent ended with %s; stderr:\n%s", a.command.ProcessState, &stderr)
 		}
 	})
 	a.send(message{"op": "connect", "targets": targets, "session": session, "tokens": len(tokenLifetimes) > 0})
