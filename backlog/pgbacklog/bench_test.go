@@ -229,7 +229,8 @@ func BenchmarkPublishWithOpenTransaction(b *testing.B) {
 }
 
 // BenchmarkPublishOldSnapshot compares the rate of 64 callers on 100 streams before and after
-// another transaction has held a snapshot for a minute. Run it with -benchtime 1x.
+// another transaction has held a snapshot for a minute, with an ANALYZE in the middle. Run it with
+// -benchtime 1x.
 func BenchmarkPublishOldSnapshot(b *testing.B) {
 	for b.Loop() {
 		url := newMigratedDatabase(b)
@@ -245,7 +246,9 @@ func BenchmarkPublishOldSnapshot(b *testing.B) {
 		}
 		before := rate(5 * time.Second)
 		pgtest.Exec(b, pgtest.Dial(b, url), "begin isolation level repeatable read; select from fanfare.streams")
-		rate(time.Minute)
+		rate(30 * time.Second)
+		pgtest.Exec(b, pgtest.Dial(b, url), "analyze")
+		rate(30 * time.Second)
 		after := rate(5 * time.Second)
 		b.ReportMetric(after, "publishes/s")
 		b.ReportMetric(after/before, "ratio-to-no-snapshot")

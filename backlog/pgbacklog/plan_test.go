@@ -69,6 +69,56 @@ func TestRecurringQueries_AreCheap(t *testing.T) {
 	}
 }
 
+// While an old snapshot exists, VACUUM cannot remove a stream's earlier row versions. Whatever the
+// statistics say, no statement may read them all, which a bitmap scan would do.
+func TestRecurringQueries_SkipDeadRows(t *testing.T) {
+	t.Parallel()
+	server := pgtest.Start(t, "shared_preload_libraries=pg_stat_statements", "pg_stat_statements.track=all", "autovacuum=off")
+	const (
+		versions = 600 // of each stream, on as many pages
+		fillSQL  = `
+			select fanfare.publish('c', scope, '') from unnest('{a,b}' || array(select generate_series(1, 98)::text)) scope;
+			select fanfare._report_presence(3, 1, '1 day', '{c}', '{0}', '{m}', '{""}', 0);
+			update fanfare.streams set cleanup_at = null`
+		deadRowsSQL = `
+			set session_replication_role = replica;
+			insert into fanfare.streams (channel, scope, generation, stream_id, epoch, head_origin, floor_origin, created, updated, cleanup_at)
+			select channel, scope, -n, 0, 0, 0, 0, now(), now(), null from generate_series(1, %d) n, fanfare.streams order by n desc;
+			delete from fanfare.streams where generation < 0`
+	)
+	for _, tt := range []struct{ name, whileEmpty, whileFull, withDeadRows string }{
+		{name: "no statistics"},
+		{name: "analyzed while empty", whileEmpty: "analyze"},
+		{name: "analyzed while full", whileFull: "analyze"},
+		{name: "analyzed under the snapshot", withDeadRows: "analyze"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			t.Parallel()
+			s := openStoreOn(t, Config{URL: migrateDefaultSchema(t, server.NewDatabase(t))})
+			s.execute(t, `create extension pg_stat_statements;`+tt.whileEmpty)
+			s.execute(t, fillSQL)
+			s.execute(t, tt.whileFull)
+			pgtest.Exec(t, pgtest.Dial(t, s.url), "begin isolation level repeatable read; select from fanfare.streams")
+			s.execute(t, fmt.Sprintf(deadRowsSQL, versions))
+			s.execute(t, tt.withDeadRows)
+			s.execute(t, `select pg_stat_statements_reset(dbid => oid) from pg_database where datname = current_database()`)
+			s.runRecurringQueries(t)
+			s.execute(t, `select fanfare.head('c', 'a'), fanfare.publish('c', 'a', ''), fanfare.send('c', 'a', ''), fanfare.seal_stream('c', 'a')`)
+
+			// The check skips listings, which scan a range of the index, and the statements that only
+			// call a function, whose buffers include the catalog reads for compiling it.
+			buffers := query[map[string]int](t, s.url, `
+				select jsonb_object_agg(left(query, 200), (shared_blks_hit + shared_blks_read) / calls) from pg_stat_statements
+				 where dbid = (select oid from pg_database where datname = current_database())
+				   and query ~ '\m(streams|stream_states)\M' and query !~ 'order by (s.channel, )?s.scope limit'`)
+			require.Greater(t, len(buffers), 10)
+			for statement, n := range buffers {
+				assert.Less(t, n, versions/3, "buffers per call of: %s", statement)
+			}
+		})
+	}
+}
+
 // runRecurringQueries runs each query that a busy replica runs repeatedly. It also leaves
 // expired rows behind and then runs a janitor sweep, so that every cleanup query has work
 // to do.

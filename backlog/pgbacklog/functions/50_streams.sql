@@ -192,7 +192,7 @@ end $$;
 -- any other lock.
 create or replace function _await_stream(p_channel text, p_scope text, p_lock_timeout_ms int) returns void
 language plpgsql volatile security definer set search_path from current
-  set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
+  set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 begin
   perform _pin_settings(p_lock_timeout_ms);
   perform _lock_stream(p_channel, p_scope, _server_origin());
@@ -203,7 +203,7 @@ end $$;
 -- concurrent calls do not conflict.
 create or replace function _first_locked_stream(p_channel text[], p_scope text[]) returns int
 language plpgsql volatile security definer set search_path from current
-  set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
+  set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 begin
   for i in 1 .. cardinality(p_channel) loop
     perform from streams t where t.channel = p_channel[i] and t.scope = p_scope[i]
@@ -330,7 +330,7 @@ end $$;
 create or replace function _seal(p_channel text, p_scope text, p_lock_timeout_ms int, out epoch bigint,
   out sequence bigint, out already_sealed boolean)
 language plpgsql volatile security definer set search_path from current
-  set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
+  set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 declare
   v_locked record;
   s        streams;
@@ -355,7 +355,7 @@ end $$;
 create or replace function _close(p_channel text, p_scope text, p_expected_epoch bigint, p_lock_timeout_ms int,
   out outcome text, out epoch bigint, out sequence bigint)
 language plpgsql volatile security definer set search_path from current
-  set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
+  set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 declare
   v_locked record;
 begin

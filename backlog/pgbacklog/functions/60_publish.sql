@@ -24,9 +24,11 @@
 --   - 'atomic': wait for locks, and raise an error if any frame is rejected
 --
 -- The planner settings force index lookups. Otherwise a sequential scan planned while a
--- table was small would stay cached until the next ANALYZE. Generic plans are forced
--- because a custom plan would turn the arrays into constants, and accessing an element of
--- a constant array takes linear time.
+-- table was small would stay cached until the next ANALYZE, and an ANALYZE under an old
+-- snapshot would lead to a bitmap scan of every dead version of a stream's row. Any function
+-- that looks up a stream needs these settings. Generic plans are forced because a custom plan
+-- would turn the arrays into constants, and accessing an element of a constant array takes
+-- linear time.
 create or replace function _publish(
   p_mode text, p_lock_timeout_ms int,
   p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[],
@@ -36,7 +38,8 @@ create or replace function _publish(
   p_by_pointer boolean[] default null, p_from_outbox boolean default false,
   out status publish_status[], out epoch bigint[], out sequence bigint[])
 language plpgsql volatile security definer set search_path from current
-  set random_page_cost = 0 set enable_seqscan = off set jit = off set plan_cache_mode = force_generic_plan as $$
+  set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off
+  set plan_cache_mode = force_generic_plan as $$
 declare
   v_ignored  text := _begin_publish(p_mode, p_lock_timeout_ms);
   v_origin   bigint := _lock_origin();
@@ -214,7 +217,8 @@ create or replace function _publish_one(
   p_ephemeral boolean default false, p_seal boolean default false,
   out status publish_status, out epoch bigint, out sequence bigint)
 language plpgsql volatile security definer set search_path from current
-  set random_page_cost = 0 set enable_seqscan = off set jit = off set plan_cache_mode = force_generic_plan as $$
+  set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off
+  set plan_cache_mode = force_generic_plan as $$
 declare
   v_ignored text := _begin_publish(p_mode, p_lock_timeout_ms);
   v_locked  record;

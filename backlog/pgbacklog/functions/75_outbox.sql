@@ -356,7 +356,7 @@ end $$;
 -- handing the lock to each other. Returns whether there were any rows.
 create or replace function _flush_stream(p_channel text, p_scope text, p_lock_timeout_ms int) returns boolean
 language plpgsql volatile security definer set search_path from current
-  set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
+  set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 begin
   if not _has_outbox_rows(p_channel, p_scope) then return false; end if;
   perform _await_stream(p_channel, p_scope, p_lock_timeout_ms);

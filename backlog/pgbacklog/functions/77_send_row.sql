@@ -304,7 +304,8 @@ end $$;
 -- For a closed stream, it returns the position between the close and the reopening: the stream
 -- epoch with bit 62 cleared, and sequence 0. See backlog.ReopenPosition.
 create or replace function head(channel text, scope text) returns text
-language plpgsql stable security definer set search_path from current set enable_seqscan = off as $$
+language plpgsql stable security definer set search_path from current
+  set enable_seqscan = off set enable_bitmapscan = off as $$
 declare
   v_source text collate "C";
 begin

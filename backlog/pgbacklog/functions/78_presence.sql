@@ -114,7 +114,8 @@ end $$;
 create or replace function _report_presence(p_holder bigint, p_sequence bigint, p_lease interval, p_channel text[],
   p_scope text[], p_member text[], p_info text[], p_lock_timeout_ms int) returns int[]
 language plpgsql volatile security definer set search_path from current
-  set random_page_cost = 0 set enable_seqscan = off set jit = off set plan_cache_mode = force_generic_plan as $$
+  set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off
+  set plan_cache_mode = force_generic_plan as $$
 begin
   perform _lock_presence(p_lock_timeout_ms);
   if p_sequence = 1 then
@@ -159,7 +160,8 @@ end $$;
 create or replace function _expire_holder(p_origin bigint, p_cutoff timestamptz, p_limit int, p_lock_timeout_ms int)
 returns boolean
 language plpgsql volatile security definer set search_path from current
-  set random_page_cost = 0 set enable_seqscan = off set jit = off set plan_cache_mode = force_generic_plan as $$
+  set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off
+  set plan_cache_mode = force_generic_plan as $$
 declare
   v_holder bigint;
   v        record;
