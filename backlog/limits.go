@@ -20,6 +20,9 @@ const (
 	MaxBatchFrames         = 1000
 	MaxBatchBytes          = 4 << 20 // sum of Publication.Size over a batch
 	DefaultMaxFrameBytes   = 1 << 20
+	// MinFrameLimit is the lowest payload limit that a server accepts. It lets fanfare.send
+	// queue a small payload without reading the limit.
+	MinFrameLimit = 4 << 10
 	// ReservedPrefix starts the channels, header names and event types that only Fanfare
 	// itself may create.
 	ReservedPrefix = "fanfare."

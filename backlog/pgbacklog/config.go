@@ -61,9 +61,9 @@ type Config struct {
 	// policy. The value is stored in the database and affects all replicas and SQL
 	// publishers. Nil keeps the stored value.
 	Backlog *int64
-	// MaxFrameBytes bounds a payload. Like Backlog, it is stored in the database, where it
-	// applies to SQL publishers and to stores that are opened later. Zero keeps the stored
-	// value, initially backlog.DefaultMaxFrameBytes.
+	// MaxFrameBytes bounds a payload, and must be between 4 KiB and 4 MiB. Like Backlog, it is
+	// stored in the database, where it applies to SQL publishers and to stores that are opened
+	// later. Zero keeps the stored value, initially backlog.DefaultMaxFrameBytes.
 	MaxFrameBytes int
 
 	// MaxQueuedFrames and MaxQueuedBytes limit unfinished writes. Writes beyond either
@@ -158,8 +158,8 @@ func (c Config) validate() error {
 	if c.Backlog != nil && *c.Backlog < 0 {
 		return errors.New("backlog must not be negative")
 	}
-	if c.MaxFrameBytes > backlog.MaxBatchBytes {
-		return fmt.Errorf("MaxFrameBytes is %d, the limit is %d", c.MaxFrameBytes, backlog.MaxBatchBytes)
+	if c.MaxFrameBytes != 0 && (c.MaxFrameBytes < backlog.MinFrameLimit || c.MaxFrameBytes > backlog.MaxBatchBytes) {
+		return fmt.Errorf("MaxFrameBytes is %d; it must be between %d and %d", c.MaxFrameBytes, backlog.MinFrameLimit, backlog.MaxBatchBytes)
 	}
 	return nil
 }

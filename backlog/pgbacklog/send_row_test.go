@@ -27,12 +27,12 @@ func sendTruncateTrigger(arguments string) string {
 func TestSendRow_Frames(t *testing.T) {
 	t.Parallel()
 	conn := pgtest.Dial(t, newMigratedDatabase(t))
-	pgtest.Exec(t, conn, "update fanfare.settings set max_frame_bytes = 1000")
+	pgtest.Exec(t, conn, "update fanfare.settings set max_frame_bytes = 5000")
 	const (
 		plainTable       = "(id int primary key, s text)"
 		partitionedTable = plainTable + " partition by list (id); create table t1 partition of t for values in (1); create table t2 partition of t default"
 		tableWithJSON    = `(id int primary key, s text, "J" json)`
-		insertLargeRow   = "insert into t values (1, repeat('x', 1000));"
+		insertLargeRow   = "insert into t values (1, repeat('x', 5000));"
 		// Each frame is shown as [SCOPE] OP OLD NEW OTHER_FIELDS, without quotes.
 		framesSQL = `select array(
 			select replace(format('[%s] %s %s %s %s', scope, j->'op', j->'old', j->'new', j - '{op,old,new}'::text[]), '"', '')
@@ -55,7 +55,7 @@ func TestSendRow_Frames(t *testing.T) {
 		{"large column that is not sent", plainTable, "c, id, id", insertLargeRow, []string{"[1] insert null {id: 1} {table: t}"}},
 		{"truncated row omits a primary key that is not in the column list", plainTable, "c, '', s", insertLargeRow, []string{"[] insert null {} {table: t, truncated: true}"}},
 		{"no primary key", "(id int, s text)", "c", insertLargeRow, []string{"[] insert null {} {table: t, truncated: true}"}},
-		{"oversized primary key", "(id int, s text primary key)", "c", insertLargeRow, []string{"fanfare: payload has 1080 bytes, the limit is 1000"}},
+		{"oversized primary key", "(id int, s text primary key)", "c", insertLargeRow, []string{"fanfare: payload has 5080 bytes, the limit is 5000"}},
 		{"partitions", partitionedTable, "c", insertLargeRow + "update t set id = 2, s = 'a'", []string{
 			"[] insert null {id: 1} {table: t, truncated: true}", "[] delete {id: 1} null {table: t, truncated: true}", "[] insert null {s: a, id: 2} {table: t}"}},
 		{"values that jsonb rejects", tableWithJSON, "c, s", `insert into t values (1, 'a', '"\u0000"'); update t set "J" = '1e999999'; delete from t`, []string{

@@ -179,6 +179,7 @@ func (s *Store) prepare(ctx context.Context) error {
 		if err := conn.QueryRow(ctx, qualify(s.cfg.Schema, `select max_frame_bytes from fanfare.settings`)).Scan(&s.maxFrameBytes); err != nil {
 			return fmt.Errorf("read the settings of schema %q: %w", s.cfg.Schema, err)
 		}
+		s.maxFrameBytes = max(s.maxFrameBytes, backlog.MinFrameLimit)
 	}
 	return s.setDefaultBacklog(ctx, conn)
 }

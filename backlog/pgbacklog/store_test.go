@@ -68,6 +68,7 @@ func TestOpen_InvalidConfig(t *testing.T) {
 		{Config{URL: u, Schema: "$user"}, "reserved"},
 		{Config{URL: u, Backlog: &negative}, "backlog"},
 		{Config{URL: u, MaxFrameBytes: backlog.MaxBatchBytes + 1}, "MaxFrameBytes"},
+		{Config{URL: u, MaxFrameBytes: backlog.MinFrameLimit - 1}, "MaxFrameBytes"},
 		{Config{URL: u, LoadConns: -1}, "LoadConns"},
 	} {
 		requireErrorContains(t, openError(t, tt.cfg), tt.want)
@@ -383,15 +384,23 @@ func TestOpen_SavesSettings(t *testing.T) {
 func TestStore_MaxFrameBytes(t *testing.T) {
 	t.Parallel()
 	u := newMigratedDatabase(t)
-	execute(t, u, `update fanfare.settings set max_frame_bytes = 10`)
-	for limit, s := range map[int]*testStore{10: openStoreOn(t, Config{URL: u}), 20: openStoreOn(t, Config{URL: u, MaxFrameBytes: 20})} {
-		p := backlog.Publication{Stream: backlog.StreamName{Channel: "limit"}, Payload: make([]byte, limit)}
+	conn := pgtest.Dial(t, u)
+	pgtest.Exec(t, conn, `update fanfare.settings set max_frame_bytes = 10`) // as release 0.1.0 could
+	for _, tt := range []struct{ configured, limit int }{{0, backlog.MinFrameLimit}, {5000, 5000}} {
+		s := openStoreOn(t, Config{URL: u, MaxFrameBytes: tt.configured})
+		p := backlog.Publication{Stream: backlog.StreamName{Channel: "limit"}, Payload: make([]byte, tt.limit)}
 		_, err := backlog.Publish(t.Context(), s, p)
 		assert.NoError(t, err)
 		p.Payload = append(p.Payload, 0)
 		_, err = backlog.Publish(t.Context(), s, p)
 		var limitErr *backlog.LimitError
 		require.ErrorAs(t, err, &limitErr)
+		for _, call := range []string{`send('c', '', %s)`, `send('c', '', %s, headers => '{"a": "b"}')`, `publish('c', '', %s)`, `enqueue('c', 'g', %s)`} {
+			sql := "select fanfare." + fmt.Sprintf(call, "repeat('x', $1)")
+			pgtest.Exec(t, conn, sql, tt.limit)
+			_, err = conn.Exec(t.Context(), sql, tt.limit+1)
+			assert.ErrorContains(t, err, fmt.Sprint("the limit is ", tt.limit), call)
+		}
 	}
 }
 

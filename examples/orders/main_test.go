@@ -65,7 +65,7 @@ func TestDashboard_MatchesTable(t *testing.T) {
 		{`begin; delete from shop.orders; rollback; update shop.orders set status = 'paid' where status = 'placed'`, 1},
 		{`delete from shop.orders where status = 'shipped'`, 1},
 		// This row is too large for a frame, so the page must load a new snapshot.
-		{`update fanfare.settings set max_frame_bytes = 2048; update shop.orders set item = repeat('x', 2048) where customer = 'Ann'`, 2},
+		{`update fanfare.settings set max_frame_bytes = 4096; update shop.orders set item = repeat('x', 4096) where customer = 'Ann'`, 2},
 	} {
 		pgtest.Exec(t, conn, step.sql)
 		var want string

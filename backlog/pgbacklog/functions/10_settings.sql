@@ -45,11 +45,15 @@ do $$ begin
   end if;
 end $$;
 
+-- Returns backlog.MinFrameLimit. A payload of up to this many bytes is valid whatever the settings
+-- say, so callers need not read them. Release 0.1.0 could save a lower limit.
+create or replace function _min_frame_limit() returns int language sql immutable as $$ select 4096 $$;
+
 -- Returns the payload limit. If the settings are missing, as after a schema-only dump, it returns
 -- the default, so that the application can still send and enqueue. The function returns a table
 -- because the planner can then inline it.
 create or replace function _max_frame_bytes() returns table (bytes int) language sql stable as $$
-  select coalesce((select max_frame_bytes from settings), 1048576)
+  select greatest(coalesce((select max_frame_bytes from settings), 1048576), _min_frame_limit())
 $$;
 
 -- Raises SQLSTATE 55000 (object_not_in_prerequisite_state). Other functions call this

@@ -53,7 +53,7 @@ begin
   if p_payload is null then
     raise exception using errcode = '22023', message = 'fanfare: payload must not be null';
   end if;
-  select bytes into v_max from _max_frame_bytes();
+  if octet_length(p_payload) > _min_frame_limit() then select bytes into v_max from _max_frame_bytes(); end if;
   if octet_length(p_payload) > v_max then
     raise exception using errcode = '22023',
       message = format('fanfare: payload has %s bytes, the limit is %s', octet_length(p_payload), v_max);

@@ -122,24 +122,18 @@ begin
       and not starts_with(p_channel collate "C", 'fanfare.')
       and not starts_with(p_event_type collate "C", 'fanfare.')) is not true then
     if p_fast_path_only then return false; end if;
-    v_ignored := _check_frame(p_channel, p_scope, '', p_content_type, p_event_type, p_headers);
-    if p_seal is not false then v_ignored := _check_seal(p_seal); end if;
-  end if;
-  -- The xid and created columns use their defaults, because volatile functions in this select list
-  -- would add a step to the query plan. So would the subquery in _max_frame_bytes.
-  insert into outbox (by_pointer, seal, channel, scope, content_type, event_type, headers, payload)
-  select p_by_pointer, p_seal, p_channel, p_scope, p_content_type, p_event_type, p_headers, p_payload
-    from settings where octet_length(p_payload) <= max_frame_bytes
-  returning ctid into v_row;
-  if not found then
-    if p_fast_path_only then return false; end if;
-    -- Raise the error for the payload. There is none if the size limit has just been increased,
-    -- or if the settings are missing.
     v_ignored := _check_frame(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers);
-    insert into outbox (by_pointer, seal, channel, scope, content_type, event_type, headers, payload)
-    values (p_by_pointer, p_seal, p_channel, p_scope, p_content_type, p_event_type, p_headers, p_payload)
-    returning ctid into v_row;
+    if p_seal is not false then v_ignored := _check_seal(p_seal); end if;
+  elsif (octet_length(p_payload) <= _min_frame_limit()) is not true then
+    -- A separate statement, because a subquery would slow down the test above for every call.
+    if (octet_length(p_payload) <= (select bytes from _max_frame_bytes())) is not true then
+      if p_fast_path_only then return false; end if;
+      v_ignored := _check_frame(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers);
+    end if;
   end if;
+  insert into outbox (by_pointer, seal, channel, scope, content_type, event_type, headers, payload)
+  values (p_by_pointer, p_seal, p_channel, p_scope, p_content_type, p_event_type, p_headers, p_payload)
+  returning ctid into v_row;
   if _must_wake() then v_ignored := _schedule_wake(v_row); end if;
   return true;
 end $$;

@@ -36,7 +36,7 @@ func TestPublishLines_RoundTrip(t *testing.T) {
 
 func TestPublishLines_StopsWhileInputIsOpen(t *testing.T) {
 	t.Parallel()
-	s := startServer(t, "--max-frame-bytes", "10")
+	s := startServer(t, "--max-frame-bytes", "4096")
 	for _, cause := range []string{"INVALID_FIELD", "interrupted"} {
 		stdin, writer := io.Pipe()
 		defer writer.Close()
@@ -48,7 +48,7 @@ func TestPublishLines_StopsWhileInputIsOpen(t *testing.T) {
 		if cause == "interrupted" {
 			publisher.interrupt()
 		} else {
-			fmt.Fprintln(writer, "more than ten bytes")
+			fmt.Fprintln(writer, strings.Repeat("x", 4097))
 		}
 		publisher.wait().expect(exitFailed, cause, "lines 1-3 were stored; input after line", "tail -n +4")
 	}

@@ -37,10 +37,10 @@ func TestMetrics_CountActivity(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := startServer(t, "--store", storeURL(t), "--max-frame-bytes", "10")
+			s := startServer(t, "--store", storeURL(t), "--max-frame-bytes", "4096")
 			s.withInput("1\n2\n").mustRun("publish private-channel s --lines")
 			s.mustRun("publish private-channel s --data 3")
-			s.withInput("more than 10 bytes\n").run("publish private-channel s --lines").expect(exitFailed)
+			s.withInput(strings.Repeat("x", 4097)).run("publish private-channel s --lines").expect(exitFailed)
 			s.run("task cancel 99").expect(exitFailed)
 			s.mustRun("subscribe private-channel s --from 1-1 --count 3")
 			s.mustRun("task enqueue private-channel g")

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -8,7 +9,7 @@ import (
 
 func TestSeal(t *testing.T) {
 	t.Parallel()
-	s := startServer(t, "--max-frame-bytes", "10")
+	s := startServer(t, "--max-frame-bytes", "4096")
 	lastPosition := s.mustRun("publish c single-frame --data a --seal")
 	require.Equal(t, lastPosition, s.run("seal c single-frame").expect(exitOK, "already sealed").stdout)
 	s.run("publish c single-frame --data b").expect(exitFailed, "STREAM_SEALED")
@@ -20,7 +21,7 @@ func TestSeal(t *testing.T) {
 	}
 
 	// The second line exceeds --max-frame-bytes, so the stream must stay open.
-	s.withInput("a\nmore than ten bytes\nc\n").run("publish d failed --lines --seal").expect(exitFailed, "--seal skipped")
+	s.withInput("a\n"+strings.Repeat("x", 4097)+"\nc\n").run("publish d failed --lines --seal").expect(exitFailed, "--seal skipped")
 	require.Regexp(t, `^CHANNEL.*\n(c .* sealed .*\n){4}d .* open .*\n$`, s.mustRun("streams"))
 	require.Equal(t, []any{true, true, true, true, false}, fieldValues(decodeLines(t, s.mustRun("streams --json")), "sealed"))
 }

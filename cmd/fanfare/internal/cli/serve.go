@@ -163,8 +163,8 @@ func (o *serveOptions) check(ctx context.Context, env map[string]string, flags *
 		return usagef("--quota-publish-rate must be at least 1")
 	case o.backlog < 0:
 		return usagef("--backlog must not be negative")
-	case o.maxFrameBytes < 0 || o.maxFrameBytes > backlog.MaxBatchBytes:
-		return usagef("--max-frame-bytes must be between 0 and %d", backlog.MaxBatchBytes)
+	case o.maxFrameBytes != 0 && (o.maxFrameBytes < backlog.MinFrameLimit || o.maxFrameBytes > backlog.MaxBatchBytes):
+		return usagef("--max-frame-bytes must be between %d and %d", backlog.MinFrameLimit, backlog.MaxBatchBytes)
 	case o.maxCallAge != 0 && o.maxCallAge < minCallAge:
 		return usagef("--max-call-age must be at least %s, or 0 for no limit", minCallAge)
 	case o.maxSubscriptions < 1 || o.maxSubscriptions > maxSubscriptionLimit:
