@@ -353,7 +353,12 @@ func (r *modelRun) sweep() {
 			r.Fatalf("the floor of %v is %d after a sweep, want %d", name, state.Floor, want)
 		}
 		empty := r.maxDeletable(s.modelEpoch, now) == s.head() || s.floor == s.head()
-		pastRetention := now-s.lastUsed > r.bounds(name.Channel).StreamRetention
+		retention := r.bounds(name.Channel).StreamRetention
+		hasPolicy := r.policies[""].StreamRetention != nil || r.policies[name.Channel].StreamRetention != nil
+		if s.head() == 0 && s.previousEpoch == 0 && !hasPolicy {
+			retention = backlog.NeverStoredRetention
+		}
+		pastRetention := now-s.lastUsed > retention
 		if state.Exists == (empty && pastRetention) {
 			r.Fatalf("%v exists: %v; empty: %v, past its retention: %v", name, state.Exists, empty, pastRetention)
 		}
