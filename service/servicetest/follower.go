@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -25,6 +26,8 @@ type Follower struct {
 	cfg      FollowerConfig
 	name     string
 	stream   backlog.StreamName
+	// finishing suspends ReconnectEvery. On a busy machine, calls that short may never catch up.
+	finishing atomic.Bool
 
 	mu       sync.Mutex // guards the fields below
 	events   []Event
@@ -46,7 +49,7 @@ type FollowerConfig struct {
 	// Client returns the client for the next call.
 	Client func() fanfarev1.FanfareServiceClient
 	// ReconnectEvery, if positive, is the mean time after which the follower cancels its
-	// call and resumes.
+	// call and resumes, until [Follower.AwaitFinalPosition] is called.
 	ReconnectEvery time.Duration
 	// ReadDelay is a delay after each response, to simulate a slow reader.
 	ReadDelay time.Duration
@@ -100,7 +103,7 @@ func sleep(ctx context.Context, d time.Duration) {
 
 // subscribeOnce runs one Subscribe call from the last position.
 func (f *Follower) subscribeOnce(ctx context.Context) error {
-	if f.cfg.ReconnectEvery > 0 {
+	if f.cfg.ReconnectEvery > 0 && !f.finishing.Load() {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, rand.N(2*f.cfg.ReconnectEvery))
 		defer cancel()
@@ -262,6 +265,7 @@ func (f *Follower) AwaitSubscribed(ctx context.Context) error {
 // AwaitFinalPosition waits for the stream's final frame and sets [Subscriber.Complete].
 // That flag makes [Check] report any frame that this follower missed.
 func (f *Follower) AwaitFinalPosition(ctx context.Context, last backlog.Position) error {
+	f.finishing.Store(true)
 	err := f.await(ctx, last.String(), func() bool { return f.position != nil && f.position.Sequence >= last.Sequence })
 	f.markCompleteIf(err == nil)
 	return err
