@@ -184,9 +184,9 @@ func (h *Handler) evictStalled(b *budget, now time.Time) (recheck time.Duration)
 		return remaining
 	}
 	if oldest.writingSince.CompareAndSwap(oldestStart, 0) {
-		// An expired deadline makes the blocked write fail. The ResponseController is still
-		// valid, because a connection is removed from h.conns before ServeHTTP returns.
-		_ = oldest.control.SetWriteDeadline(now)
+		// An expired deadline makes the blocked write fail. The output is still valid,
+		// because a connection is removed from h.conns before its response ends.
+		_ = oldest.output.SetWriteDeadline(now)
 	}
 	return evictionInterval
 }

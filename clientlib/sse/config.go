@@ -3,6 +3,7 @@ package sse
 import (
 	"context"
 	"log/slog"
+	"net"
 	"net/http"
 	"time"
 
@@ -101,6 +102,11 @@ type Config struct {
 	// Loops lets Fanfare's own servers report relays that cannot subscribe. Applications should
 	// leave it nil, because its type is not part of the supported API.
 	Loops *backlog.Loops
+	// OnHijackedClose, if not nil, makes the handler hijack an HTTP/1.x connection once its event
+	// stream has started, and is called after the handler has closed that connection. Fanfare's
+	// own servers set it to save memory. Applications should leave it nil: ServeHTTP then returns
+	// early, the rest of the body bypasses middleware, and http.Server.Close does not end it.
+	OnHijackedClose func(net.Conn)
 }
 
 // Grant is the result of a successful [Config.Authorize].

@@ -3,6 +3,7 @@ package sse
 import (
 	"context"
 	"errors"
+	"io"
 	"log/slog"
 	"math/rand/v2"
 	"net/http"
@@ -34,15 +35,20 @@ var (
 	reasonUnavailable  = "UNAVAILABLE" // specific to SSE; not in the proto enum
 )
 
-// conn is one event stream response. It is owned by the request's goroutine.
+// conn is one event stream response. It is owned by the request's goroutine or, once it is
+// hijacked, by the current writer goroutine.
 type conn struct {
 	handler *Handler
 	request streamRequest
 	grant   Grant
 	// budget is the share of the grant's identity, or else the handler's budget. addConn sets it.
-	budget  *budget
-	writer  http.ResponseWriter
-	control *http.ResponseController
+	budget *budget
+	// writer is nil once the connection is hijacked.
+	writer http.ResponseWriter
+	// output receives the body. Other goroutines hold Handler.mu to use it.
+	output   output
+	hijacked atomic.Pointer[hijackedConn]
+	cleanups []func()
 	// http2 is true for HTTP/2 and later, where an expired write deadline resets the
 	// stream even between writes.
 	http2   bool
@@ -74,6 +80,18 @@ type conn struct {
 	grantEnd atomic.Pointer[grantEnd]
 }
 
+// output is a responseOutput or a *hijackedConn.
+type output interface {
+	io.Writer
+	Flush() error
+	SetWriteDeadline(time.Time) error
+}
+
+type responseOutput struct {
+	io.Writer
+	*http.ResponseController
+}
+
 type grantEnd struct {
 	retryIn       time.Duration // see Grant.Watch
 	writeDeadline time.Time
@@ -88,43 +106,75 @@ func (h *Handler) newConn(w http.ResponseWriter, r *http.Request, req streamRequ
 		id[i] = streamProgress{s.position, req.starts[i].kind == afterSeal}
 	}
 	return &conn{
-		handler: h, request: req, grant: g, writer: w, control: http.NewResponseController(w),
+		handler: h, request: req, grant: g, writer: w, output: responseOutput{w, http.NewResponseController(w)},
 		http2: r.ProtoMajor > 1, wakeup: make(chan struct{}, 1), id: id, memberships: make([]Membership, len(id)),
 	}
 }
 
 // wake is safe for concurrent use and never blocks.
 func (c *conn) wake() {
+	if h := c.hijacked.Load(); h != nil {
+		h.wake()
+		return
+	}
 	select {
 	case c.wakeup <- struct{}{}:
 	default:
 	}
 }
 
-// serve streams events until the connection ends.
-func (c *conn) serve(ctx context.Context) {
-	// http.Server.ReadTimeout must not end a long-lived response.
-	_ = c.control.SetReadDeadline(time.Time{})
-	c.timer = time.AfterFunc(c.handler.config.Heartbeat, c.wake)
-	defer c.timer.Stop()
-	defer context.AfterFunc(ctx, c.wake)()
+// serve streams events until the connection ends or is hijacked. c must have been added to the
+// handler.
+func (c *conn) serve(r *http.Request) {
+	c.onRelease(func() { c.handler.removeConn(c) })
 	defer func() {
+		if c.hijacked.Load() == nil {
+			c.release()
+		}
+	}()
+	if c.grant.Begin != nil {
+		end, err := c.grant.Begin()
+		if err != nil {
+			c.respondWithReconnectMessage(reasonLimitReached, err.Error())
+			return
+		}
+		c.onRelease(end)
+	}
+	// http.Server.ReadTimeout must not end a long-lived response.
+	_ = http.NewResponseController(c.writer).SetReadDeadline(time.Time{})
+	ctx := r.Context()
+	defer context.AfterFunc(ctx, c.wake)()
+	c.timer = time.AfterFunc(c.handler.config.Heartbeat, c.wake)
+	c.onRelease(func() {
+		c.timer.Stop()
 		for i := range c.request.streams {
 			c.detach(i)
 		}
-	}()
+	})
 	if !c.grant.Expires.IsZero() {
-		defer time.AfterFunc(time.Until(c.grant.Expires), func() { c.revoke(0) }).Stop()
+		expiry := time.AfterFunc(time.Until(c.grant.Expires), func() { c.revoke(0) })
+		c.onRelease(func() { expiry.Stop() })
 	}
 	if c.grant.Watch != nil {
-		defer c.grant.Watch(c.revoke)()
+		c.onRelease(c.grant.Watch(c.revoke))
 	}
-	if !c.begin(ctx) {
+	if !c.begin(ctx) || c.handler.config.OnHijackedClose != nil && c.hijack(r) {
 		return
 	}
 	for c.writePending(ctx) {
 		<-c.wakeup
 	}
+}
+
+// onRelease replaces defer for resources that a hijacked connection holds after serve returns.
+func (c *conn) onRelease(cleanup func()) { c.cleanups = append(c.cleanups, cleanup) }
+
+// release calls the onRelease functions in reverse order, even if one panics. It is idempotent.
+func (c *conn) release() {
+	for _, cleanup := range c.cleanups {
+		defer cleanup()
+	}
+	c.cleanups = nil
 }
 
 // begin waits until all streams are subscribed and starts the response. If it returns
@@ -528,12 +578,12 @@ func (c *conn) write(b []byte) bool {
 		chunk := b[:min(len(b), writeChunkBytes)]
 		b = b[len(chunk):]
 		c.lastWrite = time.Now()
-		_ = c.control.SetWriteDeadline(c.lastWrite.Add(c.handler.config.WriteTimeout))
+		_ = c.output.SetWriteDeadline(c.lastWrite.Add(c.handler.config.WriteTimeout))
 		if evictable {
 			c.writingSince.Store(c.lastWrite.UnixNano())
 		}
 		c.applyCloseDeadline()
-		if _, err := c.writer.Write(chunk); err != nil {
+		if _, err := c.output.Write(chunk); err != nil {
 			return c.handleWriteError(err)
 		}
 		c.handler.bytes.Add(uint64(len(chunk)))
@@ -546,19 +596,19 @@ func (c *conn) write(b []byte) bool {
 // setting a new deadline, which might otherwise replace the shortened deadline.
 func (c *conn) applyCloseDeadline() {
 	if deadline := c.handler.closeDeadline.Load(); deadline != nil {
-		_ = c.control.SetWriteDeadline(*deadline)
+		_ = c.output.SetWriteDeadline(*deadline)
 	} else if end := c.grantEnd.Load(); end != nil {
-		_ = c.control.SetWriteDeadline(end.writeDeadline)
+		_ = c.output.SetWriteDeadline(end.writeDeadline)
 	}
 }
 
 func (c *conn) flush() bool {
-	if err := c.control.Flush(); err != nil {
+	if err := c.output.Flush(); err != nil {
 		return c.handleWriteError(err)
 	}
 	c.writingSince.Store(0)
 	if c.http2 {
-		_ = c.control.SetWriteDeadline(time.Time{})
+		_ = c.output.SetWriteDeadline(time.Time{})
 	}
 	return true
 }

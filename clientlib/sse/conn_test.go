@@ -3,11 +3,14 @@ package sse_test
 import (
 	"bufio"
 	"context"
+	"crypto/tls"
 	"fmt"
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptest"
 	"net/url"
+	"os"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -266,6 +269,76 @@ func TestConn_StalledClientIsDisconnected(t *testing.T) {
 			require.Equal(t, fmt.Sprint("1-", n), resumedClient.next().id)
 		}
 	})
+}
+
+// A client must be able to tell a complete response from a broken one, and must not delay the
+// release of its stream by the way that it leaves.
+func TestConn_Endings(t *testing.T) {
+	const lastChunk = "0\r\n\r\n"
+	for name, c := range map[string]struct {
+		end      func(f *fixture, conn *net.TCPConn, panics *atomic.Bool)
+		complete bool
+	}{
+		"half-close": {func(f *fixture, conn *net.TCPConn, _ *atomic.Bool) { require.NoError(f.t, conn.CloseWrite()) }, true},
+		"pipelined request": {func(f *fixture, conn *net.TCPConn, _ *atomic.Bool) {
+			_, err := io.WriteString(conn, "G")
+			require.NoError(f.t, err)
+			f.publish("1", "marker")
+			readThrough(f.t, conn, "marker")
+			f.Drain(f.t.Context())
+		}, true},
+		"panic": {func(f *fixture, _ *net.TCPConn, panics *atomic.Bool) {
+			panics.Store(true)
+			f.publish("1", "a")
+		}, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var panics, ended atomic.Bool
+			grant := sse.Grant{
+				Begin: func() (func(), error) { return func() { ended.Store(true) }, nil },
+				Paused: func() bool {
+					if panics.Load() {
+						panic(http.ErrAbortHandler)
+					}
+					return false
+				},
+			}
+			f := newFixture(t, sse.Config{Heartbeat: time.Hour, Authorize: func(*http.Request, []clientlib.Stream) (sse.Grant, error) { return grant, nil }})
+			conn := f.rawGet(streamPath, "HTTP/1.1")
+			readThrough(t, conn, "caught_up")
+			require.False(t, ended.Load())
+			c.end(f, conn.(*net.TCPConn), &panics)
+			rest, err := io.ReadAll(conn) // unread input can turn the close into a reset
+			require.NotErrorIs(t, err, os.ErrDeadlineExceeded)
+			require.Equal(t, c.complete, strings.HasSuffix(string(rest), lastChunk), "%q", rest)
+			require.True(t, ended.Load())
+			require.Zero(t, f.Stats().Connections)
+		})
+	}
+}
+
+// Closing a TLS connection writes an alert, which blocks if the client has stopped reading.
+func TestConn_StalledTLSClientDoesNotDelayClose(t *testing.T) {
+	server := httptest.NewTLSServer(nil)
+	server.Close() // only its certificate is needed
+	for _, frames := range []int{0, 1} {
+		synctest.Test(t, func(t *testing.T) {
+			upstream, client := startUpstream(t)
+			pipes := newPipeListener()
+			f := serveOn(t, tls.NewListener(pipes, &tls.Config{Certificates: server.TLS.Certificates}), client, sse.Config{})
+			f.dial = func(ctx context.Context, network, addr string) (net.Conn, error) {
+				conn, err := pipes.dial(ctx, network, addr)
+				t.Cleanup(func() { _ = conn.Close() })
+				return tls.Client(conn, &tls.Config{InsecureSkipVerify: true}), err
+			}
+			readThrough(t, f.rawGet(streamPath, "HTTP/1.0"), "caught_up")
+			upstream.publish(frames)
+			synctest.Wait()
+			start := time.Now()
+			f.Close()
+			require.LessOrEqual(t, time.Since(start), time.Second)
+		})
+	}
 }
 
 func TestConn_WriteTimeoutOverTCP(t *testing.T) {

@@ -2,7 +2,6 @@ package sse
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -143,7 +142,7 @@ func (h *Handler) wakeAll() <-chan struct{} {
 }
 
 // applyCloseDeadline shortens the deadline of writes in progress. A conn is removed from
-// h.conns before its ServeHTTP call returns, so every ResponseWriter here is still valid.
+// h.conns before its response ends, so every output here is still valid.
 func (h *Handler) applyCloseDeadline() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -281,16 +280,7 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 		}
 		c.respondWithReconnect(reason)
 	default:
-		defer h.removeConn(c)
-		if grant.Begin != nil {
-			end, err := grant.Begin()
-			if err != nil {
-				c.respondWithReconnectMessage(reasonLimitReached, err.Error())
-				return
-			}
-			defer end()
-		}
-		c.serve(r.Context())
+		c.serve(r)
 	}
 }
 
@@ -567,10 +557,7 @@ func (h *Handler) SharedSubscriptions(stream clientlib.Stream) int {
 // the kernel retransmits for about 15 minutes.
 func ConnContext(timeout time.Duration) func(ctx context.Context, c net.Conn) context.Context {
 	return func(ctx context.Context, c net.Conn) context.Context {
-		if t, ok := c.(*tls.Conn); ok {
-			c = t.NetConn()
-		}
-		if t, ok := c.(*net.TCPConn); ok {
+		if t, ok := withoutTLS(c).(*net.TCPConn); ok {
 			setUserTimeout(t, timeout)
 		}
 		return ctx

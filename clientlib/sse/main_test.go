@@ -58,6 +58,9 @@ func newFakeFixture(t *testing.T, config sse.Config, options ...func(*http.Serve
 }
 
 func serveOn(t *testing.T, listener net.Listener, client *clientlib.Client, config sse.Config, options ...func(*http.Server)) *fixture {
+	if hijacks(t) {
+		config.OnHijackedClose = func(net.Conn) {}
+	}
 	f := &fixture{Handler: sse.New(client, config), t: t, client: client, addr: listener.Addr().String(), dial: new(net.Dialer).DialContext}
 	if pipes, ok := listener.(*pipeListener); ok {
 		f.dial = pipes.dial
@@ -75,6 +78,9 @@ func serveOn(t *testing.T, listener net.Listener, client *clientlib.Client, conf
 	})
 	return f
 }
+
+// hijacks reports whether t's fixtures hijack their connections.
+func hijacks(t *testing.T) bool { return strings.HasPrefix(t.Name(), "TestHijack") }
 
 // pipeListener accepts unbuffered in-memory connections, so a client that stops reading
 // stalls the server's next write.

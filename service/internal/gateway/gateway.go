@@ -253,7 +253,8 @@ func (g *Gateway) onConnState(conn net.Conn, state http.ConnState) {
 		if c := asMeteredConn(conn); c != nil && !c.authenticated.Load() && state == http.StateIdle {
 			c.onIdle()
 		}
-	case http.StateClosed, http.StateHijacked:
+	case http.StateHijacked: // still counts until the SSE handler reports StateClosed
+	case http.StateClosed:
 		g.limiter.Remove(conn)
 		if quota, open := g.connQuotas.LoadAndDelete(conn); open {
 			quota.(*connQuota).close()
@@ -469,6 +470,7 @@ func (g *Gateway) attach(client *clientlib.Client, holder *presence.Holder, maxR
 	}
 	config.MaxConnections = math.MaxInt // beginEventStream enforces the limit
 	config.MaxRelays, config.Loops = maxRelays, g.config.Loops
+	config.OnHijackedClose = func(conn net.Conn) { g.onConnState(conn, http.StateClosed) }
 	config.OnMaxRelays = func(ctx context.Context, limit int) {
 		g.config.Rejections.Record(ctx, limitUpstreamSubscriptions, "value", limit)
 	}

@@ -28,7 +28,10 @@ func TestKeepAlive_LimitsConnectionsPerIdentity(t *testing.T) {
 		// The connection limit for an identity (an authenticated caller) is the sum of its
 		// quotas. The fixture allows 20 subscriptions and 20 other calls.
 		const maxConnections = 20 + 20
-		for range maxConnections {
+		// An event stream's connection counts although it is hijacked.
+		events := openEventStream(t, http1Client, f.url+"/v1/events/c/room-1", withToken(f.readerToken))
+		events.skipTo("fanfare.caught_up")
+		for range maxConnections - 1 {
 			lastClient = newClient()
 			require.True(t, publishKeepsConnOpen(lastClient))
 		}
@@ -37,6 +40,10 @@ func TestKeepAlive_LimitsConnectionsPerIdentity(t *testing.T) {
 		require.True(t, publishKeepsConnOpen(lastClient))
 
 		lastClient.CloseIdleConnections()
+		synctest.Wait()
+		require.True(t, publishKeepsConnOpen(newClient()))
+
+		events.close()
 		synctest.Wait()
 		require.True(t, publishKeepsConnOpen(newClient()))
 	})
