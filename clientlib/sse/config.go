@@ -27,6 +27,8 @@ const (
 )
 
 // Config configures a [Handler]. Zero or negative values select the defaults.
+//
+// Experimental: this type may change in any release.
 type Config struct {
 	// Authorize decides whether a request may read all the given streams. Return a
 	// *[Rejection] to deny the request permanently. Any other error is logged, and the
@@ -110,6 +112,8 @@ type Config struct {
 }
 
 // Grant is the result of a successful [Config.Authorize].
+//
+// Experimental: this type may change in any release.
 type Grant struct {
 	// Identity, if not empty, names the user or tenant. The connections of one identity may
 	// together use half of [Config.MaxReplayBytes] and a sixteenth of [Config.MaxReplays].
@@ -136,6 +140,8 @@ type Grant struct {
 }
 
 // Rejection is a [Config.Authorize] error that denies a request permanently.
+//
+// Experimental: this type may change in any release.
 type Rejection struct {
 	// Status is 401 (missing or invalid credential) or 403 (insufficient permission).
 	// Other values are sent as 403.

@@ -2,6 +2,9 @@
 // section 9.2). A [Handler] is an http.Handler that subscribes through a
 // [clientlib.Client].
 //
+// The protocol and [Signer] are stable. Handler and the types that it uses are experimental, and
+// may change in any release.
+//
 // # Requests
 //
 //	GET /v1/events/{channel}/{scope}            percent-encoded; write a slash as %2F

@@ -21,6 +21,8 @@ import (
 )
 
 // Handler serves event streams. Create one with [New]. It is safe for concurrent use.
+//
+// Experimental: this type may change in any release.
 type Handler struct {
 	// relayLoop has one attempt for each relay that is waiting for its upstream subscription.
 	relayLoop *backlog.Loop
@@ -485,6 +487,8 @@ func CheckOrigins(origins []string) error {
 
 // Stats holds a [Handler]'s metrics. The int and int64 fields are current values. The
 // uint64 fields are totals since the handler was created.
+//
+// Experimental: this type may change in any release.
 type Stats struct {
 	// Connections is the number of open event streams.
 	Connections int

@@ -16,6 +16,8 @@ const (
 )
 
 // Join is a request to be a member of a stream for as long as the connection lasts.
+//
+// Experimental: this type may change in any release.
 type Join struct {
 	// Stream is the requested stream, which may be a stream of presence changes.
 	Stream clientlib.Stream
@@ -30,6 +32,8 @@ type Join struct {
 // A *[clientlib.Error] with the reason INVALID_FIELD produces 400, and one with LIMIT_REACHED is
 // passed on in a fanfare.reconnect event. Other errors are handled as for [Config.Authorize].
 // With per_stream=true, an invalid, forbidden or failed join ends only its own stream.
+//
+// Experimental: this type may change in any release.
 type Presence interface {
 	// Authorize decides whether the request may make this join.
 	Authorize(Join) error
@@ -39,6 +43,8 @@ type Presence interface {
 }
 
 // Membership is the result of [Presence.Join].
+//
+// Experimental: this type may change in any release.
 type Membership interface {
 	// Status reports whether the join is confirmed, which the response waits for. An error
 	// after the response has started tells the client to reconnect later.
