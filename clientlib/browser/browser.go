@@ -8,7 +8,8 @@ import (
 	_ "embed"
 	"encoding/hex"
 	"net/http"
-	"time"
+	"strconv"
+	"strings"
 )
 
 //go:embed fanfare.js
@@ -39,6 +40,12 @@ func Handler() http.Handler {
 		header.Set("Access-Control-Allow-Origin", "*")
 		header.Set("Cross-Origin-Resource-Policy", "cross-origin")
 		// Embedded files have no modification time, so Last-Modified is omitted.
-		http.ServeContent(w, r, "", time.Time{}, bytes.NewReader(module))
+		// http.ServeContent would allocate a copy buffer for each of these anonymous requests.
+		if strings.Contains(r.Header.Get("If-None-Match"), etag) {
+			w.WriteHeader(http.StatusNotModified)
+			return
+		}
+		header.Set("Content-Length", strconv.Itoa(len(module)))
+		_, _ = w.Write(module)
 	})
 }

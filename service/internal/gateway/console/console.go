@@ -18,7 +18,6 @@ import (
 	"strconv"
 	"strings"
 	"sync"
-	"time"
 )
 
 // Path is where [Handler] must be mounted.
@@ -114,7 +113,15 @@ func (f *file) serve(w http.ResponseWriter, r *http.Request) {
 	} else {
 		h.Set("ETag", `"`+f.etag+`"`)
 	}
-	http.ServeContent(w, r, "", time.Time{}, bytes.NewReader(body))
+	// http.ServeContent would allocate a copy buffer for each of these anonymous requests.
+	if strings.Contains(r.Header.Get("If-None-Match"), h.Get("ETag")) {
+		w.WriteHeader(http.StatusNotModified)
+		return
+	}
+	h.Set("Content-Length", strconv.Itoa(len(body)))
+	if r.Method != http.MethodHead {
+		_, _ = w.Write(body)
+	}
 }
 
 // contentTypeOf returns the media type for a file name. It does not use
