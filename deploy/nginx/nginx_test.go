@@ -16,7 +16,10 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -359,6 +362,161 @@ func TestProxy_RawPublishAndReadOnlyAccess(t *testing.T) {
 			require.Equal(t, wantForwarded, response.Header.Get("Received") != "", path)
 		}
 	}
+}
+
+// fakeCluster is three HTTP servers that stand in for both ports of three replicas.
+type fakeCluster struct {
+	upstreams upstreams
+	servers   [3]*httptest.Server
+	// faults replaces a replica's normal response, which has its index in the Replica header.
+	faults [3]atomic.Pointer[http.HandlerFunc]
+
+	mu     sync.Mutex
+	bodies []string // of all requests that had one
+}
+
+func newFakeCluster(t *testing.T) *fakeCluster {
+	c := new(fakeCluster)
+	for i := range c.servers {
+		server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if body, _ := io.ReadAll(r.Body); len(body) > 0 {
+				c.mu.Lock()
+				c.bodies = append(c.bodies, string(body))
+				c.mu.Unlock()
+			}
+			w.Header().Set("Replica", fmt.Sprint(i))
+			if fault := c.faults[i].Load(); fault != nil {
+				(*fault)(w, r)
+			}
+		}))
+		server.Config.Protocols = new(http.Protocols)
+		server.Config.Protocols.SetHTTP1(true)
+		server.Config.Protocols.SetUnencryptedHTTP2(true)
+		server.Start()
+		t.Cleanup(server.Close)
+		c.servers[i] = server
+		c.upstreams.http = append(c.upstreams.http, server.Listener.Addr().String())
+	}
+	c.upstreams.grpc = c.upstreams.http
+	return c
+}
+
+var notReady http.HandlerFunc = func(w http.ResponseWriter, r *http.Request) {
+	if r.URL.Path == "/healthz" {
+		w.WriteHeader(http.StatusServiceUnavailable)
+	}
+}
+
+// route is the path and content type of a POST request.
+type route struct{ path, contentType string }
+
+var publishRoutes = []route{
+	{"/v1/events/orders/1", "text/plain"},
+	{"/v1/events?channel=orders", "text/plain"},
+	{"/v1/publish", "application/json"},
+	{"/v1/publish-batch", "application/json"},
+	{fanfarev1.FanfareService_Publish_FullMethodName, "application/proto"},
+	{fanfarev1.FanfareService_PublishBatch_FullMethodName, "application/grpc-web"},
+	{fanfarev1.FanfareService_Publish_FullMethodName, "application/grpc"},
+	{fanfarev1.FanfareService_PublishBatch_FullMethodName, "application/grpc"},
+	{fanfarev1.FanfareService_PublishPipeline_FullMethodName, "application/grpc"},
+}
+
+var requestCount atomic.Int64
+
+// post sends a unique body. It returns the index of the replica that answered with status 200,
+// or "" if none did within the timeout.
+func (p *proxy) post(r route, timeout time.Duration) string {
+	client := &http.Client{Transport: httpClient.Transport, Timeout: timeout}
+	response, err := client.Post("http://"+p.http+r.path, r.contentType, strings.NewReader(fmt.Sprint(requestCount.Add(1))))
+	if err != nil {
+		return ""
+	}
+	defer response.Body.Close()
+	if response.StatusCode != http.StatusOK {
+		return ""
+	}
+	return response.Header.Get("Replica")
+}
+
+// replicasFor sends six requests on each route, and returns the replicas that answered.
+func (p *proxy) replicasFor(routes ...route) []string {
+	var replicas []string
+	for _, r := range routes {
+		for range 6 {
+			replicas = append(replicas, p.post(r, testenv.Timeout))
+		}
+	}
+	slices.Sort(replicas)
+	return slices.Compact(replicas)
+}
+
+func TestProxy_SendsPublishesToOneReplica(t *testing.T) {
+	t.Parallel()
+	cluster := newFakeCluster(t)
+	nginx := startNginx(t, cluster.upstreams, "read_timeout 2s", "read_timeout 60s")
+	for _, r := range []route{
+		{fanfarev1.FanfareService_Subscribe_FullMethodName, "application/grpc"},
+		{fanfarev1.FanfareService_Subscribe_FullMethodName, "application/grpc-web"},
+		{"/v1/tasks/enqueue", "application/json"},
+	} {
+		require.Equal(t, []string{"0", "1", "2"}, nginx.replicasFor(r), r)
+	}
+	for i, server := range cluster.servers {
+		require.Equal(t, []string{fmt.Sprint(i)}, nginx.replicasFor(publishRoutes...))
+		server.Close()
+	}
+}
+
+func TestProxy_MovesPublishesFromFaultyReplica(t *testing.T) {
+	t.Parallel()
+	httpRoutes := slices.DeleteFunc(slices.Clone(publishRoutes), func(r route) bool { return r.contentType == "application/grpc" })
+	for name, tt := range map[string]struct {
+		fault  http.HandlerFunc
+		routes []route
+	}{
+		"hung":                 {func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }, publishRoutes},
+		"fails after the body": {func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, publishRoutes},
+		"draining":             {notReady, httpRoutes},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			cluster := newFakeCluster(t)
+			cluster.faults[0].Store(&tt.fault)
+			// A long fail_timeout keeps nginx from trying the faulty replica again.
+			nginx := startNginx(t, cluster.upstreams, "fail_timeout=5s", "fail_timeout=1h")
+			for _, r := range tt.routes {
+				// Like real clients, wait longer than a health check, but less than nginx's read timeout.
+				testenv.Eventually(t, "publishes move", func() bool { return nginx.post(r, 2500*time.Millisecond) == "1" })
+			}
+			require.Equal(t, []string{"1"}, nginx.replicasFor(tt.routes...))
+
+			cluster.mu.Lock()
+			defer cluster.mu.Unlock()
+			slices.Sort(cluster.bodies)
+			require.Len(t, slices.Compact(slices.Clone(cluster.bodies)), len(cluster.bodies), "a publish was sent twice")
+		})
+	}
+}
+
+// A replica that has lost its LISTEN connection is not ready, but can still publish.
+func TestProxy_PublishesWhileNoReplicaIsReady(t *testing.T) {
+	t.Parallel()
+	cluster := newFakeCluster(t)
+	for i := range cluster.faults {
+		cluster.faults[i].Store(&notReady)
+	}
+	nginx := startNginx(t, cluster.upstreams, "fail_timeout=5s", "fail_timeout=1s")
+	awaitReplica := func(want string) {
+		testenv.Eventually(t, "replica "+want+" publishes", func() bool {
+			got := nginx.post(publishRoutes[0], testenv.Timeout)
+			require.NotEmpty(t, got)
+			return got == want
+		})
+	}
+	awaitReplica("2")
+	cluster.faults[0].Store(nil)
+	awaitReplica("0")
 }
 
 func TestSSE_ForwardsRejection(t *testing.T) {
