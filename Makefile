@@ -51,7 +51,7 @@ WITH_POSTGRES := deploy/postgres.sh env
 E2E_PACKAGES = $(sort $(dir $(shell grep -rlE --include='*_test.go' --exclude-dir=.tools --exclude-dir=node_modules '^//go:build.*e2e' .)))
 TIME ?= 10m
 
-.PHONY: test-unit test test-e2e test-clients test-compat test-long test-caddy test-deploy chaos chaos-tasks bench bench-tasks bench-go
+.PHONY: test-unit test test-e2e test-clients test-compat test-long test-caddy test-deploy chaos chaos-tasks bench bench-peers bench-tasks bench-go
 
 test-unit: ## Run the unit tests (needs only Go)
 	$(GO_TEST) -short ./...
@@ -142,6 +142,10 @@ chaos-tasks: # Run 100,000 tasks while killing workers, replicas and PostgreSQL
 bench: build ## Run the system benchmarks described in docs/benchmarks
 	$(WITH_POSTGRES) docs/benchmarks/run.sh
 
+bench-peers: build $(CENTRIFUGO) $(NATS_SERVER) $(NCHAN)/installed ## Compare Fanfare with Centrifugo, NATS JetStream and Nchan; pass flags in TESTFLAGS
+	$(WITH_POSTGRES) go test -C cmd/benchpeers -bench . -benchtime 1x -bin '$(abspath $(BIN))' \
+		-centrifugo '$(CENTRIFUGO)' -nats '$(NATS_SERVER)' -nchan '$(NCHAN)' $(TESTFLAGS)
+
 bench-tasks: # Compare the task queue with River; see docs/benchmarks/tasks.md
 	$(WITH_POSTGRES) go test -C cmd/benchtasks -v -bench . -benchtime 1x $(TESTFLAGS)
 
@@ -166,9 +170,10 @@ proto-baseline: $(BUF) # Record the protobuf API of a release, which lint-proto 
 
 lint: lint-go lint-docs lint-proto lint-python lint-browser lint-console lint-actions lint-version ## Run all linters
 
-lint-go: $(GOLANGCI_LINT) # Run golangci-lint, and go vet on the task benchmark
+lint-go: $(GOLANGCI_LINT) # Run golangci-lint, and go vet on the benchmark modules
 	$(GOLANGCI_LINT) run
 	cd proto/openapi && $(GOLANGCI_LINT) run
+	go vet -C cmd/benchpeers
 	go vet -C cmd/benchtasks
 
 lint-docs: # Check links, flags and error reasons in the documentation

@@ -108,6 +108,24 @@ WITH_PROMETHEUS := $(TOOLS)/prometheus/run
 $(WITH_PROMETHEUS):
 	deploy/debian.sh '$(@D)' prometheus
 
+# The servers that bench-peers compares with Fanfare.
+CENTRIFUGO := $(TOOLS)/centrifugo-v6.9.1/centrifugo
+NATS_SERVER := $(TOOLS)/nats-server-v2.15.3/nats-server
+NCHAN := $(TOOLS)/nchan
+
+$(TOOLS)/centrifugo-%/centrifugo:
+	GOBIN='$(@D)' go install github.com/centrifugal/centrifugo/v6@$*
+
+$(TOOLS)/nats-server-%/nats-server:
+	GOBIN='$(@D)' go install github.com/nats-io/nats-server/v2@$*
+
+# Nchan creates /var/lib/nginx/body whatever the configuration says, which fails unless nginx
+# is installed. The rule replaces that path with a relative one of the same length.
+$(NCHAN)/installed:
+	deploy/debian.sh '$(@D)' nginx libnginx-mod-nchan
+	find '$(@D)' -name ngx_nchan_module.so -exec env LC_ALL=C sed -i 's|/var/lib/nginx/body|./nchan_message_tmp|' {} +
+	touch '$@'
+
 # Patroni, etcd and HAProxy for test-cluster.
 CLUSTER := $(TOOLS)/cluster
 WITH_CLUSTER := PATH='$(CLUSTER)/usr/sbin:$(CLUSTER)/bin':"$$PATH:/usr/sbin" PYTHONPATH='$(CLUSTER)/usr/lib/python3/dist-packages' $(CLUSTER)/run
