@@ -111,7 +111,7 @@ func chart(rows []row) string {
 		noFlushColor          = "#c4ccd4"
 	)
 	panels := []metric{oneCaller, manyCallers, latencyP50, cpu, memory}
-	width, bottom := left+len(panels)*panelWidth+20, top+len(rows)*rowHeight
+	width, bottom := left+len(panels)*panelWidth+40, top+len(rows)*rowHeight
 
 	var s strings.Builder
 	text := func(x, y, weight int, content string) {
