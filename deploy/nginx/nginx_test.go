@@ -454,7 +454,7 @@ func (p *proxy) replicasFor(routes ...route) []string {
 func TestProxy_SendsPublishesToOneReplica(t *testing.T) {
 	t.Parallel()
 	cluster := newFakeCluster(t)
-	nginx := startNginx(t, cluster.upstreams, "read_timeout 2s", "read_timeout 60s")
+	nginx := startNginx(t, cluster.upstreams, "read_timeout 1s", "read_timeout 60s")
 	for _, r := range []route{
 		{fanfarev1.FanfareService_Subscribe_FullMethodName, "application/grpc"},
 		{fanfarev1.FanfareService_Subscribe_FullMethodName, "application/grpc-web"},
@@ -497,6 +497,35 @@ func TestProxy_MovesPublishesFromFaultyReplica(t *testing.T) {
 			require.Len(t, slices.Compact(slices.Clone(cluster.bodies)), len(cluster.bodies), "a publish was sent twice")
 		})
 	}
+}
+
+// After fail_timeout, nginx tries a failed replica with one request. If the replica is still hung
+// and that client gives up, nginx must not conclude that the replica has recovered.
+func TestProxy_AbandonedPublishDoesNotRestoreHungReplica(t *testing.T) {
+	t.Parallel()
+	cluster := newFakeCluster(t)
+	var giveUp atomic.Value // the context.CancelFunc of the current publish
+	var hang http.HandlerFunc = func(_ http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodPost {
+			giveUp.Load().(context.CancelFunc)()
+		}
+		<-r.Context().Done()
+	}
+	cluster.faults[0].Store(&hang)
+	nginx := startNginx(t, cluster.upstreams)
+	succeeds := func() bool {
+		ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+		defer cancel()
+		giveUp.Store(cancel)
+		request, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+nginx.http+"/v1/publish", http.NoBody)
+		require.NoError(t, err)
+		response, err := httpClient.Do(request)
+		return err == nil && response.Body.Close() == nil
+	}
+	testenv.Eventually(t, "publishes move", succeeds)
+	testenv.Eventually(t, "nginx tries the hung replica again", func() bool { return !succeeds() })
+	require.True(t, succeeds())
+	require.True(t, succeeds())
 }
 
 // A replica that has lost its LISTEN connection is not ready, but can still publish.
