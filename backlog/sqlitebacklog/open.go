@@ -18,6 +18,8 @@ import (
 
 	"modernc.org/sqlite"
 	sqlite3 "modernc.org/sqlite/lib"
+
+	"github.com/fanfare-io/fanfare/backlog"
 )
 
 // busyTimeout limits the wait for a lock held by another process, such as the sqlite3
@@ -440,7 +442,7 @@ func (s *Store) migrate(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("save settings: %w", err)
 	}
-	return s.writer.QueryRowContext(ctx, "select max_frame_bytes from settings").Scan(&s.maxFrameBytes)
+	return s.writer.QueryRowContext(ctx, "select max(max_frame_bytes, ?) from settings", backlog.MinFrameLimit).Scan(&s.maxFrameBytes)
 }
 
 // saveSettingsSQL leaves a setting unchanged if its parameter is zero. It writes nothing if

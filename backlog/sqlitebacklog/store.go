@@ -131,7 +131,7 @@ type Config struct {
 	// Backlog, if not nil, is the number of frames that each stream keeps for replay. It is
 	// saved in the default retention policy.
 	Backlog *int64
-	// MaxFrameBytes limits the payload size, up to backlog.MaxBatchBytes. It is saved in
+	// MaxFrameBytes limits the payload size, and must be between 4 KiB and 4 MiB. It is saved in
 	// the settings table. Zero keeps the saved value, initially 1 MiB.
 	MaxFrameBytes int
 	// MaxBatchFrames and MaxBatchBytes limit the size of a transaction. A transaction
@@ -212,8 +212,8 @@ func (c Config) validate() error {
 	if c.Backlog != nil && *c.Backlog < 0 {
 		return errors.New("the backlog must not be negative")
 	}
-	if c.MaxFrameBytes > backlog.MaxBatchBytes {
-		return fmt.Errorf("MaxFrameBytes is %d, the limit is %d", c.MaxFrameBytes, backlog.MaxBatchBytes)
+	if c.MaxFrameBytes != 0 && (c.MaxFrameBytes < backlog.MinFrameLimit || c.MaxFrameBytes > backlog.MaxBatchBytes) {
+		return fmt.Errorf("MaxFrameBytes is %d; it must be between %d and %d", c.MaxFrameBytes, backlog.MinFrameLimit, backlog.MaxBatchBytes)
 	}
 	return nil
 }
