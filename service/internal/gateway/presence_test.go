@@ -192,7 +192,8 @@ func TestPerStream_ReplacingConnections(t *testing.T) {
 	f := newFixture(t, Config{})
 	var edges []string
 	for range 2 {
-		edges = append(edges, f.startEdge(t, Config{Verifier: verifier, Quotas: limits.NewQuotas(limits.Quota{})}))
+		// A fast machine makes more joins than the default rate allows.
+		edges = append(edges, f.startEdge(t, Config{Verifier: verifier, Quotas: limits.NewQuotas(limits.Quota{PublishRate: 1 << 30})}))
 	}
 	all := []auth.Permission{{Channel: "*", Scope: "*"}}
 	token := withToken(auths.newToken(t, time.Hour, auth.Permissions{Subscribe: append(all, auth.Permission{Channel: "fanfare.feed", Scope: "c"}), Presence: all}))
