@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
+	mathrand "math/rand/v2"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -327,5 +328,43 @@ func BenchmarkKeyedPublish(b *testing.B) {
 			b.ReportMetric(pgtest.Query[float64](b, pgtest.Dial(b, url), bytesPerKeySQL), "bytes/key")
 			b.ReportMetric(0, "ns/op")
 		})
+	}
+}
+
+// BenchmarkShortStreams measures publish latency while 200 publishers each send 20 frames a second
+// to a new stream, seal it after about three seconds and start another. It runs with the
+// janitor's default interval. Run it with -benchtime 1x.
+func BenchmarkShortStreams(b *testing.B) {
+	const publishers, pause = 200, 50 * time.Millisecond
+	for b.Loop() {
+		s := startStore(b, newMigratedDatabase(b))
+		ctx, stopJanitor := context.WithCancel(b.Context())
+		var wg sync.WaitGroup
+		wg.Go(func() {
+			for sleep(ctx, 5*time.Second) {
+				_ = s.janitor.sweep(ctx)
+			}
+		})
+		var mu sync.Mutex
+		var latencies []time.Duration
+		measureRate(b, publishers, 15*time.Second, func(ctx context.Context) error {
+			stream := backlog.StreamName{Channel: "bench", Scope: rand.Text()}
+			for left := 30 + mathrand.N(60); left >= 0; left-- {
+				time.Sleep(pause/2 + mathrand.N(pause))
+				start := time.Now()
+				if _, err := backlog.Publish(ctx, s, backlog.Publication{Stream: stream, Payload: make([]byte, 24), Seal: left == 0}); err != nil {
+					return err
+				}
+				mu.Lock()
+				latencies = append(latencies, time.Since(start))
+				mu.Unlock()
+			}
+			return nil
+		})
+		stopJanitor()
+		wg.Wait()
+		slices.Sort(latencies)
+		b.ReportMetric(latencies[len(latencies)/2].Seconds()*1000, "p50-ms")
+		b.ReportMetric(latencies[len(latencies)*99/100].Seconds()*1000, "p99-ms")
 	}
 }

@@ -128,11 +128,15 @@ func TestPublish_LeavesCleanupScheduleAlone(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	s.execute(t, `select fanfare.set_policy('c', retention_age => '1 hour')`)
-	s.fillStreams(t, "c", 2, 1)
+	s.fillStreams(t, "c", 1, 2)
+	mustPublish(t, s.Store, publication("1", "x"))
+	require.Equal(t, 2, s.countRows(t, "streams where cleanup_at - created between '1 second' and '30 seconds'"),
+		"a new stream is first due after the grace period")
+	s.execute(t, `update fanfare.streams set cleanup_at = now()`)
 	require.NoError(t, s.janitor.sweep(t.Context()))
 	s.fillStreams(t, "c", 2, 100)
 	mustPublish(t, s.Store, publication("0", "x"))
-	require.Equal(t, 2, s.countRows(t, "streams where cleanup_at > now()"))
+	require.Equal(t, 2, s.countRows(t, "streams where cleanup_at > now() + '30 minutes'"))
 }
 
 // A sweep that runs out of time must continue without waiting for the next interval.
@@ -140,6 +144,7 @@ func TestJanitor_LimitsTimePerStep(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	s.fillStreams(t, "c", 2*sweepStreamBatch, 1)
+	s.execute(t, `update fanfare.streams set cleanup_at = now()`)
 	j := newJanitor(s.publishPool, s.sql, Config{JanitorInterval: time.Nanosecond}.withDefaults())
 	require.NoError(t, j.sweep(t.Context()))
 	require.Equal(t, sweepStreamBatch, s.countRows(t, "streams where cleanup_at is not null"))

@@ -2,12 +2,19 @@
 -- that have work due.
 --
 -- streams.cleanup_at is the time of the janitor's next visit, at which it deletes what has
--- expired and computes a new time. Creating, closing, sealing or reopening a stream makes
--- the stream due at once, and so does a publish beyond streams.cleanup_head. Other
--- publishes cannot make anything expire earlier, so they leave the schedule alone.
+-- expired and computes a new time. Closing, sealing or reopening a stream makes the stream
+-- due at once, and so does a publish beyond streams.cleanup_head. Other publishes cannot
+-- make anything expire earlier, so they leave the schedule alone.
 --
 -- Only the janitor moves cleanup_at later, and it runs one transaction at a time. A
 -- transaction with an outdated view of the policies therefore cannot store a wrong schedule.
+
+-- Returns when a new stream is first due, however many frames it gets. Nothing in it can expire
+-- sooner, and a visit locks the stream against its publisher. Many streams are sealed by then.
+create or replace function _first_cleanup() returns timestamptz language plpgsql stable as $$
+begin
+  return now() + least((select grace from settings), _last_used_update_interval());
+end $$;
 
 -- Returns when a stream's oldest frame can be trimmed and when the stream can be removed;
 -- null means never. No publish up to the sequence max_head can require an earlier cleanup.

@@ -66,9 +66,10 @@ begin
     exit when found;
     -- Under REPEATABLE READ, ON CONFLICT makes a concurrent insert raise 40001 instead of 23505.
     with name as (insert into stream_names values (p_channel, p_scope) on conflict do nothing returning true)
-    insert into streams as t (channel, scope, stream_id, epoch, head_origin, floor_origin, created, updated)
+    insert into streams as t (channel, scope, stream_id, epoch, head_origin, floor_origin, created, updated,
+                              cleanup_at, cleanup_head)
     select p_channel, p_scope, _random(), _random() | 4611686018427387904, p_origin, p_origin,
-           clock_timestamp(), clock_timestamp()
+           clock_timestamp(), clock_timestamp(), _first_cleanup(), 9223372036854775807
       from name where not exists (select from streams t where t.channel = p_channel and t.scope = p_scope)
     returning t as r, t.ctid as row_tid into v;
     exit when found;
@@ -244,11 +245,12 @@ begin
     begin
       insert into stream_names select * from unnest(p_channel[1 : v_count], p_scope[1 : v_count]);
       with n as (
-        insert into streams (channel, scope, stream_id, epoch, head_origin, floor_origin, created, updated)
+        insert into streams (channel, scope, stream_id, epoch, head_origin, floor_origin, created, updated,
+                             cleanup_at, cleanup_head)
         -- _random is slow, so each subquery calls it once for the whole statement. XOR with the
         -- row number then gives each stream a different value.
         select m.channel, m.scope, (select _random()) # m.i, ((select _random()) # m.i) | 4611686018427387904,
-               p_origin, p_origin, v_now, v_now
+               p_origin, p_origin, v_now, v_now, (select _first_cleanup()), 9223372036854775807
           from unnest(p_channel[1 : v_count], p_scope[1 : v_count]) with ordinality m(channel, scope, i)
         returning streams as r, streams.ctid as row_tid)
       select array_agg(n.r), array_agg(n.row_tid) into v_rows, v_tids from n;
