@@ -127,7 +127,7 @@ var embeddedSchema = readSchemaSource(migrationFiles)
 
 // releasedChecksums maps each released schema version to its checksum. Another schema with
 // such a version comes from a development build, and cannot be upgraded.
-var releasedChecksums = map[int]string{1: "13d75488c8f0921b"}
+var releasedChecksums = map[int]string{1: "13d75488c8f0921b", 2: "cad7b3f614d04614"}
 
 // schemaSource is the SQL that defines one version of the schema.
 type schemaSource struct {

@@ -32,6 +32,7 @@ func TestReleasedSchemasAreUnchanged(t *testing.T) {
 	}
 	backlogtest.CheckReleasedSchemas(t, map[string]backlogtest.SchemaPin{
 		"0.1.0": {Version: 1, Migrations: "ceae774abfd9e613", Checksum: releasedChecksums[1]},
+		"0.2.0": {Version: 2, Migrations: "1b13844052dd005f", Checksum: releasedChecksums[2]},
 	}, migrations, embeddedSchema.checksum)
 }
 
