@@ -245,12 +245,13 @@ func BenchmarkPublishOldSnapshot(b *testing.B) {
 				return err
 			})
 		}
-		before := rate(5 * time.Second)
+		rate(35 * time.Second) // until publishers also trim, which they do in the last measurement
+		before := rate(10 * time.Second)
 		pgtest.Exec(b, pgtest.Dial(b, url), "begin isolation level repeatable read; select from fanfare.streams")
 		rate(30 * time.Second)
 		pgtest.Exec(b, pgtest.Dial(b, url), "analyze")
 		rate(30 * time.Second)
-		after := rate(5 * time.Second)
+		after := rate(10 * time.Second)
 		b.ReportMetric(after, "publishes/s")
 		b.ReportMetric(after/before, "ratio-to-no-snapshot")
 	}
