@@ -151,7 +151,8 @@ func (tr *Traffic) Finish() {
 	tr.t.Helper()
 	tr.stopPublishing()
 	tr.publisherGroup.Wait()
-	ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
+	// A full-size run replays about 100,000 frames.
+	ctx, cancel := context.WithTimeout(context.Background(), testenv.Scale(testenv.Timeout, 10*testenv.Timeout))
 	defer cancel()
 	for i := range trafficStreams {
 		tr.follow(ctx, i, "late", 0)
