@@ -1779,6 +1779,10 @@ func (x *Heartbeat) GetPosition() *Position {
 
 // Status reports the state of the server's listener. While the listener is disconnected,
 // durable frames are delayed and ephemeral frames may be missed.
+//
+// The database may be down for every replica, so keep the call open unless another replica
+// is known to be ready: its gRPC health service "stable" reports SERVING after 10 seconds
+// of unbroken readiness.
 type Status struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Whether LISTEN is active.

@@ -710,6 +710,7 @@ type WorkResponse struct {
 	//	*WorkResponse_Result
 	//	*WorkResponse_Error
 	//	*WorkResponse_Heartbeat
+	//	*WorkResponse_Status
 	Item          isWorkResponse_Item `protobuf_oneof:"item"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -797,6 +798,15 @@ func (x *WorkResponse) GetHeartbeat() *WorkHeartbeat {
 	return nil
 }
 
+func (x *WorkResponse) GetStatus() *Status {
+	if x != nil {
+		if x, ok := x.Item.(*WorkResponse_Status); ok {
+			return x.Status
+		}
+	}
+	return nil
+}
+
 type isWorkResponse_Item interface {
 	isWorkResponse_Item()
 }
@@ -826,6 +836,13 @@ type WorkResponse_Heartbeat struct {
 	Heartbeat *WorkHeartbeat `protobuf:"bytes,5,opt,name=heartbeat,proto3,oneof"`
 }
 
+type WorkResponse_Status struct {
+	// The server's listener has disconnected or reconnected. If it is disconnected when the
+	// call starts, a Status follows WorkStarted. A worker that moves to another replica keeps
+	// its leases. Servers before 0.3.0 do not send it.
+	Status *Status `protobuf:"bytes,6,opt,name=status,proto3,oneof"`
+}
+
 func (*WorkResponse_Started) isWorkResponse_Item() {}
 
 func (*WorkResponse_Claim) isWorkResponse_Item() {}
@@ -835,6 +852,8 @@ func (*WorkResponse_Result) isWorkResponse_Item() {}
 func (*WorkResponse_Error) isWorkResponse_Item() {}
 
 func (*WorkResponse_Heartbeat) isWorkResponse_Item() {}
+
+func (*WorkResponse_Status) isWorkResponse_Item() {}
 
 // WorkHeartbeat prevents proxies from closing an idle Work call.
 type WorkHeartbeat struct {
@@ -2131,13 +2150,14 @@ const file_fanfare_v1_task_proto_rawDesc = "" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12/\n" +
 	"\x05lease\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x05lease\x12>\n" +
-	"\rpoll_interval\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\fpollInterval\"\x92\x02\n" +
+	"\rpoll_interval\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\fpollInterval\"\xc0\x02\n" +
 	"\fWorkResponse\x123\n" +
 	"\astarted\x18\x01 \x01(\v2\x17.fanfare.v1.WorkStartedH\x00R\astarted\x12-\n" +
 	"\x05claim\x18\x02 \x01(\v2\x15.fanfare.v1.TaskClaimH\x00R\x05claim\x120\n" +
 	"\x06result\x18\x03 \x01(\v2\x16.fanfare.v1.WorkResultH\x00R\x06result\x12)\n" +
 	"\x05error\x18\x04 \x01(\v2\x11.fanfare.v1.ErrorH\x00R\x05error\x129\n" +
-	"\theartbeat\x18\x05 \x01(\v2\x19.fanfare.v1.WorkHeartbeatH\x00R\theartbeatB\x06\n" +
+	"\theartbeat\x18\x05 \x01(\v2\x19.fanfare.v1.WorkHeartbeatH\x00R\theartbeat\x12,\n" +
+	"\x06status\x18\x06 \x01(\v2\x12.fanfare.v1.StatusH\x00R\x06statusB\x06\n" +
 	"\x04item\"\x0f\n" +
 	"\rWorkHeartbeat\"~\n" +
 	"\vWorkStarted\x12/\n" +
@@ -2292,6 +2312,7 @@ var file_fanfare_v1_task_proto_goTypes = []any{
 	(*timestamppb.Timestamp)(nil), // 30: google.protobuf.Timestamp
 	(*durationpb.Duration)(nil),   // 31: google.protobuf.Duration
 	(*Error)(nil),                 // 32: fanfare.v1.Error
+	(*Status)(nil),                // 33: fanfare.v1.Status
 }
 var file_fanfare_v1_task_proto_depIdxs = []int32{
 	28, // 0: fanfare.v1.Task.headers:type_name -> fanfare.v1.Task.HeadersEntry
@@ -2313,48 +2334,49 @@ var file_fanfare_v1_task_proto_depIdxs = []int32{
 	10, // 16: fanfare.v1.WorkResponse.result:type_name -> fanfare.v1.WorkResult
 	32, // 17: fanfare.v1.WorkResponse.error:type_name -> fanfare.v1.Error
 	8,  // 18: fanfare.v1.WorkResponse.heartbeat:type_name -> fanfare.v1.WorkHeartbeat
-	31, // 19: fanfare.v1.WorkStarted.lease:type_name -> google.protobuf.Duration
-	31, // 20: fanfare.v1.WorkStarted.poll_interval:type_name -> google.protobuf.Duration
-	32, // 21: fanfare.v1.WorkResult.error:type_name -> fanfare.v1.Error
-	0,  // 22: fanfare.v1.WorkResult.state:type_name -> fanfare.v1.TaskState
-	31, // 23: fanfare.v1.ClaimTaskRequest.lease:type_name -> google.protobuf.Duration
-	2,  // 24: fanfare.v1.ClaimTaskResponse.claim:type_name -> fanfare.v1.TaskClaim
-	31, // 25: fanfare.v1.FailTaskRequest.retry_after:type_name -> google.protobuf.Duration
-	0,  // 26: fanfare.v1.FailTaskResponse.state:type_name -> fanfare.v1.TaskState
-	30, // 27: fanfare.v1.FailTaskResponse.due:type_name -> google.protobuf.Timestamp
-	31, // 28: fanfare.v1.ExtendTaskRequest.lease:type_name -> google.protobuf.Duration
-	30, // 29: fanfare.v1.ExtendTaskResponse.expires:type_name -> google.protobuf.Timestamp
-	0,  // 30: fanfare.v1.ListTasksRequest.state:type_name -> fanfare.v1.TaskState
-	1,  // 31: fanfare.v1.ListTasksResponse.tasks:type_name -> fanfare.v1.Task
-	23, // 32: fanfare.v1.ListGroupsResponse.groups:type_name -> fanfare.v1.GroupStats
-	31, // 33: fanfare.v1.GroupStats.oldest_waiting_age:type_name -> google.protobuf.Duration
-	1,  // 34: fanfare.v1.RequeueTaskResponse.task:type_name -> fanfare.v1.Task
-	1,  // 35: fanfare.v1.CancelTaskResponse.task:type_name -> fanfare.v1.Task
-	3,  // 36: fanfare.v1.TaskService.Enqueue:input_type -> fanfare.v1.EnqueueRequest
-	5,  // 37: fanfare.v1.TaskService.Work:input_type -> fanfare.v1.WorkRequest
-	11, // 38: fanfare.v1.TaskService.ClaimTask:input_type -> fanfare.v1.ClaimTaskRequest
-	13, // 39: fanfare.v1.TaskService.CompleteTask:input_type -> fanfare.v1.CompleteTaskRequest
-	15, // 40: fanfare.v1.TaskService.FailTask:input_type -> fanfare.v1.FailTaskRequest
-	17, // 41: fanfare.v1.TaskService.ExtendTask:input_type -> fanfare.v1.ExtendTaskRequest
-	19, // 42: fanfare.v1.TaskService.ListTasks:input_type -> fanfare.v1.ListTasksRequest
-	21, // 43: fanfare.v1.TaskService.ListGroups:input_type -> fanfare.v1.ListGroupsRequest
-	24, // 44: fanfare.v1.TaskService.RequeueTask:input_type -> fanfare.v1.RequeueTaskRequest
-	26, // 45: fanfare.v1.TaskService.CancelTask:input_type -> fanfare.v1.CancelTaskRequest
-	4,  // 46: fanfare.v1.TaskService.Enqueue:output_type -> fanfare.v1.EnqueueResponse
-	7,  // 47: fanfare.v1.TaskService.Work:output_type -> fanfare.v1.WorkResponse
-	12, // 48: fanfare.v1.TaskService.ClaimTask:output_type -> fanfare.v1.ClaimTaskResponse
-	14, // 49: fanfare.v1.TaskService.CompleteTask:output_type -> fanfare.v1.CompleteTaskResponse
-	16, // 50: fanfare.v1.TaskService.FailTask:output_type -> fanfare.v1.FailTaskResponse
-	18, // 51: fanfare.v1.TaskService.ExtendTask:output_type -> fanfare.v1.ExtendTaskResponse
-	20, // 52: fanfare.v1.TaskService.ListTasks:output_type -> fanfare.v1.ListTasksResponse
-	22, // 53: fanfare.v1.TaskService.ListGroups:output_type -> fanfare.v1.ListGroupsResponse
-	25, // 54: fanfare.v1.TaskService.RequeueTask:output_type -> fanfare.v1.RequeueTaskResponse
-	27, // 55: fanfare.v1.TaskService.CancelTask:output_type -> fanfare.v1.CancelTaskResponse
-	46, // [46:56] is the sub-list for method output_type
-	36, // [36:46] is the sub-list for method input_type
-	36, // [36:36] is the sub-list for extension type_name
-	36, // [36:36] is the sub-list for extension extendee
-	0,  // [0:36] is the sub-list for field type_name
+	33, // 19: fanfare.v1.WorkResponse.status:type_name -> fanfare.v1.Status
+	31, // 20: fanfare.v1.WorkStarted.lease:type_name -> google.protobuf.Duration
+	31, // 21: fanfare.v1.WorkStarted.poll_interval:type_name -> google.protobuf.Duration
+	32, // 22: fanfare.v1.WorkResult.error:type_name -> fanfare.v1.Error
+	0,  // 23: fanfare.v1.WorkResult.state:type_name -> fanfare.v1.TaskState
+	31, // 24: fanfare.v1.ClaimTaskRequest.lease:type_name -> google.protobuf.Duration
+	2,  // 25: fanfare.v1.ClaimTaskResponse.claim:type_name -> fanfare.v1.TaskClaim
+	31, // 26: fanfare.v1.FailTaskRequest.retry_after:type_name -> google.protobuf.Duration
+	0,  // 27: fanfare.v1.FailTaskResponse.state:type_name -> fanfare.v1.TaskState
+	30, // 28: fanfare.v1.FailTaskResponse.due:type_name -> google.protobuf.Timestamp
+	31, // 29: fanfare.v1.ExtendTaskRequest.lease:type_name -> google.protobuf.Duration
+	30, // 30: fanfare.v1.ExtendTaskResponse.expires:type_name -> google.protobuf.Timestamp
+	0,  // 31: fanfare.v1.ListTasksRequest.state:type_name -> fanfare.v1.TaskState
+	1,  // 32: fanfare.v1.ListTasksResponse.tasks:type_name -> fanfare.v1.Task
+	23, // 33: fanfare.v1.ListGroupsResponse.groups:type_name -> fanfare.v1.GroupStats
+	31, // 34: fanfare.v1.GroupStats.oldest_waiting_age:type_name -> google.protobuf.Duration
+	1,  // 35: fanfare.v1.RequeueTaskResponse.task:type_name -> fanfare.v1.Task
+	1,  // 36: fanfare.v1.CancelTaskResponse.task:type_name -> fanfare.v1.Task
+	3,  // 37: fanfare.v1.TaskService.Enqueue:input_type -> fanfare.v1.EnqueueRequest
+	5,  // 38: fanfare.v1.TaskService.Work:input_type -> fanfare.v1.WorkRequest
+	11, // 39: fanfare.v1.TaskService.ClaimTask:input_type -> fanfare.v1.ClaimTaskRequest
+	13, // 40: fanfare.v1.TaskService.CompleteTask:input_type -> fanfare.v1.CompleteTaskRequest
+	15, // 41: fanfare.v1.TaskService.FailTask:input_type -> fanfare.v1.FailTaskRequest
+	17, // 42: fanfare.v1.TaskService.ExtendTask:input_type -> fanfare.v1.ExtendTaskRequest
+	19, // 43: fanfare.v1.TaskService.ListTasks:input_type -> fanfare.v1.ListTasksRequest
+	21, // 44: fanfare.v1.TaskService.ListGroups:input_type -> fanfare.v1.ListGroupsRequest
+	24, // 45: fanfare.v1.TaskService.RequeueTask:input_type -> fanfare.v1.RequeueTaskRequest
+	26, // 46: fanfare.v1.TaskService.CancelTask:input_type -> fanfare.v1.CancelTaskRequest
+	4,  // 47: fanfare.v1.TaskService.Enqueue:output_type -> fanfare.v1.EnqueueResponse
+	7,  // 48: fanfare.v1.TaskService.Work:output_type -> fanfare.v1.WorkResponse
+	12, // 49: fanfare.v1.TaskService.ClaimTask:output_type -> fanfare.v1.ClaimTaskResponse
+	14, // 50: fanfare.v1.TaskService.CompleteTask:output_type -> fanfare.v1.CompleteTaskResponse
+	16, // 51: fanfare.v1.TaskService.FailTask:output_type -> fanfare.v1.FailTaskResponse
+	18, // 52: fanfare.v1.TaskService.ExtendTask:output_type -> fanfare.v1.ExtendTaskResponse
+	20, // 53: fanfare.v1.TaskService.ListTasks:output_type -> fanfare.v1.ListTasksResponse
+	22, // 54: fanfare.v1.TaskService.ListGroups:output_type -> fanfare.v1.ListGroupsResponse
+	25, // 55: fanfare.v1.TaskService.RequeueTask:output_type -> fanfare.v1.RequeueTaskResponse
+	27, // 56: fanfare.v1.TaskService.CancelTask:output_type -> fanfare.v1.CancelTaskResponse
+	47, // [47:57] is the sub-list for method output_type
+	37, // [37:47] is the sub-list for method input_type
+	37, // [37:37] is the sub-list for extension type_name
+	37, // [37:37] is the sub-list for extension extendee
+	0,  // [0:37] is the sub-list for field type_name
 }
 
 func init() { file_fanfare_v1_task_proto_init() }
@@ -2375,6 +2397,7 @@ func file_fanfare_v1_task_proto_init() {
 		(*WorkResponse_Result)(nil),
 		(*WorkResponse_Error)(nil),
 		(*WorkResponse_Heartbeat)(nil),
+		(*WorkResponse_Status)(nil),
 	}
 	file_fanfare_v1_task_proto_msgTypes[14].OneofWrappers = []any{
 		(*FailTaskRequest_RetryAfter)(nil),

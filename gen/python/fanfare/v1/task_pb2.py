@@ -27,7 +27,7 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x66\x61nfare/v1/task.proto\x12\nfanfare.v1\x1a\x18\x66\x61nfare/v1/fanfare.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb2\x03\n\x04Task\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x0f\n\x07\x63hannel\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\t\x12\x0f\n\x07payload\x18\x04 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x05 \x01(\t\x12.\n\x07headers\x18\x06 \x03(\x0b\x32\x1d.fanfare.v1.Task.HeadersEntry\x12\x12\n\nunique_key\x18\x07 \x01(\t\x12$\n\x05state\x18\x08 \x01(\x0e\x32\x15.fanfare.v1.TaskState\x12\x0f\n\x07\x61ttempt\x18\t \x01(\r\x12\x14\n\x0cmax_attempts\x18\n \x01(\r\x12\x12\n\nlast_error\x18\x0b \x01(\t\x12+\n\x07\x63reated\x18\x0c \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x03\x64ue\x18\r \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x66inished\x18\x0e \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"@\n\tTaskClaim\x12\x1e\n\x04task\x18\x01 \x01(\x0b\x32\x10.fanfare.v1.Task\x12\x13\n\x0blease_token\x18\x02 \x01(\t\"\xb3\x02\n\x0e\x45nqueueRequest\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0f\n\x07payload\x18\x03 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x04 \x01(\t\x12\x38\n\x07headers\x18\x05 \x03(\x0b\x32\'.fanfare.v1.EnqueueRequest.HeadersEntry\x12(\n\x05\x64\x65lay\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0cmax_attempts\x18\x07 \x01(\r\x12\x12\n\nunique_key\x18\x08 \x01(\t\x12\x1c\n\x14release_key_on_claim\x18\t \x01(\x08\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"5\n\x0f\x45nqueueResponse\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12\x11\n\tduplicate\x18\x02 \x01(\x08\"\xf7\x01\n\x0bWorkRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12\x0f\n\x07\x63redits\x18\x02 \x01(\r\x12&\n\x05start\x18\x03 \x01(\x0b\x32\x15.fanfare.v1.WorkStartH\x00\x12\x33\n\x08\x63omplete\x18\x04 \x01(\x0b\x32\x1f.fanfare.v1.CompleteTaskRequestH\x00\x12+\n\x04\x66\x61il\x18\x05 \x01(\x0b\x32\x1b.fanfare.v1.FailTaskRequestH\x00\x12/\n\x06\x65xtend\x18\x06 \x01(\x0b\x32\x1d.fanfare.v1.ExtendTaskRequestH\x00\x42\x08\n\x06\x61\x63tion\"\x87\x01\n\tWorkStart\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12(\n\x05lease\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x30\n\rpoll_interval\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\"\xe8\x01\n\x0cWorkResponse\x12*\n\x07started\x18\x01 \x01(\x0b\x32\x17.fanfare.v1.WorkStartedH\x00\x12&\n\x05\x63laim\x18\x02 \x01(\x0b\x32\x15.fanfare.v1.TaskClaimH\x00\x12(\n\x06result\x18\x03 \x01(\x0b\x32\x16.fanfare.v1.WorkResultH\x00\x12\"\n\x05\x65rror\x18\x04 \x01(\x0b\x32\x11.fanfare.v1.ErrorH\x00\x12.\n\theartbeat\x18\x05 \x01(\x0b\x32\x19.fanfare.v1.WorkHeartbeatH\x00\x42\x06\n\x04item\"\x0f\n\rWorkHeartbeat\"i\n\x0bWorkStarted\x12(\n\x05lease\x18\x01 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x30\n\rpoll_interval\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"y\n\nWorkResult\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12\x0f\n\x07task_id\x18\x02 \x01(\x03\x12 \n\x05\x65rror\x18\x03 \x01(\x0b\x32\x11.fanfare.v1.Error\x12$\n\x05state\x18\x04 \x01(\x0e\x32\x15.fanfare.v1.TaskState\"M\n\x10\x43laimTaskRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12(\n\x05lease\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"9\n\x11\x43laimTaskResponse\x12$\n\x05\x63laim\x18\x01 \x01(\x0b\x32\x15.fanfare.v1.TaskClaim\";\n\x13\x43ompleteTaskRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12\x13\n\x0blease_token\x18\x02 \x01(\t\"\x16\n\x14\x43ompleteTaskResponse\"\xa9\x01\n\x0f\x46\x61ilTaskRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12\x13\n\x0blease_token\x18\x02 \x01(\t\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x30\n\x0bretry_after\x18\x04 \x01(\x0b\x32\x19.google.protobuf.DurationH\x00\x12\x13\n\tpermanent\x18\x05 \x01(\x08H\x00\x12\x11\n\x07release\x18\x06 \x01(\x08H\x00\x42\x07\n\x05retry\"a\n\x10\x46\x61ilTaskResponse\x12$\n\x05state\x18\x01 \x01(\x0e\x32\x15.fanfare.v1.TaskState\x12\'\n\x03\x64ue\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"c\n\x11\x45xtendTaskRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12\x13\n\x0blease_token\x18\x02 \x01(\t\x12(\n\x05lease\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\"A\n\x12\x45xtendTaskResponse\x12+\n\x07\x65xpires\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x91\x01\n\x10ListTasksRequest\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12$\n\x05state\x18\x03 \x01(\x0e\x32\x15.fanfare.v1.TaskState\x12\x11\n\tpage_size\x18\x04 \x01(\r\x12\x12\n\npage_token\x18\x05 \x01(\t\x12\x10\n\x08retrying\x18\x06 \x01(\x08\"M\n\x11ListTasksResponse\x12\x1f\n\x05tasks\x18\x01 \x03(\x0b\x32\x10.fanfare.v1.Task\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"K\n\x11ListGroupsRequest\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"U\n\x12ListGroupsResponse\x12&\n\x06groups\x18\x01 \x03(\x0b\x32\x16.fanfare.v1.GroupStats\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xe5\x01\n\nGroupStats\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0f\n\x07waiting\x18\x03 \x01(\x04\x12\x0f\n\x07running\x18\x04 \x01(\x04\x12\x11\n\tcompleted\x18\x05 \x01(\x04\x12\x0c\n\x04\x64\x65\x61\x64\x18\x06 \x01(\x04\x12\x10\n\x08\x63\x61nceled\x18\x07 \x01(\x04\x12\x19\n\x11oldest_waiting_id\x18\x08 \x01(\x03\x12\x35\n\x12oldest_waiting_age\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x10\n\x08retrying\x18\n \x01(\x04\"%\n\x12RequeueTaskRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\"5\n\x13RequeueTaskResponse\x12\x1e\n\x04task\x18\x01 \x01(\x0b\x32\x10.fanfare.v1.Task\"$\n\x11\x43\x61ncelTaskRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\"4\n\x12\x43\x61ncelTaskResponse\x12\x1e\n\x04task\x18\x01 \x01(\x0b\x32\x10.fanfare.v1.Task*\x9f\x01\n\tTaskState\x12\x1a\n\x16TASK_STATE_UNSPECIFIED\x10\x00\x12\x16\n\x12TASK_STATE_WAITING\x10\x01\x12\x16\n\x12TASK_STATE_RUNNING\x10\x02\x12\x18\n\x14TASK_STATE_COMPLETED\x10\x03\x12\x13\n\x0fTASK_STATE_DEAD\x10\x04\x12\x17\n\x13TASK_STATE_CANCELED\x10\x05\x32\xf5\x05\n\x0bTaskService\x12\x42\n\x07\x45nqueue\x12\x1a.fanfare.v1.EnqueueRequest\x1a\x1b.fanfare.v1.EnqueueResponse\x12=\n\x04Work\x12\x17.fanfare.v1.WorkRequest\x1a\x18.fanfare.v1.WorkResponse(\x01\x30\x01\x12H\n\tClaimTask\x12\x1c.fanfare.v1.ClaimTaskRequest\x1a\x1d.fanfare.v1.ClaimTaskResponse\x12Q\n\x0c\x43ompleteTask\x12\x1f.fanfare.v1.CompleteTaskRequest\x1a .fanfare.v1.CompleteTaskResponse\x12\x45\n\x08\x46\x61ilTask\x12\x1b.fanfare.v1.FailTaskRequest\x1a\x1c.fanfare.v1.FailTaskResponse\x12K\n\nExtendTask\x12\x1d.fanfare.v1.ExtendTaskRequest\x1a\x1e.fanfare.v1.ExtendTaskResponse\x12H\n\tListTasks\x12\x1c.fanfare.v1.ListTasksRequest\x1a\x1d.fanfare.v1.ListTasksResponse\x12K\n\nListGroups\x12\x1d.fanfare.v1.ListGroupsRequest\x1a\x1e.fanfare.v1.ListGroupsResponse\x12N\n\x0bRequeueTask\x12\x1e.fanfare.v1.RequeueTaskRequest\x1a\x1f.fanfare.v1.RequeueTaskResponse\x12K\n\nCancelTask\x12\x1d.fanfare.v1.CancelTaskRequest\x1a\x1e.fanfare.v1.CancelTaskResponseBd\n\rio.fanfare.v1B\tTaskProtoP\x01Z9github.com/fanfare-io/fanfare/gen/go/fanfare/v1;fanfarev1\xaa\x02\nFanfare.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x66\x61nfare/v1/task.proto\x12\nfanfare.v1\x1a\x18\x66\x61nfare/v1/fanfare.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb2\x03\n\x04Task\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x0f\n\x07\x63hannel\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\t\x12\x0f\n\x07payload\x18\x04 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x05 \x01(\t\x12.\n\x07headers\x18\x06 \x03(\x0b\x32\x1d.fanfare.v1.Task.HeadersEntry\x12\x12\n\nunique_key\x18\x07 \x01(\t\x12$\n\x05state\x18\x08 \x01(\x0e\x32\x15.fanfare.v1.TaskState\x12\x0f\n\x07\x61ttempt\x18\t \x01(\r\x12\x14\n\x0cmax_attempts\x18\n \x01(\r\x12\x12\n\nlast_error\x18\x0b \x01(\t\x12+\n\x07\x63reated\x18\x0c \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x03\x64ue\x18\r \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x66inished\x18\x0e \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"@\n\tTaskClaim\x12\x1e\n\x04task\x18\x01 \x01(\x0b\x32\x10.fanfare.v1.Task\x12\x13\n\x0blease_token\x18\x02 \x01(\t\"\xb3\x02\n\x0e\x45nqueueRequest\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0f\n\x07payload\x18\x03 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x04 \x01(\t\x12\x38\n\x07headers\x18\x05 \x03(\x0b\x32\'.fanfare.v1.EnqueueRequest.HeadersEntry\x12(\n\x05\x64\x65lay\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0cmax_attempts\x18\x07 \x01(\r\x12\x12\n\nunique_key\x18\x08 \x01(\t\x12\x1c\n\x14release_key_on_claim\x18\t \x01(\x08\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"5\n\x0f\x45nqueueResponse\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12\x11\n\tduplicate\x18\x02 \x01(\x08\"\xf7\x01\n\x0bWorkRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12\x0f\n\x07\x63redits\x18\x02 \x01(\r\x12&\n\x05start\x18\x03 \x01(\x0b\x32\x15.fanfare.v1.WorkStartH\x00\x12\x33\n\x08\x63omplete\x18\x04 \x01(\x0b\x32\x1f.fanfare.v1.CompleteTaskRequestH\x00\x12+\n\x04\x66\x61il\x18\x05 \x01(\x0b\x32\x1b.fanfare.v1.FailTaskRequestH\x00\x12/\n\x06\x65xtend\x18\x06 \x01(\x0b\x32\x1d.fanfare.v1.ExtendTaskRequestH\x00\x42\x08\n\x06\x61\x63tion\"\x87\x01\n\tWorkStart\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12(\n\x05lease\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x30\n\rpoll_interval\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\"\x8e\x02\n\x0cWorkResponse\x12*\n\x07started\x18\x01 \x01(\x0b\x32\x17.fanfare.v1.WorkStartedH\x00\x12&\n\x05\x63laim\x18\x02 \x01(\x0b\x32\x15.fanfare.v1.TaskClaimH\x00\x12(\n\x06result\x18\x03 \x01(\x0b\x32\x16.fanfare.v1.WorkResultH\x00\x12\"\n\x05\x65rror\x18\x04 \x01(\x0b\x32\x11.fanfare.v1.ErrorH\x00\x12.\n\theartbeat\x18\x05 \x01(\x0b\x32\x19.fanfare.v1.WorkHeartbeatH\x00\x12$\n\x06status\x18\x06 \x01(\x0b\x32\x12.fanfare.v1.StatusH\x00\x42\x06\n\x04item\"\x0f\n\rWorkHeartbeat\"i\n\x0bWorkStarted\x12(\n\x05lease\x18\x01 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x30\n\rpoll_interval\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"y\n\nWorkResult\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12\x0f\n\x07task_id\x18\x02 \x01(\x03\x12 \n\x05\x65rror\x18\x03 \x01(\x0b\x32\x11.fanfare.v1.Error\x12$\n\x05state\x18\x04 \x01(\x0e\x32\x15.fanfare.v1.TaskState\"M\n\x10\x43laimTaskRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12(\n\x05lease\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"9\n\x11\x43laimTaskResponse\x12$\n\x05\x63laim\x18\x01 \x01(\x0b\x32\x15.fanfare.v1.TaskClaim\";\n\x13\x43ompleteTaskRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12\x13\n\x0blease_token\x18\x02 \x01(\t\"\x16\n\x14\x43ompleteTaskResponse\"\xa9\x01\n\x0f\x46\x61ilTaskRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12\x13\n\x0blease_token\x18\x02 \x01(\t\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x30\n\x0bretry_after\x18\x04 \x01(\x0b\x32\x19.google.protobuf.DurationH\x00\x12\x13\n\tpermanent\x18\x05 \x01(\x08H\x00\x12\x11\n\x07release\x18\x06 \x01(\x08H\x00\x42\x07\n\x05retry\"a\n\x10\x46\x61ilTaskResponse\x12$\n\x05state\x18\x01 \x01(\x0e\x32\x15.fanfare.v1.TaskState\x12\'\n\x03\x64ue\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"c\n\x11\x45xtendTaskRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12\x13\n\x0blease_token\x18\x02 \x01(\t\x12(\n\x05lease\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\"A\n\x12\x45xtendTaskResponse\x12+\n\x07\x65xpires\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x91\x01\n\x10ListTasksRequest\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12$\n\x05state\x18\x03 \x01(\x0e\x32\x15.fanfare.v1.TaskState\x12\x11\n\tpage_size\x18\x04 \x01(\r\x12\x12\n\npage_token\x18\x05 \x01(\t\x12\x10\n\x08retrying\x18\x06 \x01(\x08\"M\n\x11ListTasksResponse\x12\x1f\n\x05tasks\x18\x01 \x03(\x0b\x32\x10.fanfare.v1.Task\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"K\n\x11ListGroupsRequest\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"U\n\x12ListGroupsResponse\x12&\n\x06groups\x18\x01 \x03(\x0b\x32\x16.fanfare.v1.GroupStats\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xe5\x01\n\nGroupStats\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0f\n\x07waiting\x18\x03 \x01(\x04\x12\x0f\n\x07running\x18\x04 \x01(\x04\x12\x11\n\tcompleted\x18\x05 \x01(\x04\x12\x0c\n\x04\x64\x65\x61\x64\x18\x06 \x01(\x04\x12\x10\n\x08\x63\x61nceled\x18\x07 \x01(\x04\x12\x19\n\x11oldest_waiting_id\x18\x08 \x01(\x03\x12\x35\n\x12oldest_waiting_age\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x10\n\x08retrying\x18\n \x01(\x04\"%\n\x12RequeueTaskRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\"5\n\x13RequeueTaskResponse\x12\x1e\n\x04task\x18\x01 \x01(\x0b\x32\x10.fanfare.v1.Task\"$\n\x11\x43\x61ncelTaskRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\"4\n\x12\x43\x61ncelTaskResponse\x12\x1e\n\x04task\x18\x01 \x01(\x0b\x32\x10.fanfare.v1.Task*\x9f\x01\n\tTaskState\x12\x1a\n\x16TASK_STATE_UNSPECIFIED\x10\x00\x12\x16\n\x12TASK_STATE_WAITING\x10\x01\x12\x16\n\x12TASK_STATE_RUNNING\x10\x02\x12\x18\n\x14TASK_STATE_COMPLETED\x10\x03\x12\x13\n\x0fTASK_STATE_DEAD\x10\x04\x12\x17\n\x13TASK_STATE_CANCELED\x10\x05\x32\xf5\x05\n\x0bTaskService\x12\x42\n\x07\x45nqueue\x12\x1a.fanfare.v1.EnqueueRequest\x1a\x1b.fanfare.v1.EnqueueResponse\x12=\n\x04Work\x12\x17.fanfare.v1.WorkRequest\x1a\x18.fanfare.v1.WorkResponse(\x01\x30\x01\x12H\n\tClaimTask\x12\x1c.fanfare.v1.ClaimTaskRequest\x1a\x1d.fanfare.v1.ClaimTaskResponse\x12Q\n\x0c\x43ompleteTask\x12\x1f.fanfare.v1.CompleteTaskRequest\x1a .fanfare.v1.CompleteTaskResponse\x12\x45\n\x08\x46\x61ilTask\x12\x1b.fanfare.v1.FailTaskRequest\x1a\x1c.fanfare.v1.FailTaskResponse\x12K\n\nExtendTask\x12\x1d.fanfare.v1.ExtendTaskRequest\x1a\x1e.fanfare.v1.ExtendTaskResponse\x12H\n\tListTasks\x12\x1c.fanfare.v1.ListTasksRequest\x1a\x1d.fanfare.v1.ListTasksResponse\x12K\n\nListGroups\x12\x1d.fanfare.v1.ListGroupsRequest\x1a\x1e.fanfare.v1.ListGroupsResponse\x12N\n\x0bRequeueTask\x12\x1e.fanfare.v1.RequeueTaskRequest\x1a\x1f.fanfare.v1.RequeueTaskResponse\x12K\n\nCancelTask\x12\x1d.fanfare.v1.CancelTaskRequest\x1a\x1e.fanfare.v1.CancelTaskResponseBd\n\rio.fanfare.v1B\tTaskProtoP\x01Z9github.com/fanfare-io/fanfare/gen/go/fanfare/v1;fanfarev1\xaa\x02\nFanfare.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,8 +39,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TASK_HEADERSENTRY']._serialized_options = b'8\001'
   _globals['_ENQUEUEREQUEST_HEADERSENTRY']._loaded_options = None
   _globals['_ENQUEUEREQUEST_HEADERSENTRY']._serialized_options = b'8\001'
-  _globals['_TASKSTATE']._serialized_start=3338
-  _globals['_TASKSTATE']._serialized_end=3497
+  _globals['_TASKSTATE']._serialized_start=3376
+  _globals['_TASKSTATE']._serialized_end=3535
   _globals['_TASK']._serialized_start=129
   _globals['_TASK']._serialized_end=563
   _globals['_TASK_HEADERSENTRY']._serialized_start=517
@@ -58,47 +58,47 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_WORKSTART']._serialized_start=1247
   _globals['_WORKSTART']._serialized_end=1382
   _globals['_WORKRESPONSE']._serialized_start=1385
-  _globals['_WORKRESPONSE']._serialized_end=1617
-  _globals['_WORKHEARTBEAT']._serialized_start=1619
-  _globals['_WORKHEARTBEAT']._serialized_end=1634
-  _globals['_WORKSTARTED']._serialized_start=1636
-  _globals['_WORKSTARTED']._serialized_end=1741
-  _globals['_WORKRESULT']._serialized_start=1743
-  _globals['_WORKRESULT']._serialized_end=1864
-  _globals['_CLAIMTASKREQUEST']._serialized_start=1866
-  _globals['_CLAIMTASKREQUEST']._serialized_end=1943
-  _globals['_CLAIMTASKRESPONSE']._serialized_start=1945
-  _globals['_CLAIMTASKRESPONSE']._serialized_end=2002
-  _globals['_COMPLETETASKREQUEST']._serialized_start=2004
-  _globals['_COMPLETETASKREQUEST']._serialized_end=2063
-  _globals['_COMPLETETASKRESPONSE']._serialized_start=2065
-  _globals['_COMPLETETASKRESPONSE']._serialized_end=2087
-  _globals['_FAILTASKREQUEST']._serialized_start=2090
-  _globals['_FAILTASKREQUEST']._serialized_end=2259
-  _globals['_FAILTASKRESPONSE']._serialized_start=2261
-  _globals['_FAILTASKRESPONSE']._serialized_end=2358
-  _globals['_EXTENDTASKREQUEST']._serialized_start=2360
-  _globals['_EXTENDTASKREQUEST']._serialized_end=2459
-  _globals['_EXTENDTASKRESPONSE']._serialized_start=2461
-  _globals['_EXTENDTASKRESPONSE']._serialized_end=2526
-  _globals['_LISTTASKSREQUEST']._serialized_start=2529
-  _globals['_LISTTASKSREQUEST']._serialized_end=2674
-  _globals['_LISTTASKSRESPONSE']._serialized_start=2676
-  _globals['_LISTTASKSRESPONSE']._serialized_end=2753
-  _globals['_LISTGROUPSREQUEST']._serialized_start=2755
-  _globals['_LISTGROUPSREQUEST']._serialized_end=2830
-  _globals['_LISTGROUPSRESPONSE']._serialized_start=2832
-  _globals['_LISTGROUPSRESPONSE']._serialized_end=2917
-  _globals['_GROUPSTATS']._serialized_start=2920
-  _globals['_GROUPSTATS']._serialized_end=3149
-  _globals['_REQUEUETASKREQUEST']._serialized_start=3151
-  _globals['_REQUEUETASKREQUEST']._serialized_end=3188
-  _globals['_REQUEUETASKRESPONSE']._serialized_start=3190
-  _globals['_REQUEUETASKRESPONSE']._serialized_end=3243
-  _globals['_CANCELTASKREQUEST']._serialized_start=3245
-  _globals['_CANCELTASKREQUEST']._serialized_end=3281
-  _globals['_CANCELTASKRESPONSE']._serialized_start=3283
-  _globals['_CANCELTASKRESPONSE']._serialized_end=3335
-  _globals['_TASKSERVICE']._serialized_start=3500
-  _globals['_TASKSERVICE']._serialized_end=4257
+  _globals['_WORKRESPONSE']._serialized_end=1655
+  _globals['_WORKHEARTBEAT']._serialized_start=1657
+  _globals['_WORKHEARTBEAT']._serialized_end=1672
+  _globals['_WORKSTARTED']._serialized_start=1674
+  _globals['_WORKSTARTED']._serialized_end=1779
+  _globals['_WORKRESULT']._serialized_start=1781
+  _globals['_WORKRESULT']._serialized_end=1902
+  _globals['_CLAIMTASKREQUEST']._serialized_start=1904
+  _globals['_CLAIMTASKREQUEST']._serialized_end=1981
+  _globals['_CLAIMTASKRESPONSE']._serialized_start=1983
+  _globals['_CLAIMTASKRESPONSE']._serialized_end=2040
+  _globals['_COMPLETETASKREQUEST']._serialized_start=2042
+  _globals['_COMPLETETASKREQUEST']._serialized_end=2101
+  _globals['_COMPLETETASKRESPONSE']._serialized_start=2103
+  _globals['_COMPLETETASKRESPONSE']._serialized_end=2125
+  _globals['_FAILTASKREQUEST']._serialized_start=2128
+  _globals['_FAILTASKREQUEST']._serialized_end=2297
+  _globals['_FAILTASKRESPONSE']._serialized_start=2299
+  _globals['_FAILTASKRESPONSE']._serialized_end=2396
+  _globals['_EXTENDTASKREQUEST']._serialized_start=2398
+  _globals['_EXTENDTASKREQUEST']._serialized_end=2497
+  _globals['_EXTENDTASKRESPONSE']._serialized_start=2499
+  _globals['_EXTENDTASKRESPONSE']._serialized_end=2564
+  _globals['_LISTTASKSREQUEST']._serialized_start=2567
+  _globals['_LISTTASKSREQUEST']._serialized_end=2712
+  _globals['_LISTTASKSRESPONSE']._serialized_start=2714
+  _globals['_LISTTASKSRESPONSE']._serialized_end=2791
+  _globals['_LISTGROUPSREQUEST']._serialized_start=2793
+  _globals['_LISTGROUPSREQUEST']._serialized_end=2868
+  _globals['_LISTGROUPSRESPONSE']._serialized_start=2870
+  _globals['_LISTGROUPSRESPONSE']._serialized_end=2955
+  _globals['_GROUPSTATS']._serialized_start=2958
+  _globals['_GROUPSTATS']._serialized_end=3187
+  _globals['_REQUEUETASKREQUEST']._serialized_start=3189
+  _globals['_REQUEUETASKREQUEST']._serialized_end=3226
+  _globals['_REQUEUETASKRESPONSE']._serialized_start=3228
+  _globals['_REQUEUETASKRESPONSE']._serialized_end=3281
+  _globals['_CANCELTASKREQUEST']._serialized_start=3283
+  _globals['_CANCELTASKREQUEST']._serialized_end=3319
+  _globals['_CANCELTASKRESPONSE']._serialized_start=3321
+  _globals['_CANCELTASKRESPONSE']._serialized_end=3373
+  _globals['_TASKSERVICE']._serialized_start=3538
+  _globals['_TASKSERVICE']._serialized_end=4295
 # @@protoc_insertion_point(module_scope)

@@ -140,18 +140,20 @@ class WorkStart(_message.Message):
     def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., lease: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., poll_interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class WorkResponse(_message.Message):
-    __slots__ = ("started", "claim", "result", "error", "heartbeat")
+    __slots__ = ("started", "claim", "result", "error", "heartbeat", "status")
     STARTED_FIELD_NUMBER: _ClassVar[int]
     CLAIM_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
+    STATUS_FIELD_NUMBER: _ClassVar[int]
     started: WorkStarted
     claim: TaskClaim
     result: WorkResult
     error: _fanfare_pb2.Error
     heartbeat: WorkHeartbeat
-    def __init__(self, started: _Optional[_Union[WorkStarted, _Mapping]] = ..., claim: _Optional[_Union[TaskClaim, _Mapping]] = ..., result: _Optional[_Union[WorkResult, _Mapping]] = ..., error: _Optional[_Union[_fanfare_pb2.Error, _Mapping]] = ..., heartbeat: _Optional[_Union[WorkHeartbeat, _Mapping]] = ...) -> None: ...
+    status: _fanfare_pb2.Status
+    def __init__(self, started: _Optional[_Union[WorkStarted, _Mapping]] = ..., claim: _Optional[_Union[TaskClaim, _Mapping]] = ..., result: _Optional[_Union[WorkResult, _Mapping]] = ..., error: _Optional[_Union[_fanfare_pb2.Error, _Mapping]] = ..., heartbeat: _Optional[_Union[WorkHeartbeat, _Mapping]] = ..., status: _Optional[_Union[_fanfare_pb2.Status, _Mapping]] = ...) -> None: ...
 
 class WorkHeartbeat(_message.Message):
     __slots__ = ()

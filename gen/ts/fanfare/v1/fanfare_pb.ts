@@ -868,6 +868,10 @@ export const HeartbeatSchema: GenMessage<Heartbeat> = /*@__PURE__*/
  * Status reports the state of the server's listener. While the listener is disconnected,
  * durable frames are delayed and ephemeral frames may be missed.
  *
+ * The database may be down for every replica, so keep the call open unless another replica
+ * is known to be ready: its gRPC health service "stable" reports SERVING after 10 seconds
+ * of unbroken readiness.
+ *
  * @generated from message fanfare.v1.Status
  */
 export type Status = Message<"fanfare.v1.Status"> & {
