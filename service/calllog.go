@@ -157,6 +157,12 @@ const (
 	forwardedForKey = "x-forwarded-for"
 )
 
+// isInProcess reports whether a call arrived through an in-memory listener.
+func isInProcess(ctx context.Context) bool {
+	p, ok := peer.FromContext(ctx)
+	return ok && p.Addr != nil && p.Addr.Network() == inProcessNetwork
+}
+
 // peerFields returns the log attributes that identify the caller. For an HTTP client,
 // the address is that of the direct peer, which may be a proxy.
 func peerFields(ctx context.Context) []any {

@@ -88,8 +88,8 @@ type callWriter struct {
 }
 
 // open initializes the writer. responseType is a nil pointer to the RPC's response
-// message.
-func (w *callWriter) open(s *Server, conn *grpcsend.Conn, stream grpc.ServerStream, source messageSource, responseType proto.Message) {
+// message. A maxAge of 0 means no limit.
+func (w *callWriter) open(s *Server, conn *grpcsend.Conn, stream grpc.ServerStream, source messageSource, responseType proto.Message, maxAge time.Duration) {
 	now := time.Now()
 	w.server, w.stream, w.source = s, stream, source
 	w.done = make(chan error, 1)
@@ -98,8 +98,8 @@ func (w *callWriter) open(s *Server, conn *grpcsend.Conn, stream grpc.ServerStre
 	if s.cfg.Verifier != nil {
 		w.caller = auth.FromContext(stream.Context())
 	}
-	if age := s.jitteredMaxAge(); age > 0 {
-		w.closeAt = now.Add(age)
+	if maxAge > 0 {
+		w.closeAt = now.Add(maxAge)
 	}
 	w.sender.Open(&s.sendPool, conn, w)
 	w.mu.Lock()

@@ -136,6 +136,7 @@ func newFixtureWithHub(t *testing.T, hubConfig hub.Config, configure func(*Confi
 	fx.listen(1)
 	ctx, cancel := context.WithCancel(context.WithoutCancel(t.Context()))
 	fx.goroutines.Go(func() { _ = fx.hub.Run(ctx) })
+	fx.goroutines.Go(func() { fx.server.health.watchBus(ctx) })
 	t.Cleanup(func() {
 		cancel()
 		fx.goroutines.Wait()

@@ -30,6 +30,12 @@ import (
 // not fix a database outage.
 const LivenessService = "liveness"
 
+// StableService is the gRPC health service name that reports SERVING once the server has been
+// ready for 10 seconds without a break. Clients check it before they leave another replica
+// for this one. The delay gives all replicas time to reconnect after a database outage, so
+// that subscribers do not all move to the first.
+const StableService = "stable"
+
 // Values for [Config.BusKind]. The bus delivers announcements, which tell the server
 // about new frames.
 const (
@@ -45,6 +51,8 @@ const (
 	// outageTolerance is how long the store or bus may be unavailable before the server
 	// reports not ready. A brief reconnect must not move all clients to other replicas.
 	outageTolerance = time.Second
+	// stableAfter is how long the server must be ready before StableService reports SERVING.
+	stableAfter = 10 * time.Second
 	// busPollInterval is how often the bus's in-memory state is polled. Polling is needed
 	// because the bus does not signal disconnects.
 	busPollInterval = 100 * time.Millisecond
@@ -57,7 +65,7 @@ const (
 
 // healthService computes readiness for both grpc.health.v1 and /healthz. Over gRPC, it
 // reports readiness under the empty service name and the names of FanfareService and
-// TaskService. It reports liveness under LivenessService.
+// TaskService. It also serves LivenessService and StableService.
 type healthService struct {
 	*health.Server
 
@@ -68,12 +76,15 @@ type healthService struct {
 	started     time.Time
 	revocations *auth.Revocations // may be nil
 
-	mu    sync.Mutex // guards state
+	mu    sync.Mutex // guards the fields below
 	state healthState
+	// listeningChanged is closed and replaced when the bus connects or disconnects.
+	listeningChanged chan struct{}
 }
 
 type healthState struct {
 	ready, draining  bool
+	stable           bool      // see StableService
 	since            time.Time // when ready or draining last changed
 	store, bus       dependencyState
 	revocationsStale bool
@@ -126,6 +137,8 @@ func newHealthService(ping func(context.Context) error, bus hub.Bus, busKind str
 		busKind: busKind,
 		logger:  logger,
 		started: now,
+
+		listeningChanged: make(chan struct{}),
 	}
 	h.state = healthState{
 		since: now,
@@ -152,6 +165,14 @@ func (h *healthService) current() healthState {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.state
+}
+
+// listening reports whether the bus is connected, and returns a channel that is closed when
+// that changes.
+func (h *healthService) listening() (connected bool, changed <-chan struct{}) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.state.bus.healthy(), h.listeningChanged
 }
 
 // run monitors the store and the bus until ctx is canceled.
@@ -238,17 +259,32 @@ func sleep(ctx context.Context, d time.Duration) {
 	}
 }
 
-// updateState applies a change to the state and recomputes readiness. If readiness has
-// changed, it updates the gRPC health status.
+// updateState applies a change to the state, recomputes readiness and updates the gRPC health
+// status. watchBus calls it at least every busPollInterval.
 func (h *healthService) updateState(change func(s *healthState)) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	s := &h.state
+	before := *s
 	change(s)
+	if s.bus.healthy() != before.bus.healthy() {
+		close(h.listeningChanged)
+		h.listeningChanged = make(chan struct{})
+	}
 	if s.draining {
 		return
 	}
 	now := time.Now()
+	h.updateReadinessLocked(now)
+	// An outage that readiness still tolerates may be the start of one for all replicas.
+	s.stable = s.ready && now.Sub(s.since) >= stableAfter && s.store.healthy() && s.bus.healthy()
+	if s.ready != before.ready || s.stable != before.stable {
+		h.setGRPCStatusLocked()
+	}
+}
+
+func (h *healthService) updateReadinessLocked(now time.Time) {
+	s := &h.state
 	ready := s.store.healthy() && s.bus.healthy()
 	if s.ready {
 		// Brief outages are tolerated only once the server is ready.
@@ -264,25 +300,30 @@ func (h *healthService) updateState(change func(s *healthState)) {
 	} else {
 		h.logger.Warn("not ready", "store", s.store.String(), "bus", s.bus.String(), "revocations_stale", s.revocationsStale)
 	}
-	h.setGRPCStatusLocked()
 }
 
 // drain permanently marks the server as not ready. Liveness is unaffected.
 func (h *healthService) drain() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.state.ready, h.state.draining, h.state.since = false, true, time.Now()
+	h.state.ready, h.state.stable = false, false
+	h.state.draining, h.state.since = true, time.Now()
 	h.setGRPCStatusLocked()
 }
 
 func (h *healthService) setGRPCStatusLocked() {
-	status := grpc_health_v1.HealthCheckResponse_NOT_SERVING
-	if h.state.ready {
-		status = grpc_health_v1.HealthCheckResponse_SERVING
-	}
+	status := servingStatus(h.state.ready)
 	h.SetServingStatus("", status)
 	h.SetServingStatus(fanfarev1.FanfareService_ServiceDesc.ServiceName, status)
 	h.SetServingStatus(fanfarev1.TaskService_ServiceDesc.ServiceName, status)
+	h.SetServingStatus(StableService, servingStatus(h.state.stable))
+}
+
+func servingStatus(serving bool) grpc_health_v1.HealthCheckResponse_ServingStatus {
+	if serving {
+		return grpc_health_v1.HealthCheckResponse_SERVING
+	}
+	return grpc_health_v1.HealthCheckResponse_NOT_SERVING
 }
 
 // reasons describes the unhealthy dependencies, omitting the database driver's error text.
@@ -318,6 +359,13 @@ func (s *Server) Stats() Stats {
 		Published: s.publishes.Load(), UsedSlots: int(s.usedSlots.Load()), MaxSlots: s.cfg.MaxSubscriptions,
 	}
 }
+
+// Ready reports whether the server is ready, as /healthz does. A draining server is not.
+func (s *Server) Ready() bool { return s.health.current().ready }
+
+// RefusesSubscriptions reports whether new subscriptions fail at once with NOT_LISTENING,
+// because the bus has been disconnected for several seconds.
+func (s *Server) RefusesSubscriptions() bool { return s.hub.RefusesSubscriptions() }
 
 // HTTPHandler returns a handler for the health endpoints:
 //

@@ -136,6 +136,35 @@ func TestHealth_RecoveryNeedsStoreAndListener(t *testing.T) {
 	})
 }
 
+func TestHealth_StableAfterUnbrokenReadiness(t *testing.T) {
+	t.Parallel()
+	withHealthFixture(t, func(fx *healthFixture) {
+		awaitStable := func() {
+			time.Sleep(stableAfter - time.Second)
+			fx.requireReady(true)
+			require.False(fx.t, fx.isServing(StableService))
+			time.Sleep(2 * time.Second)
+			require.True(fx.t, fx.isServing(StableService))
+		}
+		time.Sleep(time.Minute)
+		require.False(fx.t, fx.isServing(StableService))
+		fx.bus.setSessionID(1)
+		awaitStable()
+
+		fx.bus.setSessionID(0)
+		time.Sleep(outageTolerance / 2)
+		fx.requireReady(true)
+		require.False(fx.t, fx.isServing(StableService), "the outage may be the start of one for all replicas")
+		time.Sleep(outageTolerance)
+		fx.bus.setSessionID(2)
+		awaitStable()
+
+		fx.drain()
+		time.Sleep(time.Second)
+		require.False(fx.t, fx.isServing(StableService))
+	})
+}
+
 func TestHealth_DrainIsPermanent(t *testing.T) {
 	t.Parallel()
 	withHealthFixture(t, func(fx *healthFixture) {

@@ -17,6 +17,9 @@ import (
 const (
 	// connectionTimeout bounds the handshake of a new connection.
 	connectionTimeout = 10 * time.Second
+	// minPingInterval is the shortest time between a client's pings. Fanfare's clients ping
+	// every 10 s, so delayed pings have a margin.
+	minPingInterval = 5 * time.Second
 	// maxHeaderListBytes bounds the metadata of a call.
 	maxHeaderListBytes = 16 << 10
 	// maxBatchOverheadBytes is an upper bound on the protobuf overhead of a batch: the tags and
@@ -83,11 +86,17 @@ func (s *Server) transportOptions() []grpc.ServerOption {
 		grpc.MaxConcurrentStreams(s.cfg.MaxConcurrentCalls),
 		grpc.MaxHeaderListSize(maxHeaderListBytes),
 		grpc.ConnectionTimeout(connectionTimeout),
-		// Pings detect clients that disappeared without closing their connection.
-		grpc.KeepaliveParams(keepalive.ServerParameters{Time: s.cfg.Keepalive, Timeout: s.cfg.KeepaliveTimeout}),
+		grpc.KeepaliveParams(keepalive.ServerParameters{
+			// Pings detect clients that disappeared without closing their connection.
+			Time:    s.cfg.Keepalive,
+			Timeout: s.cfg.KeepaliveTimeout,
+			// GOAWAY makes a client look up the name again, and a TCP balancer choose again.
+			// There is no grace period, because each call ends by itself with a resume position.
+			MaxConnectionAge: s.cfg.MaxCallAge,
+		}),
 		// Subscribers can be idle for long periods, so let clients ping too. By default,
 		// grpc-go closes connections that ping more often than every 5 minutes.
-		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 10 * time.Second, PermitWithoutStream: true}),
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: minPingInterval, PermitWithoutStream: true}),
 		// Make Stop wait for handlers, so that the store is not closed while in use.
 		grpc.WaitForHandlers(true),
 	)

@@ -68,7 +68,10 @@ type Config struct {
 	// together. A call can outlive the limit in two cases. If its client has stopped
 	// reading, the call ends when the client reads again, or after WriteTimeout. And while
 	// the server is not receiving notifications from the database, subscriptions stay open,
-	// because their clients could not resubscribe. Default: no limit.
+	// because their clients could not resubscribe.
+	//
+	// A connection gets a GOAWAY at about the same age, so that its next calls can reach another
+	// replica. In-process sessions have no limit. Default: no limit.
 	MaxCallAge time.Duration
 	// RejectEphemeral makes ephemeral publishes fail with EPHEMERAL_UNAVAILABLE. Set it
 	// if the server polls the database, because ephemeral frames are delivered only through

@@ -82,7 +82,11 @@ func (s *Server) Session(stream fanfarev1.FanfareService_SessionServer) error {
 		return err
 	}
 	session := &session{requests: stream, controlSent: make(chan struct{}, 1)}
-	session.open(s, conn, stream, session, (*fanfarev1.SessionResponse)(nil))
+	maxAge := s.jitteredMaxAge()
+	if isInProcess(stream.Context()) {
+		maxAge = 0 // the gateway's session cannot move, and ending it would pause all browsers
+	}
+	session.open(s, conn, stream, session, (*fanfarev1.SessionResponse)(nil), maxAge)
 	s.goroutines.Go(func() {
 		if err := catchPanic(session.receive); err != nil {
 			session.fail(err)

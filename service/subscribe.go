@@ -37,7 +37,7 @@ func (s *Server) Subscribe(req *fanfarev1.SubscribeRequest, stream fanfarev1.Fan
 	}
 	defer membership.Leave()
 	c := &subscribeCall{sub: s.hub.Subscribe(name, start), membership: membership}
-	c.open(s, conn, stream, c, (*fanfarev1.SubscribeResponse)(nil))
+	c.open(s, conn, stream, c, (*fanfarev1.SubscribeResponse)(nil), s.jitteredMaxAge())
 	c.sub.SetWake(c.wake)
 	membership.SetWake(c.wake)
 	c.wake()

@@ -63,6 +63,10 @@ type workCall struct {
 	sub          *work.Subscription
 	claimsReady  <-chan struct{}
 	heartbeatDue <-chan time.Time
+
+	// listenerDown is true if the latest Status reported a disconnected listener.
+	listenerDown     bool
+	listeningChanged <-chan struct{}
 }
 
 // workRequest is a request that counts toward its identity's limit on queued task updates
@@ -118,8 +122,8 @@ func (c *workCall) receive(ctx context.Context) error {
 	}
 }
 
-// serve accepts requests and sends claimed tasks and heartbeats. It returns the reason the
-// call must end.
+// serve accepts requests and sends claimed tasks, statuses and heartbeats. It returns the
+// reason the call must end.
 func (c *workCall) serve(ctx context.Context) (err error) {
 	defer func() {
 		if c.sub != nil {
@@ -145,6 +149,8 @@ func (c *workCall) serve(ctx context.Context) (err error) {
 			err = c.sendClaims(ctx)
 		case <-resumed:
 			err = c.sendClaims(ctx)
+		case <-c.listeningChanged:
+			err = c.sendStatusIfChanged()
 		case <-c.heartbeatDue:
 			err = c.sender.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Heartbeat{Heartbeat: &fanfarev1.WorkHeartbeat{}}})
 		case <-ctx.Done():
@@ -194,10 +200,25 @@ func (c *workCall) start(ctx context.Context, start *fanfarev1.WorkStart) error 
 	}
 	c.group, c.lease, c.sub, c.claimsReady = group, lease, sub, sub.Ready()
 	c.heartbeatDue = time.Tick(c.server.cfg.Heartbeat)
-	return c.sender.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Started{Started: &fanfarev1.WorkStarted{
+	err = c.sender.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Started{Started: &fanfarev1.WorkStarted{
 		Lease:        durationpb.New(lease),
 		PollInterval: durationpb.New(sub.PollInterval()),
 	}}})
+	if err != nil {
+		return err
+	}
+	return c.sendStatusIfChanged()
+}
+
+// sendStatusIfChanged tells the worker when the listener has disconnected or reconnected.
+func (c *workCall) sendStatusIfChanged() error {
+	listening, changed := c.server.health.listening()
+	c.listeningChanged = changed
+	if c.listenerDown == !listening {
+		return nil
+	}
+	c.listenerDown = !listening
+	return c.sender.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Status{Status: &fanfarev1.Status{Listening: listening}}})
 }
 
 // submit passes a task update (complete, fail or extend) to the store, or rejects the

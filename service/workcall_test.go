@@ -79,6 +79,7 @@ var completeTaskRequest = &fanfarev1.WorkRequest{RequestId: 7, Action: &fanfarev
 // openWorkCall opens a Work call and sends requests. It must be called inside synctest.Test.
 func (fx *fixture) openWorkCall(requests ...*fanfarev1.WorkRequest) fanfarev1.TaskService_WorkClient {
 	token := signToken(fx.t, auth.Grant{Lifetime: testLifetime, Permissions: auth.Permissions{Work: []auth.Permission{{Channel: "chat", Scope: "*"}}}})
+	synctest.Wait() // for the health service to see that the bus is listening
 	client := fanfarev1.NewTaskServiceClient(serveInMemory(fx.t, fx.server, insecure.NewCredentials()))
 	stream, err := client.Work(withAuthorization(fx.t.Context(), "Bearer "+token))
 	require.NoError(fx.t, err)
@@ -121,6 +122,33 @@ func TestWork_SendsHeartbeatsAfterStart(t *testing.T) {
 			require.NotNil(t, response.GetHeartbeat())
 			require.Equal(t, time.Second, time.Since(waitStart))
 		}
+	})
+}
+
+func TestWork_ReportsListenerStatus(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		open := func() fanfarev1.TaskService_WorkClient {
+			stream := fx.openWorkCall(workStartRequest(0))
+			response, err := stream.Recv()
+			require.NoError(t, err)
+			require.NotNil(t, response.GetStarted())
+			return stream
+		}
+		requireStatus := func(stream fanfarev1.TaskService_WorkClient, listening bool) {
+			response, err := stream.Recv()
+			require.NoError(t, err)
+			requireProtoEqual(t, &fanfarev1.Status{Listening: listening}, response.GetStatus())
+		}
+		before := open()
+		fx.disconnect()
+		requireStatus(before, false)
+		during := open()
+		requireStatus(during, false)
+		fx.listen(2)
+		requireStatus(before, true)
+		requireStatus(during, true)
 	})
 }
 

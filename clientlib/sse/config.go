@@ -66,6 +66,11 @@ type Config struct {
 	// Retry is the minimum reconnect delay sent to clients. Each client gets a random delay
 	// between Retry and 3*Retry. Default: 2 s.
 	Retry time.Duration
+	// MaxAge ends each response at a random 90-100% of this time, and tells the client to
+	// reconnect within a second. A load balancer can then move the client to a server that was
+	// added later. A response stays open while one of its streams is not live, because the client
+	// could not resubscribe. Default: no limit.
+	MaxAge time.Duration
 	// MaxConnections limits concurrent event streams. Further clients are told to
 	// reconnect later. Default: 20,000.
 	MaxConnections int
@@ -104,6 +109,10 @@ type Config struct {
 	// Loops lets Fanfare's own servers report relays that cannot subscribe. Applications should
 	// leave it nil, because its type is not part of the supported API.
 	Loops *backlog.Loops
+	// Unavailable, if not nil, lets Fanfare's own servers report that they refuse subscriptions.
+	// While it returns true, new requests are told at once to reconnect later, instead of after
+	// SubscribeTimeout. It is called concurrently and must not block.
+	Unavailable func() bool
 	// OnHijackedClose, if not nil, makes the handler hijack an HTTP/1.x connection once its event
 	// stream has started, and is called after the handler has closed that connection. Fanfare's
 	// own servers set it to save memory. Applications should leave it nil: ServeHTTP then returns

@@ -31,6 +31,7 @@ const pauseCheckInterval = time.Second
 var (
 	reasonDraining     = clientlib.ReasonDraining
 	reasonLimitReached = clientlib.ReasonLimitReached
+	reasonMaxAge       = clientlib.ReasonMaxCallAge
 	reasonTokenExpired = clientlib.ReasonName(fanfarev1.ErrorReason_ERROR_REASON_TOKEN_EXPIRED)
 	reasonUnavailable  = "UNAVAILABLE" // specific to SSE; not in the proto enum
 )
@@ -64,7 +65,9 @@ type conn struct {
 	// retry is the reconnect delay that was sent at the start of the response.
 	retry         time.Duration
 	lastHeartbeat time.Time
-	timer         *time.Timer
+	// closeAt is when the response reaches Config.MaxAge, or zero for never.
+	closeAt time.Time
+	timer   *time.Timer
 	// rotation determines which cursor the collect method reads first. It advances on every
 	// call, so that a busy stream cannot starve the others.
 	rotation int
@@ -341,6 +344,9 @@ func (c *conn) open() bool {
 		return false
 	}
 	c.writeHeader()
+	if age := c.handler.config.MaxAge; age > 0 {
+		c.closeAt = time.Now().Add(age - rand.N(age/10+1))
+	}
 	c.retry = c.handler.retryDelay()
 	b := appendRetry(nil, c.retry)
 	for i, cursor := range c.cursors {
@@ -392,7 +398,7 @@ func (c *conn) respondWithReconnect(reason string) { c.respondWithReconnectMessa
 func (c *conn) respondWithReconnectMessage(reason, message string) {
 	c.handler.toldToReconnect.Add(1)
 	c.writeHeader()
-	b := appendReconnect(nil, reason, message, c.reconnectDelay())
+	b := appendReconnect(nil, reason, message, c.reconnectDelay(reason))
 	if c.request.resuming {
 		b = insertID(b, c.id)
 	}
@@ -425,8 +431,12 @@ func (c *conn) writePending(ctx context.Context) bool {
 			return c.sendReconnect(reasonTokenExpired)
 		case joinErr != nil:
 			return c.sendReconnect(reasonLimitReached) // a full stream or, rarely, a rejection that the next request reports
-		case !c.writeErrorEvents(), !c.heartbeatIfDue():
+		}
+		if !c.writeErrorEvents() || !c.heartbeatIfDue() {
 			return false
+		}
+		if c.reachedMaxAge() {
+			return c.sendReconnect(reasonMaxAge)
 		}
 		done, err := c.collect(b)
 		switch {
@@ -445,6 +455,19 @@ func (c *conn) writePending(ctx context.Context) bool {
 			return true
 		}
 	}
+}
+
+// reachedMaxAge reports whether the response must end because of Config.MaxAge. While a stream
+// is not live, it postpones the end instead.
+func (c *conn) reachedMaxAge() bool {
+	if c.closeAt.IsZero() || time.Now().Before(c.closeAt) {
+		return false
+	}
+	if slices.ContainsFunc(c.cursors, func(cursor *cursor) bool { return cursor.relay.isInterrupted() }) {
+		c.closeAt = time.Now().Add(time.Second + rand.N(c.handler.config.MaxAge/10+1))
+		return false
+	}
+	return true
 }
 
 // collect fills an empty batch. For fairness, each call starts with a different stream.
@@ -485,11 +508,14 @@ func (c *conn) nextHeartbeat() time.Time {
 	return last.Add(c.handler.config.Heartbeat)
 }
 
-// armTimer schedules a wake-up for the next heartbeat, pause check or cursor timeout.
+// armTimer schedules a wake-up for the next heartbeat, pause check, cursor timeout or maximum age.
 func (c *conn) armTimer(paused bool) {
 	next := c.nextHeartbeat()
 	if paused && time.Until(next) > pauseCheckInterval {
 		next = time.Now().Add(pauseCheckInterval)
+	}
+	if !c.closeAt.IsZero() && c.closeAt.Before(next) {
+		next = c.closeAt
 	}
 	for _, cursor := range c.cursors {
 		if cursor.awaitingRelay && cursor.awaitDeadline.Before(next) {
@@ -516,7 +542,11 @@ func (c *conn) revoke(retryIn time.Duration) {
 }
 
 // reconnectDelay returns the delay for a fanfare.reconnect event.
-func (c *conn) reconnectDelay() time.Duration {
+func (c *conn) reconnectDelay(reason string) time.Duration {
+	if reason == reasonMaxAge {
+		// Nothing has failed, and the ages are already spread out.
+		return 100*time.Millisecond + rand.N(400*time.Millisecond)
+	}
 	delay := c.handler.retryDelay()
 	if end := c.grantEnd.Load(); end != nil {
 		delay += end.retryIn
@@ -526,7 +556,7 @@ func (c *conn) reconnectDelay() time.Duration {
 
 // sendReconnect writes a final fanfare.reconnect event. It always returns false.
 func (c *conn) sendReconnect(reason string) bool {
-	b := appendReconnect(nil, reason, "", c.reconnectDelay())
+	b := appendReconnect(nil, reason, "", c.reconnectDelay(reason))
 	_ = c.write(insertID(b, c.id)) && c.flush()
 	return false
 }

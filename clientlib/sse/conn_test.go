@@ -247,6 +247,38 @@ func TestConn_HeartbeatEvents(t *testing.T) {
 	})
 }
 
+func TestConn_MaxAge(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const age = 4 * time.Second
+		f, server := newFakeFixture(t, sse.Config{MaxAge: age})
+		server.publish(1)
+		start := time.Now()
+		b := f.openCaughtUp(streamPath)
+		b.expectReconnect("MAX_CALL_AGE", "1-1")
+		require.InDelta(t, age*95/100, time.Since(start), float64(age/20))
+		require.Less(t, b.parser.retry, time.Second)
+
+		// A client could not resubscribe while the listener is down.
+		b = f.openCaughtUp(streamPath)
+		server.setListening(false)
+		b.await("fanfare.status")
+		time.Sleep(age * 3 / 2)
+		require.Equal(t, 1, f.statsWhenIdle().Connections)
+		server.setListening(true)
+		b.await("fanfare.status")
+		b.expectReconnect("MAX_CALL_AGE", "1-1")
+	})
+}
+
+func TestConn_UnavailableServerRefusesAtOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, _ := newFakeFixture(t, sse.Config{Unavailable: func() bool { return true }})
+		start := time.Now()
+		f.open(streamPath, "Last-Event-ID", "1-5").expectReconnect("UNAVAILABLE", "1-5")
+		require.Zero(t, time.Since(start))
+	})
+}
+
 func TestConn_StalledClientIsDisconnected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const relayBytes = 256 << 10

@@ -92,8 +92,8 @@
 //	                   until the credential expires, and is omitted if it never does.
 //	fanfare.reconnect  {"reason", "retry_in_ms"}
 //	                   The response ends and EventSource will reconnect. reason is
-//	                   DRAINING, TOKEN_EXPIRED, LIMIT_REACHED or UNAVAILABLE; treat other
-//	                   values the same way.
+//	                   DRAINING, MAX_CALL_AGE, TOKEN_EXPIRED, LIMIT_REACHED or
+//	                   UNAVAILABLE; treat other values the same way.
 //
 // # Independent streams
 //

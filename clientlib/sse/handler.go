@@ -275,6 +275,8 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 		c.respondWithReconnect(reasonUnavailable)
 	case r.Method == http.MethodHead:
 		c.writeHeader()
+	case h.config.Unavailable != nil && h.config.Unavailable():
+		c.respondWithReconnect(reasonUnavailable)
 	case !h.addConn(c):
 		reason := reasonLimitReached
 		if h.draining() {

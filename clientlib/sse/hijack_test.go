@@ -22,7 +22,7 @@ func TestHijack(t *testing.T) {
 		TestConn_Headers, TestConn_ReplayLiveAndClose, TestConn_HTTP2SharesOneConnection, TestConn_MultipleStreams,
 		TestConn_EndsWhenGrantExpires, TestConn_SlowReaderDoesNotOutlastGrant, TestConn_PausedGrantHoldsBackFrames,
 		TestConn_HeartbeatsContinuePastServerTimeouts, TestConn_HeartbeatEvents, TestConn_StalledClientIsDisconnected,
-		TestConn_Endings, TestConn_StalledTLSClientDoesNotDelayClose, TestConn_WriteTimeoutOverTCP, TestConn_SlowClientReceivesLargeFrame,
+		TestConn_MaxAge, TestConn_Endings, TestConn_StalledTLSClientDoesNotDelayClose, TestConn_WriteTimeoutOverTCP, TestConn_SlowClientReceivesLargeFrame,
 		TestHandler_MaxConnections, TestHandler_Drain, TestHandler_Close, TestHandler_Model,
 		TestBudget_BoundsPagesOfStalledClients, TestBudget_BoundsRingEntriesOfStalledClients, TestBudget_IdentityShare,
 		TestBudget_ReleasedOnDisconnect, TestBudget_StalledHeartbeat, TestPerStream_Failures, TestRelay_StopsWithLastClient,

@@ -308,6 +308,13 @@ func (r *relay) addFormat(encoding format) bool {
 // readyLocked reports whether every frame committed from now on will reach the ring.
 func (r *relay) readyLocked() bool { return r.subscribed && r.listening }
 
+// isInterrupted reports whether the upstream subscription or the server's listener is reconnecting.
+func (r *relay) isInterrupted() bool {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return !r.listening
+}
+
 // contains reports whether a position that the server has just verified is in the ring.
 func (r *relay) contains(p clientlib.Position) bool {
 	r.mu.RLock()

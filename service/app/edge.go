@@ -116,8 +116,8 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	registry.AddPresence(holder)
 	registry.AddLoops(&e.loops)
 	lifecycle.Start("loops", func(ctx context.Context) error { return e.loops.Run(ctx, cfg.Logger) })
-	e.gateway.AttachEdge(client, holder, e.healthHandler())
-	registry.AddReadiness(func() bool { return len(e.readiness().Reasons) == 0 })
+	e.gateway.AttachEdge(client, holder, e.healthHandler(), e.isReady)
+	registry.AddReadiness(e.isReady)
 	registry.AddEventStreams(e.gateway.Stats)
 	lifecycle.Start("http", e.gateway.Run)
 	lifecycle.OnStop(e.gateway.Detach)
@@ -330,6 +330,8 @@ func (e *edge) readiness() service.Readiness {
 	}
 	return service.NewReadiness(e.changedAt, e.state.draining, reasons)
 }
+
+func (e *edge) isReady() bool { return len(e.readiness().Reasons) == 0 }
 
 func (e *edge) healthHandler() http.Handler {
 	mux := http.NewServeMux()

@@ -92,6 +92,7 @@ func runServe(ctx context.Context, cfg ServeConfig) error {
 	cfg.Service.Quotas, cfg.Service.Rejections = limits.NewQuotas(cfg.Quota), limits.NewRecorder(cfg.Logger)
 	cfg.Service.Budgets = limits.NewBudgets(cfg.Service.Rejections)
 	cfg.Gateway.Quotas, cfg.Gateway.Budgets, cfg.Gateway.Rejections = cfg.Service.Quotas, cfg.Service.Budgets, cfg.Service.Rejections
+	cfg.Gateway.MaxAge = cfg.Service.MaxCallAge
 	if fileLimit, known := openFileLimit(); known {
 		cfg.Service.MaxConnections = cfg.maxGRPCConnections(fileLimit)
 	}

@@ -46,6 +46,13 @@ func TestKeepalive_RejectsPingFlood(t *testing.T) {
 	fx.publishAndExpectMarker(testStream, sub)
 }
 
+func TestMaxCallAge_SendsGoAway(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, sqlite(t), maxCallAge(100*time.Millisecond))
+	state := dialRaw(t, fx.replicaB.Addr).await("a GOAWAY", func(s rawState) bool { return len(s.goAways) > 0 })
+	require.Equal(t, http2.ErrCodeNo, state.goAways[0])
+}
+
 func TestKeepalive_EndsSubscriptionsOfUnreachableClients(t *testing.T) {
 	parallel(t)
 	n := testenv.Scale(50, 1000)

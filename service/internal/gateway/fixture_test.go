@@ -76,7 +76,7 @@ func newFixtureOn(t *testing.T, lis net.Listener, path string, config Config) *f
 	store, err := sqlitebacklog.Open(t.Context(), sqlitebacklog.Config{Path: path, Logger: logger})
 	require.NoError(t, err)
 	server := replica.Start(replica.NewEmbeddedStore(store, store.Bus()), replica.Config{
-		Logger: logger, Service: service.Config{DrainDelay: -1, Verifier: config.Verifier, Quotas: config.Quotas},
+		Logger: logger, Service: service.Config{DrainDelay: -1, Verifier: config.Verifier, Quotas: config.Quotas, MaxCallAge: config.MaxAge},
 	})
 	lifecycle.OnStop(server.Stop)
 	require.NoError(t, gateway.AttachServer(Backend{Service: server.Server, Serve: server.Serve, MaxFrameBytes: store.MaxFrameBytes()}))
@@ -106,7 +106,7 @@ func (f *fixture) startEdge(t *testing.T, config Config) string {
 	lifecycle.OnStop(func() { _ = client.Close() })
 	holder := presence.New(presence.RemoteStore{Conn: f.conn}, presence.Config{Logger: config.Logger})
 	lifecycle.Start("presence", holder.Run)
-	edge.AttachEdge(client, holder, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
+	edge.AttachEdge(client, holder, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}), func() bool { return true })
 	lifecycle.OnStop(edge.Detach)
 	return "http://" + lis.Addr().String()
 }

@@ -110,6 +110,8 @@ type Config struct {
 	// Retry is the minimum reconnection delay sent to browsers. Zero means the default
 	// of [sse.Config].
 	Retry time.Duration
+	// MaxAge limits the duration of event streams; see [sse.Config]. Zero means no limit.
+	MaxAge time.Duration
 	// Metrics, if not nil, serves /metrics without authentication, even while the gateway
 	// is unavailable.
 	Metrics http.Handler
@@ -435,7 +437,9 @@ func (g *Gateway) AttachServer(backend Backend) error {
 	}
 	g.client = clientlib.New(g.conn, options...)
 	backend.Serve(g.inProcessListener)
-	g.attach(g.client, backend.Service.Presence(), backend.MaxRelays, backend.Service.HTTPHandler())
+	config := g.sseConfig()
+	config.MaxRelays, config.Unavailable = backend.MaxRelays, backend.Service.RefusesSubscriptions
+	g.attach(g.client, config, backend.Service.Presence(), backend.Service.HTTPHandler(), backend.Service.Ready)
 	backend.Service.CountSharedSubscriptions(func(stream backlog.StreamName) int { return g.events.SharedSubscriptions(clientlib.Stream(stream)) })
 	attached = true
 	return nil
@@ -451,15 +455,14 @@ func transcodeMethods() map[string]transcode.Method {
 
 // AttachEdge makes the gateway an edge: a relay that uses client to subscribe to remote
 // Fanfare servers and serves the frames as event streams. An edge serves no RPCs. The health
-// handler serves /healthz and /livez and may call Stats. The caller runs holder, and closes
-// client after Detach.
-func (g *Gateway) AttachEdge(client *clientlib.Client, holder *presence.Holder, health http.Handler) {
-	g.attach(client, holder, 0, health)
+// handler serves /healthz and /livez and may call Stats, and ready must agree with it. The caller
+// runs holder, and closes client after Detach.
+func (g *Gateway) AttachEdge(client *clientlib.Client, holder *presence.Holder, health http.Handler, ready func() bool) {
+	g.attach(client, g.sseConfig(), holder, health, ready)
 }
 
-func (g *Gateway) attach(client *clientlib.Client, holder *presence.Holder, maxRelays int, health http.Handler) {
+func (g *Gateway) attach(client *clientlib.Client, config sse.Config, holder *presence.Holder, health http.Handler, ready func() bool) {
 	access := &authorizer{verifier: g.config.Verifier, cookieName: g.config.Cookie, signer: g.config.Signer, revocations: g.config.Revocations}
-	config := g.sseConfig()
 	config.Authorize = func(r *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
 		grant, caller, identity, err := access.authorize(r, streams)
 		grant.Identity = caller.ID
@@ -469,7 +472,7 @@ func (g *Gateway) attach(client *clientlib.Client, holder *presence.Holder, maxR
 		return grant, err
 	}
 	config.MaxConnections = math.MaxInt // beginEventStream enforces the limit
-	config.MaxRelays, config.Loops = maxRelays, g.config.Loops
+	config.Loops = g.config.Loops
 	config.OnHijackedClose = func(conn net.Conn) { g.onConnState(conn, http.StateClosed) }
 	config.OnMaxRelays = func(ctx context.Context, limit int) {
 		g.config.Rejections.Record(ctx, limitUpstreamSubscriptions, "value", limit)
@@ -480,11 +483,11 @@ func (g *Gateway) attach(client *clientlib.Client, holder *presence.Holder, maxR
 		quotas: g.config.Quotas, rejections: g.config.Rejections,
 	}
 	routes.snapshots = &snapshotHandler{routes: routes, store: holder.Store(), reads: semaphore.NewWeighted(maxSnapshotReads), logger: g.config.Logger}
-	g.setHandler(routes.handler())
+	g.setHandler(closeUnlessReady(routes.handler(), ready))
 }
 
 func (g *Gateway) sseConfig() sse.Config {
-	return sse.Config{AllowedOrigins: g.config.AllowedOrigins, Retry: g.config.Retry, Logger: g.config.Logger}
+	return sse.Config{AllowedOrigins: g.config.AllowedOrigins, Retry: g.config.Retry, MaxAge: g.config.MaxAge, Logger: g.config.Logger}
 }
 
 // Stats returns the event stream counters of an attached gateway.
@@ -494,7 +497,8 @@ func (g *Gateway) Stats() sse.Stats { return g.events.Stats() }
 // reason (such as "STORE_UNAVAILABLE") and message. Requests for /healthz and /livez go to
 // the health handler instead.
 func (g *Gateway) SetUnavailable(health http.Handler, reason, message string) {
-	g.setHandler(unavailableHandler(health, g.sseConfig(), transcode.Problem{Reason: reason, Message: message}))
+	handler := unavailableHandler(health, g.sseConfig(), transcode.Problem{Reason: reason, Message: message})
+	g.setHandler(closeUnlessReady(handler, func() bool { return false }))
 }
 
 // Drain tells SSE clients to reconnect to another server, and waits up to five seconds for

@@ -53,6 +53,19 @@ func withSecurityAndRecovery(next http.Handler, logger *slog.Logger) http.Handle
 	})
 }
 
+// closeUnlessReady ends keep-alive while the server is not ready or is draining. A load balancer
+// that works on connections only stops sending new ones, so a client would otherwise stay until
+// its connection broke under a request. On HTTP/2, net/http sends GOAWAY instead of the header,
+// and lets the connection's other requests finish.
+func closeUnlessReady(next http.Handler, ready func() bool) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if !ready() {
+			w.Header().Set("Connection", "close")
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
 func isEventStream(r *http.Request) bool {
 	return r.Method != http.MethodPost && (r.URL.Path == eventsPath || strings.HasPrefix(r.URL.Path, eventsPath+"/"))
 }

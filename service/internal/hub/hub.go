@@ -70,8 +70,9 @@ type Config struct {
 	// ResyncInterval is how often each resident stream is compared with the store. It
 	// bounds the delay caused by a lost announcement. Default: 30s.
 	ResyncInterval time.Duration
-	// ListenTimeout is how long a new subscription waits for a listen session. Default:
-	// 5s.
+	// ListenTimeout is how long new subscriptions wait for a listen session, counted from the
+	// end of the previous one. After that they fail at once, so that their clients can try
+	// another replica. Default: 5s.
 	ListenTimeout time.Duration
 	// ReadTimeout limits each call to the Reader. Default: 15s.
 	ReadTimeout time.Duration
@@ -137,6 +138,9 @@ type Hub struct {
 	sessionID, origin atomic.Uint64
 	// disconnected is true once that session has ended.
 	disconnected atomic.Bool
+	// waitingSince is when that session ended or, before the first one, when the hub was
+	// created. It is nil during a session.
+	waitingSince atomic.Pointer[time.Time]
 	// outages counts the events in which announcements may have been lost: a new listen
 	// session (OnListen) or a loss reported by the bus (OnMissed).
 	outages atomic.Uint64
@@ -179,7 +183,7 @@ type Hub struct {
 // retain its argument.
 func New(bus Bus, reader Reader, encode func(backlog.Frame) []byte, cfg Config) *Hub {
 	cfg.setDefaults()
-	return &Hub{
+	h := &Hub{
 		bus:                   bus,
 		reader:                reader,
 		encode:                encode,
@@ -204,6 +208,8 @@ func New(bus Bus, reader Reader, encode func(backlog.Frame) []byte, cfg Config) 
 		pageLoop:              cfg.Loops.Add("page_reader"),
 		sampler:               logsample.Sampler{Interval: logInterval},
 	}
+	h.waitingSince.Store(new(time.Now()))
+	return h
 }
 
 // logInterval is the minimum time between two warnings with the same message.
@@ -244,13 +250,25 @@ func (h *Hub) Subscribe(name backlog.StreamName, start Start) *Subscription {
 		sub.stream.queueStart(p)
 		return sub
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), h.cfg.ListenTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), h.remainingListenWait())
 	sub.cancel = cancel
 	go func() {
 		defer cancel()
 		h.startWhenListening(ctx, p)
 	}()
 	return sub
+}
+
+// RefusesSubscriptions reports whether new subscriptions fail at once with [ErrNotListening],
+// because there has been no listen session for [Config.ListenTimeout].
+func (h *Hub) RefusesSubscriptions() bool { return h.remainingListenWait() <= 0 }
+
+// remainingListenWait returns how long a new subscription may wait for a listen session.
+func (h *Hub) remainingListenWait() time.Duration {
+	if since := h.waitingSince.Load(); since != nil {
+		return h.cfg.ListenTimeout - time.Since(*since)
+	}
+	return h.cfg.ListenTimeout
 }
 
 // startWhenListening waits for an active listen session and then queues the start of p's

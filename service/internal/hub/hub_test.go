@@ -31,10 +31,6 @@ func TestHub_SubscribeErrors(t *testing.T) {
 		require.GreaterOrEqual(t, time.Since(startedAt), 5*time.Second)
 		fx.store.setReadError(nil)
 		fx.bus.disconnect()
-		startedAt = time.Now()
-		_, _, err = subscribe(t.Context(), fx.hub, ordersStream, Oldest())
-		require.ErrorIs(t, err, ErrNotListening)
-		require.Equal(t, 5*time.Second, time.Since(startedAt))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		_, _, err = subscribe(ctx, fx.hub, ordersStream, Oldest())
@@ -42,6 +38,25 @@ func TestHub_SubscribeErrors(t *testing.T) {
 		require.Zero(t, fx.hub.Subscribers(ordersStream))
 		fx.bus.listen()
 		fx.subscribe(ordersStream, Oldest()).expectCaughtUp()
+	})
+}
+
+func TestHub_RefusesSubscriptionsAfterListenTimeout(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		for range 2 { // each outage has its own timeout
+			fx.bus.disconnect()
+			disconnectedAt := time.Now()
+			time.Sleep(time.Second)
+			require.False(t, fx.hub.RefusesSubscriptions())
+			for range 2 { // the first subscription waits, and the second fails at once
+				_, _, err := subscribe(t.Context(), fx.hub, ordersStream, Oldest())
+				require.ErrorIs(t, err, ErrNotListening)
+				require.Equal(t, 5*time.Second, time.Since(disconnectedAt))
+			}
+			require.True(t, fx.hub.RefusesSubscriptions())
+			fx.bus.listen()
+			require.False(t, fx.hub.RefusesSubscriptions())
+		}
 	})
 }
 

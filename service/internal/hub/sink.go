@@ -29,6 +29,7 @@ func (h *Hub) OnListen(session backlog.ListenSession) {
 	h.sessionID.Store(session.ID)
 	h.origin.Store(session.Origin)
 	h.disconnected.Store(false)
+	h.waitingSince.Store(nil)
 	h.setStatus(true)
 	signal(h.listenSignal)
 }
@@ -36,6 +37,7 @@ func (h *Hub) OnListen(session backlog.ListenSession) {
 // OnDisconnect implements [backlog.Sink]. Subscriptions stay open and catch up from the
 // store in the next listen session.
 func (h *Hub) OnDisconnect(error) {
+	h.waitingSince.CompareAndSwap(nil, new(time.Now()))
 	h.setStatus(false)
 	// Some subscriptions wait for announcements before they start, but no announcements
 	// arrive while disconnected. Set h.disconnected first, so that no more subscriptions

@@ -61,7 +61,7 @@ func (p *program) addCompletion(root *cobra.Command) {
 		case "publish", "subscribe", "presence", "seal", "close":
 			command.ValidArgsFunction = p.completeStream
 		case "health":
-			command.ValidArgsFunction = cobra.FixedCompletions([]cobra.Completion{"liveness", fanfarev1.FanfareService_ServiceDesc.ServiceName}, cobra.ShellCompDirectiveNoFileComp)
+			command.ValidArgsFunction = cobra.FixedCompletions([]cobra.Completion{"liveness", "stable", fanfarev1.FanfareService_ServiceDesc.ServiceName}, cobra.ShellCompDirectiveNoFileComp)
 		case "policy":
 			for _, c := range command.Commands() {
 				if c.Name() != "list" {

@@ -76,7 +76,7 @@ func TestCompletion_StaticValues(t *testing.T) {
 		"serve --data-dir ":                ":16",
 		"serve --store ":                   "sqlite: postgres:// :6",
 		"serve ":                           ":4",
-		"health ":                          "liveness fanfare.v1.FanfareService :4",
+		"health ":                          "liveness stable fanfare.v1.FanfareService :4",
 		"policy g":                         "get :4",
 		"completion b":                     "bash :4",
 		"bench unknown ":                   ":4",

@@ -24,7 +24,7 @@ for SERVING and 1 otherwise.
 
 Without SERVICE, check readiness: the database is reachable and, on PostgreSQL,
 the LISTEN connection is active. The service "liveness" reports SERVING for as
-long as the process runs.`,
+long as the process runs, and "stable" after 10 seconds of unbroken readiness.`,
 		Example: `  fanfare health
   fanfare health liveness --server 127.0.0.1:7421`,
 		Args: func(_ *cobra.Command, args []string) error {
