@@ -2,6 +2,7 @@ package clientlib
 
 import (
 	"cmp"
+	"context"
 	"maps"
 	"math/rand/v2"
 	"slices"
@@ -13,7 +14,6 @@ import (
 	"google.golang.org/grpc/balancer"
 	"google.golang.org/grpc/balancer/endpointsharding"
 	"google.golang.org/grpc/balancer/pickfirst"
-	"google.golang.org/grpc/balancer/roundrobin"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/resolver"
@@ -25,14 +25,20 @@ import (
 // a custom service config. The policy sends publishes to the connected replica whose
 // address sorts first as text, and balances all other calls round-robin. Independent
 // processes therefore publish through the same replica, which commits their frames in
-// larger batches. Publishes avoid a replica for 30 s after it was unavailable, draining,
-// overloaded or too slow.
+// larger batches.
+//
+// A replica is in cooldown for 30 s after it was unavailable, draining, overloaded or too
+// slow. New calls avoid it, unless all connected replicas are in cooldown. Subscriptions and
+// workers need this policy to leave a replica that has lost its database.
 //
 // If a replica keeps closing the connection, the policy waits up to a minute before it
 // reconnects. It does not wait if no other replica is connected.
 const BalancerName = "fanfare_publish_affinity"
 
-// replicaCooldown is how long publish calls avoid a replica after a failure.
+// roundRobinBalancerName names the same policy without publish affinity.
+const roundRobinBalancerName = "fanfare_round_robin"
+
+// replicaCooldown is how long new calls avoid a replica after a failure.
 const replicaCooldown = 30 * time.Second
 
 // Bounds on the delay before reconnecting to a replica that keeps closing the connection.
@@ -44,21 +50,27 @@ const (
 // WithoutPublishAffinity balances publishes round-robin like all other calls. Pass it to
 // [WithDialOptions] or append it to [DialOptions]. It helps only if one replica's CPU or
 // network, rather than the database, limits publishing.
-func WithoutPublishAffinity() grpc.DialOption { return withBalancer(roundrobin.Name) }
+func WithoutPublishAffinity() grpc.DialOption { return withBalancer(roundRobinBalancerName) }
 
 func withBalancer(name string) grpc.DialOption {
 	return grpc.WithDefaultServiceConfig(`{"loadBalancingConfig": [{"` + name + `": {}}]}`)
 }
 
-func init() { balancer.Register(affinityBuilder{}) }
+func init() {
+	balancer.Register(balancerBuilder{BalancerName})
+	balancer.Register(balancerBuilder{roundRobinBalancerName})
+}
 
-type affinityBuilder struct{}
+type balancerBuilder struct{ name string }
 
-func (affinityBuilder) Name() string { return BalancerName }
+func (b balancerBuilder) Name() string { return b.name }
 
-func (affinityBuilder) Build(cc balancer.ClientConn, options balancer.BuildOptions) balancer.Balancer {
-	a := &affinity{ClientConn: cc, failedAt: map[string]time.Time{}, resolvedAt: time.Now()}
-	return healthCheckBalancer{endpointsharding.NewBalancer(a, options, balancer.Get(pickfirst.Name).Build, endpointsharding.Options{DisableAutoReconnect: true})}
+func (b balancerBuilder) Build(cc balancer.ClientConn, options balancer.BuildOptions) balancer.Balancer {
+	replicas := &replicaSet{
+		ClientConn: cc, publishAffinity: b.name == BalancerName,
+		failedAt: map[string]time.Time{}, resolvedAt: time.Now(), turn: rand.Uint(),
+	}
+	return healthCheckBalancer{endpointsharding.NewBalancer(replicas, options, balancer.Get(pickfirst.Name).Build, endpointsharding.Options{DisableAutoReconnect: true})}
 }
 
 // healthCheckBalancer makes a balancer honor the healthCheckConfig of a service config.
@@ -68,17 +80,19 @@ func (b healthCheckBalancer) UpdateClientConnState(state balancer.ClientConnStat
 	return b.Balancer.UpdateClientConnState(balancer.ClientConnState{ResolverState: pickfirst.EnableHealthListener(state.ResolverState)})
 }
 
-// affinity directs publishes to one preferred replica. It does so by wrapping the
-// round-robin pickers of gRPC's endpointsharding balancer, which manages the connections.
-type affinity struct {
+// replicaSet chooses the replica for each call. It does so by replacing the pickers of gRPC's
+// endpointsharding balancer, which manages the connections.
+type replicaSet struct {
 	balancer.ClientConn
+	publishAffinity bool
 
-	mu    sync.Mutex // guards the fields below
-	ready []readyReplica
+	mu    sync.Mutex      // guards the fields below
+	ready []*readyReplica // sorted by address
 	// failedAt holds the time of the latest failure of each address that is cooling down.
 	failedAt   map[string]time.Time
 	reconnects map[string]reconnectState
 	resolvedAt time.Time // time of the latest request for a DNS lookup
+	turn       uint      // counts round-robin picks
 }
 
 // reconnectState holds the reconnect backoff for one address. A busy server closes
@@ -87,13 +101,14 @@ type affinity struct {
 // clients would flood the server with connections.
 type reconnectState struct {
 	idle      bool
+	exitIdle  func()
 	attemptAt time.Time     // time of the latest scheduled attempt
 	delay     time.Duration // backoff before the following attempt
 }
 
 func (r *reconnectState) update(child endpointsharding.ChildState, anyReady bool) {
 	wasIdle := r.idle
-	r.idle = child.State.ConnectivityState == connectivity.Idle
+	r.idle, r.exitIdle = child.State.ConnectivityState == connectivity.Idle, child.ExitIdle
 	switch {
 	case r.idle && !anyReady:
 		child.ExitIdle()
@@ -108,115 +123,211 @@ func (r *reconnectState) update(child endpointsharding.ChildState, anyReady bool
 }
 
 type readyReplica struct {
-	affinity *affinity
+	replicas *replicaSet
 	address  string
 	picker   balancer.Picker
 }
 
-func (a *affinity) UpdateState(state balancer.State) {
-	var ready []readyReplica
+func (s *replicaSet) UpdateState(state balancer.State) {
+	var ready []*readyReplica
 	reconnects := map[string]reconnectState{}
-	a.mu.Lock()
+	s.mu.Lock()
 	for _, child := range endpointsharding.ChildStatesFromPicker(state.Picker) {
 		if len(child.Endpoint.Addresses) == 0 {
 			continue
 		}
 		address := child.Endpoint.Addresses[0].Addr
-		reconnect := a.reconnects[address]
+		reconnect := s.reconnects[address]
 		reconnect.update(child, state.ConnectivityState == connectivity.Ready)
 		reconnects[address] = reconnect
 		if child.State.ConnectivityState == connectivity.Ready {
-			ready = append(ready, readyReplica{a, address, child.State.Picker})
+			ready = append(ready, &readyReplica{s, address, child.State.Picker})
 		}
 	}
-	a.ready, a.reconnects = ready, reconnects
-	a.mu.Unlock()
-	state.Picker = &affinityPicker{affinity: a, roundRobin: state.Picker}
-	a.ClientConn.UpdateState(state)
+	slices.SortFunc(ready, func(x, y *readyReplica) int { return cmp.Compare(x.address, y.address) })
+	s.ready, s.reconnects = ready, reconnects
+	s.mu.Unlock()
+	state.Picker = &replicaPicker{replicas: s, fallback: state.Picker}
+	s.ClientConn.UpdateState(state)
 }
 
-// preferred returns the replica for publishes, or false if none is connected. If all are
-// cooling down, it returns the one that failed longest ago.
-func (a *affinity) preferred() (readyReplica, bool) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if len(a.ready) == 0 {
-		return readyReplica{}, false
+// reconnectAll ends the reconnect backoff of all replicas, because calls are about to move.
+func (s *replicaSet) reconnectAll() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for address, reconnect := range s.reconnects {
+		if reconnect.idle {
+			reconnect.exitIdle()
+		}
+		reconnect.delay = 0
+		s.reconnects[address] = reconnect
 	}
+}
+
+// refreshLocked ends expired cooldowns and asks for a DNS lookup if one is due.
+func (s *replicaSet) refreshLocked() {
+	maps.DeleteFunc(s.failedAt, func(_ string, t time.Time) bool { return time.Since(t) >= replicaCooldown })
 	// gRPC looks up a name only after a connection fails, so it would miss added replicas. Ask
 	// rarely if there is no other replica to use, because a lookup delays the next one by 30 s.
-	if age := time.Since(a.resolvedAt); age > 5*time.Minute || age > 30*time.Second && len(a.reconnects) > 1 {
-		a.resolvedAt = time.Now()
-		a.ResolveNow(resolver.ResolveNowOptions{})
+	if age := time.Since(s.resolvedAt); age > 5*time.Minute || age > 30*time.Second && len(s.reconnects) > 1 {
+		s.resolvedAt = time.Now()
+		s.ResolveNow(resolver.ResolveNowOptions{})
 	}
-	maps.DeleteFunc(a.failedAt, func(_ string, t time.Time) bool { return time.Since(t) >= replicaCooldown })
-	return slices.MinFunc(a.ready, func(x, y readyReplica) int {
-		return cmp.Or(a.failedAt[x.address].Compare(a.failedAt[y.address]), cmp.Compare(x.address, y.address))
-	}), true
 }
 
-// recordError starts the replica's cooldown if the publish that failed with e might have
+// preferred returns the replica for publishes, or nil if none is connected. If all are
+// cooling down, it returns the one that failed longest ago.
+func (s *replicaSet) preferred() *readyReplica {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(s.ready) == 0 {
+		return nil
+	}
+	s.refreshLocked()
+	return slices.MinFunc(s.ready, func(x, y *readyReplica) int { return s.failedAt[x.address].Compare(s.failedAt[y.address]) })
+}
+
+// next returns the replica at the address target if it is connected, and otherwise the next
+// replica in round-robin order. It returns nil if none is connected.
+func (s *replicaSet) next(target string) *readyReplica {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(s.ready) == 0 {
+		return nil
+	}
+	s.refreshLocked()
+	if i := slices.IndexFunc(s.ready, func(r *readyReplica) bool { return r.address == target }); i >= 0 {
+		return s.ready[i]
+	}
+	candidates := s.avoidCooldownLocked(s.ready)
+	s.turn++
+	return candidates[s.turn%uint(len(candidates))]
+}
+
+// randomOther returns the address of a connected replica other than the given one, or false
+// if there is none.
+func (s *replicaSet) randomOther(address string) (string, bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.refreshLocked()
+	others := slices.DeleteFunc(slices.Clone(s.ready), func(r *readyReplica) bool { return r.address == address })
+	if len(others) == 0 {
+		return "", false
+	}
+	candidates := s.avoidCooldownLocked(others)
+	return candidates[rand.N(len(candidates))].address, true
+}
+
+// avoidCooldownLocked returns the replicas that are not cooling down, or all if there are none.
+func (s *replicaSet) avoidCooldownLocked(replicas []*readyReplica) []*readyReplica {
+	if len(s.failedAt) == 0 {
+		return replicas
+	}
+	available := slices.DeleteFunc(slices.Clone(replicas), func(r *readyReplica) bool { return !s.failedAt[r.address].IsZero() })
+	if len(available) == 0 {
+		return replicas
+	}
+	return available
+}
+
+func (s *replicaSet) startCooldown(address string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.failedAt[address] = time.Now()
+}
+
+// recordError starts the replica's cooldown if the call that failed with e might have
 // succeeded on another replica.
-func (r readyReplica) recordError(e *Error) {
-	unavailable := e.Code == codes.Unavailable && e.Reason != ReasonMaxCallAge
-	if unavailable || e.mayHaveStored() && e.Code != codes.Canceled || e.Reason == ReasonPublishQueueFull {
-		r.affinity.mu.Lock()
-		defer r.affinity.mu.Unlock()
-		r.affinity.failedAt[r.address] = time.Now()
+func (r *readyReplica) recordError(e *Error) {
+	switch {
+	case e.Reason == ReasonMaxCallAge:
+		// The servers also end connections at this age, which is no reason to back off.
+		r.replicas.reconnectAll()
+	case e.Code == codes.Unavailable, e.mayHaveStored() && e.Code != codes.Canceled, e.Reason == ReasonPublishQueueFull:
+		r.replicas.startCooldown(r.address)
 	}
 }
 
-type affinityPicker struct {
-	affinity   *affinity
-	roundRobin balancer.Picker
+type replicaPicker struct {
+	replicas *replicaSet
+	// fallback makes calls wait or fail while no replica is connected.
+	fallback balancer.Picker
 }
 
-func (p *affinityPicker) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
-	switch info.FullMethodName {
-	case fanfarev1.FanfareService_Publish_FullMethodName,
-		fanfarev1.FanfareService_PublishBatch_FullMethodName,
-		fanfarev1.FanfareService_PublishPipeline_FullMethodName:
-		if replica, ok := p.affinity.preferred(); ok {
-			return replica.pick(info)
-		}
+func (p *replicaPicker) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
+	route, _ := info.Ctx.Value(routeKey{}).(*route)
+	var replica *readyReplica
+	switch {
+	case p.replicas.publishAffinity && isPublish(info.FullMethodName):
+		replica = p.replicas.preferred()
+	case route != nil:
+		replica = p.replicas.next(route.target)
+	default:
+		replica = p.replicas.next("")
 	}
-	return p.roundRobin.Pick(info)
-}
-
-func (r readyReplica) pick(info balancer.PickInfo) (balancer.PickResult, error) {
-	if route, ok := info.Ctx.Value(routeKey{}).(*publishRoute); ok {
-		route.replica.Store(&r)
+	if replica == nil {
+		return p.fallback.Pick(info)
 	}
-	result, err := r.picker.Pick(info) // gRPC's pick_first picker leaves Done nil, so it is safe to overwrite
+	if route != nil {
+		route.replica.Store(replica)
+	}
+	result, err := replica.picker.Pick(info) // gRPC's pick_first picker leaves Done nil, so it is safe to overwrite
 	result.Done = func(done balancer.DoneInfo) {
-		if done.Err != nil {
-			r.recordError(toError(done.Err))
+		if done.Err == nil {
+			return
+		}
+		// A call that was not sent may only have raced with a routine GOAWAY. gRPC repeats it.
+		if e := toError(done.Err); done.BytesSent || e.Code != codes.Unavailable {
+			replica.recordError(e)
 		}
 	}
 	return result, err
 }
 
-// publishRoute records which replica serves a Publisher's streaming RPC. The balancer
-// cannot see errors inside a running RPC, or move the RPC to another replica. The Publisher
-// therefore uses the route to report errors and to learn when to switch replicas. The picker
-// finds the route in the RPC's context under routeKey. With any other balancer, the route's
-// methods have no effect.
-type publishRoute struct{ replica atomic.Pointer[readyReplica] }
-
-type routeKey struct{}
-
-func (p *publishRoute) recordError(e *Error) {
-	if r := p.replica.Load(); r != nil {
-		r.recordError(e)
+func isPublish(method string) bool {
+	switch method {
+	case fanfarev1.FanfareService_Publish_FullMethodName,
+		fanfarev1.FanfareService_PublishBatch_FullMethodName,
+		fanfarev1.FanfareService_PublishPipeline_FullMethodName:
+		return true
+	default:
+		return false
 	}
 }
 
-// isStale reports whether a new RPC would go to a different replica.
-func (p *publishRoute) isStale() bool {
-	r := p.replica.Load()
-	if r == nil {
+// route connects an RPC with the balancer, which can neither see errors inside a running RPC nor
+// move it to another replica. The picker finds the route in the RPC's context, and records the
+// replica that it chose. With any other balancer, a route has no effect.
+type route struct {
+	// target, if not empty, is the address of the replica to use if it is connected.
+	target  string
+	replica atomic.Pointer[readyReplica]
+}
+
+type routeKey struct{}
+
+// attach returns the context for an RPC that uses the route.
+func (r *route) attach(ctx context.Context) context.Context {
+	return context.WithValue(ctx, routeKey{}, r)
+}
+
+func (r *route) reachedTarget() bool {
+	replica := r.replica.Load()
+	return replica != nil && replica.address == r.target
+}
+
+func (r *route) recordError(e *Error) {
+	if replica := r.replica.Load(); replica != nil {
+		replica.recordError(e)
+	}
+}
+
+// isStale reports whether publish affinity would now choose a different replica.
+func (r *route) isStale() bool {
+	replica := r.replica.Load()
+	if replica == nil || !replica.replicas.publishAffinity {
 		return false
 	}
-	preferred, ok := r.affinity.preferred()
-	return ok && preferred.address != r.address
+	preferred := replica.replicas.preferred()
+	return preferred != nil && preferred.address != replica.address
 }

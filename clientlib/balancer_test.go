@@ -17,7 +17,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
-// replicaCooldown is how long publish calls avoid a replica after a failure.
+// replicaCooldown is how long new calls avoid a replica after a failure.
 const replicaCooldown = 30 * time.Second
 
 // fakeCluster has replicas at the addresses "a", "b" and "c". All other addresses are
@@ -29,6 +29,10 @@ type fakeCluster struct {
 }
 
 func (f *fakeCluster) newClient(t *testing.T, addresses []string, options ...grpc.DialOption) *clientlib.Client {
+	return clienttest.FromConn(t, f.connect(t, addresses, options...))
+}
+
+func (f *fakeCluster) connect(t *testing.T, addresses []string, options ...grpc.DialOption) *grpc.ClientConn {
 	if f.listeners == nil {
 		f.listeners = map[string]*bufconn.Listener{"a": f.a.start(t), "b": f.b.start(t), "c": f.c.start(t)}
 	}
@@ -45,7 +49,7 @@ func (f *fakeCluster) newClient(t *testing.T, addresses []string, options ...grp
 	conn := clienttest.Connect(t, addresses, append(clienttest.InMemory(nil), options...)...)
 	conn.Connect()
 	synctest.Wait()
-	return clienttest.FromConn(t, conn)
+	return conn
 }
 
 // publishAndCountAttempts publishes three frames and returns the number of publish
@@ -95,6 +99,58 @@ func TestBalancer_FailsOverAndReturnsAfterCooldown(t *testing.T) {
 			require.Equal(t, []int{7 - test.attemptsOnB, test.attemptsOnB, 0}, f.publishAndCountAttempts(t, client))
 		})
 	}
+}
+
+func TestBalancer_AllCallsAvoidReplicaInCooldown(t *testing.T) {
+	for name, options := range map[string][]grpc.DialOption{"affinity": nil, "no affinity": {clientlib.WithoutPublishAffinity()}} {
+		runSynctest(t, name, func(t *testing.T) {
+			var f fakeCluster
+			client := f.newClient(t, []string{"a", "b", "c"}, options...)
+			subscribeSix := func() []int {
+				for range 6 {
+					subscribe(t, client, "s", clientlib.Oldest())
+				}
+				synctest.Wait()
+				return []int{len(f.a.calls), len(f.b.calls), len(f.c.calls)}
+			}
+			endCalls := func(server *fakeServer, err error) {
+				for range len(server.calls) {
+					accept[*subscribeCall](server).end(err)
+				}
+				time.Sleep(time.Second)
+			}
+			require.Equal(t, []int{2, 2, 2}, subscribeSix())
+			endCalls(&f.a, serverError(codes.Unavailable, "NOT_LISTENING", 0))
+			require.Equal(t, []int{0, 6, 6}, subscribeSix())
+			time.Sleep(replicaCooldown)
+			require.Equal(t, []int{2, 8, 8}, subscribeSix())
+		})
+	}
+}
+
+// With a short --max-call-age, the reconnect backoff would otherwise leave calls nowhere to move.
+func TestBalancer_MaxCallAgeEndsReconnectBackoff(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var closesB atomic.Bool
+		closesB.Store(true)
+		f := fakeCluster{onDial: func(address string, conn net.Conn) {
+			if address == "b" && closesB.Load() {
+				time.AfterFunc(time.Millisecond, func() { _ = conn.Close() })
+			}
+		}}
+		client := f.newClient(t, []string{"a", "b"})
+		time.Sleep(5 * time.Minute)
+		for range 2 {
+			subscribe(t, client, "s", clientlib.Oldest())
+		}
+		calls := []*subscribeCall{f.a.acceptSubscribe(), f.a.acceptSubscribe()}
+		closesB.Store(false)
+		for _, call := range calls {
+			call.end(serverError(codes.Unavailable, clientlib.ReasonMaxCallAge, 0))
+		}
+		time.Sleep(time.Second)
+		require.Equal(t, []int{1, 1}, []int{len(f.a.calls), len(f.b.calls)})
+	})
 }
 
 func TestBalancer_DelaysReconnectsWhileAnotherReplicaIsReady(t *testing.T) {

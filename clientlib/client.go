@@ -23,6 +23,7 @@ type Client struct {
 	taskStub   fanfarev1.TaskServiceClient
 	tokenCache tokenCache
 	session    *session // nil without WithSession
+	searches   replicaSearches
 
 	// goroutines tracks the goroutines that Close waits for.
 	goroutines sync.WaitGroup

@@ -82,9 +82,10 @@ func WithDialOptions(options ...grpc.DialOption) Option {
 }
 
 const (
-	// keepaliveTime must exceed the server's minimum ping interval of 10 s.
-	keepaliveTime    = 20 * time.Second
-	keepaliveTimeout = 10 * time.Second
+	// keepaliveTime counts from the last data received, which includes the answer to the previous
+	// ping. Servers before 0.3.0 therefore never see two pings within their limit of 10 s.
+	keepaliveTime    = 10 * time.Second
+	keepaliveTimeout = 5 * time.Second
 	// Fixed window sizes turn off grpc-go's dynamic flow control, which wastes server CPU.
 	// With dynamic flow control, a client on a quiet connection sends a ping and a window
 	// update after nearly every message.
@@ -95,10 +96,11 @@ const (
 // DialOptions returns the options that [Dial] uses, without transport credentials. Pass
 // them to grpc.NewClient to create a connection for [New] or for the generated stubs.
 //
-//   - Keepalive pings detect a dead connection within 30 s. Servers disconnect clients
-//     that ping more often than every 10 s.
+//   - Keepalive pings detect a dead connection or a frozen replica within 15 s. Servers
+//     disconnect clients that ping more often than every 5 s.
 //   - Publishes prefer one of the target's addresses, and other calls are balanced
-//     round-robin; see [BalancerName] and [WithoutPublishAffinity].
+//     round-robin. New calls avoid a failed replica; see [BalancerName] and
+//     [WithoutPublishAffinity].
 //   - Flow-control windows are static, which saves server CPU. Each RPC receives at most
 //     1 MiB per round trip; raise that with grpc.WithStaticStreamWindowSize.
 //   - Reconnects back off from 100 ms to 5 s.

@@ -112,6 +112,8 @@ type Error struct {
 	cause error
 	// unsent is true if the request never left the client.
 	unsent bool
+	// resumeOn is set if the client ended the call to move it to the replica at this address.
+	resumeOn string
 }
 
 // Error formats the code, reason and message.

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -186,7 +187,9 @@ type fakeServer struct {
 	fanfarev1.UnimplementedTaskServiceServer
 	// onPublish, if set, decides whether a Publish, PublishBatch or Enqueue attempt fails.
 	// Attempts are numbered from 1.
-	onPublish     func(ctx context.Context, attempt int) error
+	onPublish func(ctx context.Context, attempt int) error
+	// health, if set, is registered as the health service.
+	health        grpc_health_v1.HealthServer
 	serverOptions []grpc.ServerOption
 	dialOptions   []grpc.DialOption
 
@@ -203,6 +206,9 @@ func (s *fakeServer) start(t *testing.T) *bufconn.Listener {
 	server := grpc.NewServer(s.serverOptions...)
 	fanfarev1.RegisterFanfareServiceServer(server, s)
 	fanfarev1.RegisterTaskServiceServer(server, s)
+	if s.health != nil {
+		grpc_health_v1.RegisterHealthServer(server, s.health)
+	}
 	go func() { _ = server.Serve(listener) }()
 	t.Cleanup(server.Stop)
 	return listener

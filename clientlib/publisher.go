@@ -50,7 +50,7 @@ type Publisher struct {
 	cancel      context.CancelCauseFunc
 	// done is closed when the publisher's goroutines have exited.
 	done  chan struct{}
-	route publishRoute
+	route route
 
 	mu sync.Mutex // guards pipeline
 	pipeline
@@ -248,7 +248,7 @@ func (p *Publisher) runCall(ctx context.Context, r *retryPolicy) *Error {
 	}
 	server := &peer.Peer{}
 	call, err := openCall(ctx, cancel, p.client, func() (fanfarev1.FanfareService_PublishPipelineClient, error) {
-		return p.client.stub.PublishPipeline(context.WithValue(ctx, routeKey{}, &p.route), publishCallOptions(server)...)
+		return p.client.stub.PublishPipeline(p.route.attach(ctx), publishCallOptions(server)...)
 	})
 	if err != nil {
 		return p.client.publishError(err, server)

@@ -63,6 +63,8 @@ type retryPolicy struct {
 	failures int
 	// acceptedAt is when the server accepted the current RPC, or zero.
 	acceptedAt time.Time
+	// resumeOn is the address of the replica for the next RPC, or empty for any.
+	resumeOn string
 }
 
 func (c *Client) newRetryPolicy() retryPolicy {
@@ -90,6 +92,9 @@ func (r *retryPolicy) onFailure(e *Error) (delay time.Duration, permanent bool) 
 	// An RPC that stayed open for a long time was healthy, even if it delivered no data.
 	if !r.acceptedAt.IsZero() && time.Since(r.acceptedAt) >= r.client.maxBackoff {
 		r.onProgress()
+	}
+	if r.resumeOn = e.resumeOn; r.resumeOn != "" {
+		r.onProgress() // earlier failures say nothing about that replica
 	}
 	r.acceptedAt = time.Time{}
 	r.failures++

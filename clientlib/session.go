@@ -372,6 +372,8 @@ func (s *session) runCall(ctx context.Context, r *retryPolicy) *Error {
 	}
 	idle := newWatchdog(s.client.idleTimeout, func() { cancel(errIdle) })
 	defer idle.stop()
+	ctx, movable := r.newMovableCall(ctx, cancel)
+	defer movable.close()
 	call, err := openCall(ctx, cancel, s.client, func() (fanfarev1.FanfareService_SessionClient, error) {
 		return s.client.stub.Session(ctx, grpc.MaxCallRecvMsgSize(maxMessageBytes))
 	})
@@ -395,9 +397,25 @@ func (s *session) runCall(ctx context.Context, r *retryPolicy) *Error {
 		if err != nil {
 			return toError(recvError(ctx, err))
 		}
+		if healthy, known := replicaHealth(response); known {
+			movable.setHealthy(healthy)
+		}
 		if e := s.dispatch(response, r); e != nil {
 			return e
 		}
+	}
+}
+
+// replicaHealth returns what a response says about the replica's database connection. A session
+// without an active subscription gets no Status, so the results of subscribe requests count too.
+func replicaHealth(response *fanfarev1.SessionResponse) (healthy, known bool) {
+	switch {
+	case response.GetStatus() != nil:
+		return response.GetStatus().GetListening(), true
+	case response.GetSubscribed() != nil:
+		return true, true
+	default:
+		return false, codes.Code(response.GetEnded().GetError().GetCode()) == codes.Unavailable
 	}
 }
 

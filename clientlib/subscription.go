@@ -44,7 +44,9 @@ type Subscription struct {
 //   - [ErrNotContiguous], if the server skips the same frame on five consecutive attempts.
 //   - The context's cause, or [ErrClosed] after [Client.Close].
 //
-// Any other error produces an [Interrupted] event and a retry.
+// Any other error produces an [Interrupted] event and a retry. So does a move away from a
+// replica that has lost its database, which happens only once another replica is known to be
+// ready. While the database is down for all replicas, the subscription stays open.
 //
 // The subscription buffers frames up to the [WithReadAhead] limit. If the caller stops
 // calling Next and the buffer fills, the server ends the RPC after its write timeout (30 s
@@ -219,6 +221,8 @@ func (s *Subscription) runCall(ctx context.Context, retry *retryPolicy) error {
 	}
 	idleTimer := newWatchdog(s.client.idleTimeout, func() { cancel(errIdle) })
 	defer idleTimer.stop()
+	ctx, movable := retry.newMovableCall(ctx, cancel)
+	defer movable.close()
 	call, err := openCall(ctx, cancel, s.client, func() (fanfarev1.FanfareService_SubscribeClient, error) {
 		return s.client.stub.Subscribe(ctx, s.resume.beginCall(), grpc.MaxCallRecvMsgSize(maxMessageBytes))
 	})
@@ -231,6 +235,9 @@ func (s *Subscription) runCall(ctx context.Context, retry *retryPolicy) error {
 		idleTimer.stop()
 		if err != nil {
 			return recvError(ctx, err)
+		}
+		if status := response.GetStatus(); status != nil {
+			movable.setHealthy(status.GetListening())
 		}
 		items, err := s.resume.handle(response)
 		s.deliver(retry, items)
@@ -258,8 +265,12 @@ func (s *Subscription) deliver(retry *retryPolicy, items []bufferedEvent) {
 	s.queue.push(items...)
 }
 
-// recvError converts an idle timeout or an unexpected EOF to UNAVAILABLE.
+// recvError converts an idle timeout, a move to another replica or an unexpected EOF to
+// UNAVAILABLE.
 func recvError(ctx context.Context, err error) error {
+	if move, ok := errors.AsType[*Error](context.Cause(ctx)); ok && move.resumeOn != "" {
+		return move
+	}
 	switch {
 	case errors.Is(context.Cause(ctx), errIdle):
 		return &Error{Code: codes.Unavailable, Message: errIdle.Error(), cause: errIdle}

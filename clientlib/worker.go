@@ -68,8 +68,9 @@ type WorkOptions struct {
 
 // Work runs handler for the tasks of a group, each in its own goroutine, until ctx is done.
 // It extends leases while handlers run, and reconnects after transient errors without
-// interrupting the handlers. Use [WithLogger] to see those errors, failed attempts, lost
-// leases and abandoned handlers.
+// interrupting the handlers. It leaves a replica that has lost its database as
+// [Client.Subscribe] does, and keeps its leases. Use [WithLogger] to see those errors, failed
+// attempts, lost leases and abandoned handlers.
 //
 // When ctx is done, Work stops taking tasks and waits for the handlers. A handler's
 // context carries ctx's values, but is not canceled with ctx. Work cancels the handlers
@@ -272,6 +273,8 @@ func (w *worker) runCall(ctx context.Context, retry *retryPolicy) error {
 	if err != nil {
 		return err
 	}
+	ctx, movable := retry.newMovableCall(ctx, cancel)
+	defer movable.close()
 	call, err := openCall(ctx, cancel, w.client, func() (fanfarev1.TaskService_WorkClient, error) {
 		return w.client.taskStub.Work(ctx, grpc.MaxCallRecvMsgSize(maxMessageBytes))
 	})
@@ -281,7 +284,7 @@ func (w *worker) runCall(ctx context.Context, retry *retryPolicy) error {
 	w.beginCall()
 	sendClosed := make(chan bool)
 	go func() { sendClosed <- w.send(ctx, call) }()
-	err = w.receive(call, retry)
+	err = w.receive(call, movable, retry)
 	cancel(nil)
 	if <-sendClosed && errors.Is(err, io.EOF) {
 		return nil
@@ -352,7 +355,7 @@ func (w *worker) takeRequests() (requests []*fanfarev1.WorkRequest, last bool) {
 	return requests, w.stopping && len(w.claims) == 0
 }
 
-func (w *worker) receive(call fanfarev1.TaskService_WorkClient, retry *retryPolicy) error {
+func (w *worker) receive(call fanfarev1.TaskService_WorkClient, movable *movableCall, retry *retryPolicy) error {
 	for {
 		response, err := call.Recv()
 		if err != nil {
@@ -372,6 +375,8 @@ func (w *worker) receive(call fanfarev1.TaskService_WorkClient, retry *retryPoli
 			if err := w.handleResult(item.Result); err != nil {
 				w.logUpdateError(item.Result.GetTaskId(), err)
 			}
+		case *fanfarev1.WorkResponse_Status:
+			movable.setHealthy(item.Status.GetListening())
 		case *fanfarev1.WorkResponse_Error:
 			w.logger.Warn("claim failed; the server will retry", "error", errorFromProto(item.Error))
 		}
