@@ -79,6 +79,17 @@ $(TOOLS)/nginx/nginx:
 	printf '#!/bin/sh\nexec "$(@D)/run" "$(@D)/usr/sbin/nginx" "$$@"\n' >'$@'
 	chmod +x '$@'
 
+# deploy/haproxy needs HAProxy 3.1 or later, which Debian 12 and 13 and Ubuntu 24.04 lack. Unless
+# one is installed, it comes from Debian 14 (forky), and starts in the same way as PgBouncer below.
+INSTALLED_HAPROXY := $(shell PATH="$$PATH:/usr/sbin"; haproxy -cc 'version_atleast(3.1)' &>/dev/null && command -v haproxy)
+export FANFARE_TEST_HAPROXY ?= $(or $(INSTALLED_HAPROXY),$(TOOLS)/haproxy-forky/haproxy)
+E2E_TOOLS += $(filter $(TOOLS)/%,$(FANFARE_TEST_HAPROXY))
+
+$(TOOLS)/haproxy-%/haproxy:
+	DEBIAN_SUITE=$* deploy/debian.sh '$(@D)' haproxy
+	printf '#!/bin/sh\nexec "$(@D)/run" "%s" "$(@D)/usr/sbin/haproxy" "$$@"\n' "$$(find '$(@D)' -type f -name 'ld-linux*')" >'$@'
+	chmod +x '$@'
+
 # The project in which clientlib/browser/e2e builds the page of docs/guides/react.md.
 # The directory name is a checksum of the versions.
 REACT_VERSION := 19

@@ -27,4 +27,7 @@ jobs:
       - uses: actions/setup-go@v6
         with:
           go-version-file: go.mod
+      # test-e2e verifies HAProxy packages from Debian.
+      - if: matrix.target == 'test-e2e'
+        run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
       - run: make ${{ matrix.target }}

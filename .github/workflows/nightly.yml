@@ -27,7 +27,7 @@ jobs:
       - uses: actions/setup-go@v6
         with:
           go-version-file: go.mod
-      # test-compat verifies PgBouncer packages from Debian.
+      # The tests verify HAProxy and PgBouncer packages from Debian.
       - run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
       # test-cluster needs unprivileged user namespaces.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
