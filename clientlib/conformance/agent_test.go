@@ -4,6 +4,7 @@ package conformance_test
 
 import (
 	"bufio"
+	"context"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -51,6 +52,20 @@ type agent struct {
 // entry in tokenLifetimes.
 func startAgent(t *testing.T, command []string, targets []string, session bool, tokenLifetimes []duration) *agent {
 	t.Helper()
+	a := launchAgent(t, command, message{"op": "connect", "targets": targets, "session": session, "tokens": len(tokenLifetimes) > 0})
+	if len(tokenLifetimes) > 0 {
+		tokens := make([]string, len(tokenLifetimes))
+		for i, lifetime := range tokenLifetimes {
+			tokens[i] = signToken(t, "", time.Duration(lifetime))
+		}
+		a.send(message{"op": "tokens", "tokens": tokens})
+	}
+	return a
+}
+
+// launchAgent starts an agent and waits for its response to a connect command.
+func launchAgent(t *testing.T, command []string, connect message) *agent {
+	t.Helper()
 	a := &agent{t: t, command: exec.Command(command[0], command[1:]...), events: make(map[string][]message), changed: make(chan struct{})}
 	var stderr testenv.Logs
 	a.command.Stderr = &stderr
@@ -71,19 +86,12 @@ func startAgent(t *testing.T, command []string, targets []string, session bool, 
 			t.Logf("agent ended with %s; stderr:\n%s", a.command.ProcessState, &stderr)
 		}
 	})
-	a.send(message{"op": "connect", "targets": targets, "session": session, "tokens": len(tokenLifetimes) > 0})
+	a.send(connect)
 	response := a.nextWithin(startTimeout, "")
 	require.Equal(t, "connected", response.text("event"), response)
 	features, _ := response["features"].([]any)
 	for _, f := range features {
 		a.features = append(a.features, fmt.Sprint(f))
-	}
-	if len(tokenLifetimes) > 0 {
-		tokens := make([]string, len(tokenLifetimes))
-		for i, lifetime := range tokenLifetimes {
-			tokens[i] = signToken(t, "", time.Duration(lifetime))
-		}
-		a.send(message{"op": "tokens", "tokens": tokens})
 	}
 	return a
 }
@@ -123,10 +131,16 @@ func (a *agent) notifyLocked() {
 
 func (a *agent) send(m message) {
 	a.t.Helper()
+	require.NoError(a.t, a.trySend(m), "send %.200s", fmt.Sprint(m))
+}
+
+// trySend is like send, but may be called from any goroutine.
+func (a *agent) trySend(m message) error {
 	line, err := json.Marshal(m)
-	require.NoError(a.t, err)
-	_, err = a.stdin.Write(append(line, '\n'))
-	require.NoError(a.t, err, "send %.200s", line)
+	if err == nil {
+		_, err = a.stdin.Write(append(line, '\n'))
+	}
+	return err
 }
 
 // next waits for the next event with the given ID.
@@ -137,19 +151,27 @@ func (a *agent) next(id string) message {
 
 func (a *agent) nextWithin(limit time.Duration, id string) message {
 	a.t.Helper()
-	timeout := time.After(limit)
+	ctx, cancel := context.WithTimeoutCause(context.Background(), limit, fmt.Errorf("timed out after %v", limit))
+	defer cancel()
+	m, err := a.await(ctx, id)
+	require.NoError(a.t, err, "no event for %q", id)
+	return m
+}
+
+// await is like next, but may be called from any goroutine.
+func (a *agent) await(ctx context.Context, id string) (message, error) {
 	for {
 		m, changed, err := a.pop(id)
 		switch {
 		case m != nil:
-			return m
+			return m, nil
 		case err != nil:
-			a.t.Fatalf("agent exited before sending an event for %q: %v", id, err)
+			return nil, fmt.Errorf("agent exited: %w", err)
 		}
 		select {
 		case <-changed:
-		case <-timeout:
-			a.t.Fatalf("no event for %q within %v", id, limit)
+		case <-ctx.Done():
+			return nil, context.Cause(ctx)
 		}
 	}
 }

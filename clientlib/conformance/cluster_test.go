@@ -158,10 +158,13 @@ func signToken(t *testing.T, subject string, lifetime time.Duration) string {
 	t.Helper()
 	allStreams := []map[string]string{{"channel": "*", "scope": "*"}}
 	token, err := jwt.NewWithClaims(jwt.SigningMethodHS256, jwt.MapClaims{
-		"sub":     subject,
-		"iat":     time.Now().Unix(),
-		"exp":     time.Now().Add(lifetime).Unix(),
-		"fanfare": map[string]any{"subscribe": allStreams, "publish": allStreams, "seal": allStreams, "admin": true},
+		"sub": subject,
+		"iat": time.Now().Unix(),
+		"exp": time.Now().Add(lifetime).Unix(),
+		"fanfare": map[string]any{
+			"subscribe": allStreams, "publish": allStreams, "seal": allStreams, "presence": allStreams, "work": allStreams,
+			"admin": true, "edge": true,
+		},
 	}).SignedString([]byte(jwtSecret))
 	require.NoError(t, err)
 	return token

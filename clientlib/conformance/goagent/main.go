@@ -113,6 +113,8 @@ func (a *agent) execute(ctx context.Context, c command) error {
 		ctx, cancel := context.WithCancel(ctx)
 		a.subscriptions[c.ID] = cancel
 		a.goroutines.Go(func() { a.watchPresence(ctx, c) })
+	case "work":
+		a.goroutines.Go(func() { a.work(ctx, c) })
 	case "unsubscribe":
 		if end := a.subscriptions[c.ID]; end != nil {
 			delete(a.subscriptions, c.ID)
@@ -164,6 +166,17 @@ func (a *agent) token(_ context.Context, refresh bool) (string, error) {
 		return "", errors.New("no tokens configured")
 	}
 	return a.tokens[0], nil
+}
+
+// work reports each task of a group and completes it, until the agent quits.
+func (a *agent) work(ctx context.Context, c command) {
+	err := a.client.Work(ctx, c.Channel, c.Group, func(_ context.Context, task *clientlib.Task) error {
+		a.emit(map[string]any{"event": "task", "id": c.ID, "payload": task.Payload})
+		return nil
+	}, clientlib.WorkOptions{})
+	if ctx.Err() == nil {
+		a.respond(c.ID, nil, err)
+	}
 }
 
 func (a *agent) close() {
@@ -282,6 +295,7 @@ type command struct {
 	Session bool        `json:"session"`
 	Tokens  tokensField `json:"tokens"`
 	Subject string      `json:"subject"`
+	Group   string      `json:"group"`
 	Start   start       `json:"start"`
 	Frames  []command   `json:"frames"`
 
