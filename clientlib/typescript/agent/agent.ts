@@ -27,6 +27,7 @@ interface Command extends FrameCommand {
   id: string;
   targets: string[];
   subject: string;
+  group: string;
   tokens?: boolean | string[];
   frames: FrameCommand[];
   after?: string;
@@ -108,6 +109,11 @@ async function run(command: Command): Promise<void> {
       break;
     case 'subscribe':
       await runSubscription(command);
+      break;
+    case 'work':
+      await requireClient().work(command.channel, command.group, (task) => {
+        emit('task', command.id, { payload: Buffer.from(task.payload).toString('base64') });
+      });
       break;
     case 'unsubscribe':
       await subscriptions.get(command.id)?.close();

@@ -40,6 +40,8 @@ export interface CallOptions {
   metadata: Metadata;
   /** Cancels the call when it is aborted. */
   signal: AbortSignal;
+  /** Called as soon as a streaming call ends, even if the caller has not read all its responses. */
+  onEnd?: () => void;
 }
 
 /** Makes a unary call with a timeout in milliseconds. Rejects with a FanfareError. */
@@ -74,12 +76,12 @@ export async function* callServerStreaming<I extends DescMessage, O extends Desc
   client: Client,
   method: DescMethodServerStreaming<I, O>,
   request: Buffer,
-  { metadata, signal }: CallOptions,
+  options: CallOptions,
   idleTimeout: number,
 ): AsyncGenerator<MessageShape<O>, void, undefined> {
   const call = client.makeServerStreamRequest<Buffer, MessageShape<O>>(
-    methodPath(method), passThrough, (bytes) => decode(method.output, bytes), request, metadata);
-  yield* readResponses(call, signal, idleTimeout, true);
+    methodPath(method), passThrough, (bytes) => decode(method.output, bytes), request, options.metadata);
+  yield* readResponses(call, options, idleTimeout, true);
 }
 
 /**
@@ -90,20 +92,21 @@ export async function* callBidiStreaming<I extends DescMessage, O extends DescMe
   client: Client,
   method: DescMethodBiDiStreaming<I, O>,
   requests: Readable,
-  { metadata, signal }: CallOptions,
+  options: CallOptions,
   idleTimeout: number,
 ): AsyncGenerator<MessageShape<O>, void, undefined> {
   const call = client.makeBidiStreamRequest<Buffer, MessageShape<O>>(
-    methodPath(method), passThrough, (bytes) => decode(method.output, bytes), metadata);
+    methodPath(method), passThrough, (bytes) => decode(method.output, bytes), options.metadata);
   requests.pipe<Writable>(call);
-  yield* readResponses<MessageShape<O>>(call, signal, idleTimeout, false);
+  yield* readResponses<MessageShape<O>>(call, options, idleTimeout, false);
 }
 
-async function* readResponses<T>(call: ClientReadableStream<T>, signal: AbortSignal, idleTimeout: number, timeoutOnEveryRead: boolean): AsyncGenerator<T, void, undefined> {
+async function* readResponses<T>(call: ClientReadableStream<T>, { signal, onEnd }: CallOptions, idleTimeout: number, timeoutOnEveryRead: boolean): AsyncGenerator<T, void, undefined> {
   const cancel = () => call.cancel();
   // The iterator reports errors only while it is being read. Without this listener, a
   // later cancellation error would crash the process.
   call.on('error', () => {});
+  call.on('status', () => onEnd?.());
   const removeAbortListener = onAbort(signal, cancel);
   let timedOut = false;
   let hint = `; ${http2StreamLimitHint}`;

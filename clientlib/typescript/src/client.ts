@@ -4,16 +4,19 @@ import { credentials as grpcCredentials, type ChannelCredentials, type ChannelOp
 
 import { AuthState, TokenCache, type TokenSource } from './auth.js';
 import { callBidiStreaming, callServerStreaming, callUnary, encode, http2StreamLimitHint, type CallOptions } from './calls.js';
+import { droppedAfterGoAway, type Connection } from './connection.js';
 import { checkText, toFanfareError, FanfareError } from './errors.js';
 import { positionFromProto } from './events.js';
-import { FanfareService, SubscribeRequestSchema } from './gen/fanfare/v1/fanfare_pb.js';
-import { TaskService } from './gen/fanfare/v1/task_pb.js';
+import { FanfareService, SubscribeRequestSchema, type SubscribeResponse } from './gen/fanfare/v1/fanfare_pb.js';
+import { TaskService, type WorkResponse } from './gen/fanfare/v1/task_pb.js';
+import { MovedError } from './health.js';
 import { Position } from './position.js';
 import { watchPresence, type Member, type PresenceUpdate, type WatchPresenceOptions } from './presence.js';
 import { isIdempotent, frameToProto, publishedFromProto, type FrameInput, type Published, type PublishOptions } from './publish.js';
 import { Publisher } from './publisher.js';
-import { Replicas, type Replica } from './replicas.js';
+import { Replicas, type Preference, type Replica } from './replicas.js';
 import { Backoff, isPermanent, withRetries, type Attempt, type BackoffOptions } from './retry.js';
+import { onAbort } from './signals.js';
 import { pageFromProto, stateFromProto, streamToProto, type Page, type PageRequest, type StreamName, type StreamState } from './streams.js';
 import { Subscription, type SubscribeOptions } from './subscription.js';
 import { enqueueRequest, failRequest, leaseToProto, taskFromProto, toDuration, type Enqueued, type EnqueueOptions, type FailOptions, type LeaseOptions, type Task, type TaskLease } from './tasks.js';
@@ -60,8 +63,9 @@ export interface ClientOptions {
 }
 
 const channelDefaults: ChannelOptions = {
-  // Detects a dead connection within 20 s. The server allows one ping per 10 s.
-  'grpc.keepalive_time_ms': 15_000,
+  // Detects a dead connection within 15 s. Servers before 0.3.0 allow only one ping per 10 s,
+  // which this respects because grpc-js counts from the previous ping's response.
+  'grpc.keepalive_time_ms': 10_000,
   'grpc.keepalive_timeout_ms': 5_000,
   'grpc.initial_reconnect_backoff_ms': 100,
   'grpc.max_reconnect_backoff_ms': 5_000,
@@ -75,10 +79,14 @@ const channelDefaults: ChannelOptions = {
   'grpc.service_config_disable_resolution': 1,
 };
 
-// Proxies often allow only 100 concurrent HTTP/2 streams per connection (the minimum that
-// RFC 9113 recommends), and Node.js silently queues further calls. This limit leaves 10
-// HTTP/2 streams for publishes.
-const maxSubscriptionsPerConnection = 90;
+/** The state that the successive calls of one subscription or worker share. */
+interface StreamingState<T> {
+  readonly auth: AuthState;
+  /** Returns `listening` if the response is a Status. */
+  readonly listening: (response: T) => boolean | undefined;
+  /** Where the next call goes. */
+  preference: Preference;
+}
 
 /**
  * Publishes frames and subscribes to streams. Calls go to one target (server address) and
@@ -90,9 +98,7 @@ const maxSubscriptionsPerConnection = 90;
  * ```
  */
 export class Client {
-  /** Each group holds one connection per target. Unary calls use the first group. */
-  readonly #connectionGroups: [Replicas, ...Replicas[]];
-  readonly #newConnectionGroup: () => Replicas;
+  readonly #replicas: Replicas;
   readonly #backoff: BackoffOptions | undefined;
   readonly #publishAffinity: boolean;
   readonly #timeout: number;
@@ -114,13 +120,12 @@ export class Client {
     }
     const { timeout, attemptTimeout, connectTimeout, idleTimeout, backoff } = options;
     checkDurations({ timeout, attemptTimeout, connectTimeout, idleTimeout, 'backoff.min': backoff?.min, 'backoff.max': backoff?.max });
-    this.#newConnectionGroup = () => new Replicas(
+    this.#replicas = new Replicas(
       targets,
       options.credentials ?? grpcCredentials.createInsecure(),
       { ...channelDefaults, ...options.channelOptions },
       options.connectTimeout ?? 5_000,
     );
-    this.#connectionGroups = [this.#newConnectionGroup()];
     this.#backoff = options.backoff;
     this.#publishAffinity = options.publishAffinity ?? true;
     this.#timeout = options.timeout ?? 30_000;
@@ -223,10 +228,15 @@ export class Client {
    */
   subscribe(options: SubscribeOptions): Subscription {
     const auth = new AuthState(this.#tokens);
+    const state: StreamingState<SubscribeResponse> = {
+      auth,
+      listening: ({ notice }) => (notice.case === 'status' ? notice.value.listening : undefined),
+      preference: 'current',
+    };
     return new Subscription(options, {
       open: (request, signal) => {
         const encoded = encode(SubscribeRequestSchema, request);
-        return this.#openStreamingCall(signal, auth, ({ client }, call) =>
+        return this.#openStreamingCall(signal, state, ({ client }, call) =>
           callServerStreaming(client, FanfareService.method.subscribe, encoded, call, this.#idleTimeout));
       },
       tryRefresh: (error) => auth.tryRefresh(error),
@@ -309,8 +319,13 @@ export class Client {
   async work(channel: string, group: string, handler: TaskHandler, options: WorkOptions = {}): Promise<void> {
     this.#checkOpen();
     const auth = new AuthState(this.#tokens);
+    const state: StreamingState<WorkResponse> = {
+      auth,
+      listening: ({ item }) => (item.case === 'status' ? item.value.listening : undefined),
+      preference: 'current',
+    };
     const worker = new Worker(channel, group, handler, options, {
-      open: (requests, signal) => this.#openStreamingCall(signal, auth, ({ client }, call) =>
+      open: (requests, signal) => this.#openStreamingCall(signal, state, ({ client }, call) =>
         callBidiStreaming(client, TaskService.method.work, requests, call, this.#idleTimeout)),
       tryRefresh: (error) => auth.tryRefresh(error),
       backoff: new Backoff(this.#backoff),
@@ -326,7 +341,7 @@ export class Client {
     for (const subscription of [...this.#subscriptions]) {
       void subscription.close();
     }
-    this.#connectionGroups.forEach((group) => group.close());
+    this.#replicas.close();
   }
 
   async #callWithRetries<I extends DescMessage, O extends DescMessage>(
@@ -344,23 +359,25 @@ export class Client {
 
   /** Runs `send` with a token and a connected replica, until it succeeds or may not be retried. */
   #retry<T>(
-    send: (replica: Replica, call: CallOptions) => Promise<T>,
+    send: (connection: Connection, call: CallOptions) => Promise<T>,
     idempotent: boolean,
     options: PublishOptions & { readOnly?: boolean },
     frames: readonly { generatedKey: boolean }[],
   ): Promise<T> {
     const auth = new AuthState(this.#tokens);
-    const [group] = this.#connectionGroups;
-    const affinity = this.#publishAffinity && frames.length > 0;
+    const preference = this.#publishAffinity && frames.length > 0 ? 'first' : 'current';
     const attempt: Attempt<T> = async (signal, markSent) => {
       const metadata = await auth.metadata(signal);
-      const replica = await group.pickReady(signal, affinity);
+      const { replica, connection, session } = await this.#replicas.pickReady(signal, preference);
       markSent();
-      return send(replica, { metadata, signal }).catch((thrown: unknown) => {
-        const error = this.#recordFailure(group, replica, thrown, affinity);
+      return send(connection, { metadata, signal }).catch((thrown: unknown) => {
+        const error = toFanfareError(thrown);
+        if (!signal.aborted && !droppedAfterGoAway(error, session)) {
+          this.#recordFailure(replica, error);
+        }
         const canceled = options.signal?.aborted || this.#closed.signal.aborted;
         const timedOut = error.code === 'DEADLINE_EXCEEDED' || (error.code === 'CANCELLED' && signal.aborted && !canceled);
-        throw timedOut && group.subscriptions > 0 ? new FanfareError(error.code, `${error.message}; ${http2StreamLimitHint}`, { cause: error }) : error;
+        throw timedOut && connection.streamingCalls > 0 ? new FanfareError(error.code, `${error.message}; ${http2StreamLimitHint}`, { cause: error }) : error;
       });
     };
     return withRetries(attempt, {
@@ -374,28 +391,60 @@ export class Client {
     });
   }
 
-  async *#openStreamingCall<T>(signal: AbortSignal, auth: AuthState, call: (replica: Replica, options: CallOptions) => AsyncIterable<T>): AsyncGenerator<T, void, undefined> {
+  /** Makes one Subscribe or Work call, and decides where the next one goes. */
+  async *#openStreamingCall<T>(
+    signal: AbortSignal,
+    state: StreamingState<T>,
+    call: (connection: Connection, options: CallOptions) => AsyncIterable<T>,
+  ): AsyncGenerator<T, void, undefined> {
     this.#checkOpen();
-    const metadata = await auth.metadata(signal);
-    // close() may have run during the await. Stop here, because a group created after that would never be closed.
-    signal.throwIfAborted();
-    let group = this.#connectionGroups.find(({ subscriptions }) => subscriptions < maxSubscriptionsPerConnection);
-    if (group === undefined) {
-      group = this.#newConnectionGroup();
-      this.#connectionGroups.push(group);
-    }
-    group.subscriptions++;
-    let replica: Replica | undefined;
+    const metadata = await state.auth.metadata(signal);
+    const { replica, connection, session } = await this.#replicas.pickReady(signal, state.preference, true);
+    state.preference = 'current';
+
+    const controller = new AbortController();
+    const unregister = onAbort(signal, () => controller.abort());
+    const move = (destination: Replica) => {
+      state.preference = destination;
+      controller.abort(new MovedError(replica.target, destination.target));
+    };
+    // A slow reader resumes this generator long after the call has ended, or never.
+    let ended = false;
+    let sessionAtEnd = session;
+    const onEnd = () => {
+      if (!ended) {
+        ended = true;
+        sessionAtEnd = { ...session };
+        connection.streamingCalls--;
+        replica.stalledCalls.delete(move);
+        unregister();
+      }
+    };
+
     try {
-      replica = await group.pickReady(signal);
-      for await (const response of call(replica, { metadata, signal })) {
-        auth.markAccepted();
+      for await (const response of call(connection, { metadata, signal: controller.signal, onEnd })) {
+        state.auth.markAccepted();
+        const listening = state.listening(response);
+        if (listening === true) {
+          replica.stalledCalls.delete(move);
+        } else if (listening === false && !ended) {
+          replica.stalledCalls.add(move);
+        }
         yield response;
       }
     } catch (thrown) {
-      throw replica ? this.#recordFailure(group, replica, thrown) : thrown;
+      controller.signal.throwIfAborted();
+      let error = toFanfareError(thrown);
+      if (droppedAfterGoAway(error, sessionAtEnd)) {
+        error = new FanfareError('UNAVAILABLE', 'the server asked for a new connection (GOAWAY)', { reason: 'MAX_CALL_AGE', cause: error });
+      }
+      if (error.reason === 'MAX_CALL_AGE') {
+        state.preference = 'random';
+      }
+      this.#recordFailure(replica, error);
+      throw error;
     } finally {
-      group.subscriptions--;
+      onEnd();
     }
   }
 
@@ -405,13 +454,14 @@ export class Client {
     }
   }
 
-  /** Converts `thrown` to a FanfareError, and switches to another replica if this one may be at fault. */
-  #recordFailure(group: Replicas, replica: Replica, thrown: unknown, affinity = false): FanfareError {
-    const error = toFanfareError(thrown);
-    if (!isPermanent(error) && error.code !== 'CANCELLED' && error.code !== 'ABORTED' && error.reason !== 'SLOW_SUBSCRIBER') {
-      group.failOver(replica, affinity);
+  /**
+   * Starts a replica's cooldown if it may be at fault. Do not pass the error of a call that the
+   * client canceled: CANCELLED counts as a failure, because HAProxy ends broken calls with it.
+   */
+  #recordFailure(replica: Replica, error: FanfareError): void {
+    if (!isPermanent(error) && error.code !== 'ABORTED' && error.reason !== 'SLOW_SUBSCRIBER' && error.reason !== 'MAX_CALL_AGE') {
+      this.#replicas.startCooldown(replica);
     }
-    return error;
   }
 }
 

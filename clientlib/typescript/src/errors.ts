@@ -212,7 +212,7 @@ function readStringValues(encoded: Uint8Array, fieldNumber: number): string[] {
 }
 
 /** Calls `read` for each field, and skips the field if `read` returns false. */
-function forEachField(encoded: Uint8Array, read: (field: number, reader: BinaryReader) => boolean): void {
+export function forEachField(encoded: Uint8Array, read: (field: number, reader: BinaryReader) => boolean): void {
   const reader = new BinaryReader(encoded);
   while (reader.pos < reader.len) {
     const [field, wireType] = reader.tag();

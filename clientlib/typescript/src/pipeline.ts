@@ -54,6 +54,11 @@ export class Pipeline {
     return call.send(frames, bytes, signal);
   }
 
+  /** Lets the open calls finish their batches, and makes later batches start new calls. */
+  endCalls(): void {
+    this.#calls.forEach((call) => call.close());
+  }
+
   /** Cancels the calls. */
   close(): void {
     this.#closed.abort();

@@ -1,19 +1,42 @@
-import { Client, connectivityState, type ChannelCredentials, type ChannelOptions } from '@grpc/grpc-js';
+import { Client, type ChannelCredentials, type ChannelOptions } from '@grpc/grpc-js';
 
+import { Connection, type Session } from './connection.js';
 import { lookUp, parseName, type Name } from './dns.js';
 import { FanfareError } from './errors.js';
-import { Pipeline } from './pipeline.js';
-import { onAbort } from './signals.js';
+import { isStable, StalledCalls } from './health.js';
 
-/** A server address (gRPC target) and the connection to it. */
+/** A server address (gRPC target) and the connections to it. */
 export interface Replica {
   readonly target: string;
-  readonly client: Client;
-  readonly pipeline: Pipeline;
+  /** Unary calls use the first connection. Streaming calls add more as they need them. */
+  readonly connections: [Connection, ...Connection[]];
+  readonly stalledCalls: StalledCalls<Replica>;
 }
 
-/** How long publish calls avoid a target after a failure. */
+/** Where a call goes. */
+export interface Route {
+  readonly replica: Replica;
+  readonly connection: Connection;
+  readonly session: Session;
+}
+
+/**
+ * Which replica a call tries first, among those that are not in cooldown:
+ *
+ * - `'current'`: the one that the client keeps using until it fails.
+ * - `'first'`: the alphabetically first, so that all clients publish through the same replica.
+ * - `'random'`: any, to rebalance.
+ * - A replica: that one.
+ */
+export type Preference = 'current' | 'first' | 'random' | Replica;
+
+/** How long new calls avoid a replica after a failure. */
 const cooldownMs = 30_000;
+
+// Proxies often allow only 100 concurrent HTTP/2 streams per connection (the minimum that
+// RFC 9113 recommends), and Node.js silently queues further calls. This limit leaves 10
+// HTTP/2 streams for publishes.
+const maxStreamingCallsPerConnection = 90;
 
 /** How often a client in use looks up its DNS name, normally and after a failure. */
 const lookupMs = 30_000;
@@ -22,23 +45,22 @@ const lookupAfterFailureMs = 1_000;
 const lookupWaitMs = 1_000;
 
 /**
- * Chooses a replica for each call. By default, calls keep using one replica until it
- * fails. Publish calls pass `affinity = true`, which prefers the alphabetically first
- * target instead, so that all clients publish through the same replica.
+ * Chooses a replica for each call. Calls avoid a replica in cooldown unless no other is reachable.
  *
  * If the only target is a DNS name with several addresses, those addresses replace it.
  */
 export class Replicas {
-  /** The number of Subscribe and Work calls that use these connections. */
-  subscriptions = 0;
   #replicas: readonly Replica[] = [];
-  /** Replicas that the latest lookup removed. They stay open until the next one, so that calls that chose them can start. */
+  /**
+   * Replicas that a lookup removed. They stay open at least until the next one, so that calls that
+   * chose them can start, and for as long as they have streaming calls.
+   */
   #removed: readonly Replica[] = [];
   readonly #targets: readonly string[];
   readonly #name: Name | undefined;
-  readonly #open: (target: string) => Replica;
+  readonly #newConnection: (target: string) => Connection;
   readonly #connectTimeout: number;
-  /** Maps replicas to the time they last failed, oldest failure first. Calls that set `affinity` try these replicas last. */
+  /** Maps replicas to the time they last failed, oldest failure first. Calls try these replicas last. */
   readonly #failedAt = new Map<Replica, number>();
   #current = 0;
   #lastLookup = -Infinity;
@@ -50,9 +72,9 @@ export class Replicas {
   constructor(targets: readonly string[], credentials: ChannelCredentials, options: ChannelOptions, connectTimeout: number) {
     this.#targets = [...targets];
     this.#name = targets.length === 1 ? parseName(targets[0]!, options) : undefined;
-    this.#open = (target) => {
+    this.#newConnection = (target) => {
       const client = new Client(target, credentials, this.#name && !this.#targets.includes(target) ? this.#name.options : options);
-      return { target, client, pipeline: new Pipeline(client) };
+      return new Connection(client);
     };
     this.#connectTimeout = connectTimeout;
     this.#setTargets(targets);
@@ -61,12 +83,27 @@ export class Replicas {
   /** Keeps the current replica if it remains, and otherwise picks a random one to spread load. */
   #setTargets(targets: readonly string[]): void {
     const previous = this.#replicas;
-    this.#replicas = [...targets].sort().map((target) => previous.find((replica) => replica.target === target) ?? this.#open(target));
+    const known = [...previous, ...this.#removed];
+    this.#replicas = [...targets].sort().map((target) => known.find((replica) => replica.target === target) ?? this.#newReplica(target));
     const current = this.#replicas.indexOf(previous[this.#current]!);
     this.#current = current >= 0 ? current : Math.floor(Math.random() * targets.length);
-    this.#removed.forEach(({ client }) => client.close()); // grpc-js lets running calls finish
-    this.#removed = previous.filter((replica) => !this.#replicas.includes(replica));
-    this.#removed.forEach((replica) => this.#failedAt.delete(replica));
+    const removed = known.filter((replica) => !this.#replicas.includes(replica));
+    this.#removed = removed.filter((replica) => previous.includes(replica) || replica.connections.some(({ streamingCalls }) => streamingCalls > 0));
+    for (const replica of removed) {
+      this.#failedAt.delete(replica);
+      if (!this.#removed.includes(replica)) {
+        replica.connections.forEach(({ client }) => client.close()); // grpc-js lets running calls finish
+      }
+    }
+  }
+
+  #newReplica(target: string): Replica {
+    const replica: Replica = {
+      target,
+      connections: [this.#newConnection(target)],
+      stalledCalls: new StalledCalls((signal) => this.#findReplacement(replica, signal)),
+    };
+    return replica;
   }
 
   /** Starts a DNS lookup if one is due, and waits for it only if the known addresses are old. */
@@ -90,88 +127,114 @@ export class Replicas {
   }
 
   /**
-   * Returns the first reachable replica in order of preference. Rejects with
+   * Returns a route to the first reachable replica in order of preference. Rejects with
    * UNAVAILABLE if there is none, or CANCELLED if the signal is aborted.
+   *
+   * If `streaming` is true, the call counts in the connection's `streamingCalls`, which the
+   * caller must decrement when the call ends.
    */
-  async pickReady(signal: AbortSignal, affinity = false): Promise<Replica> {
+  async pickReady(signal: AbortSignal, preference: Preference, streaming = false): Promise<Route> {
     if (this.#name) {
       await this.#refresh(this.#name);
     }
-    const order = affinity ? this.#affinityOrder() : [...this.#replicas.slice(this.#current), ...this.#replicas.slice(0, this.#current)];
-    for (const replica of order) {
-      const ready = this.#replicas.includes(replica) && await connect(replica.client.getChannel(), this.#connectTimeout, signal);
-      if (signal.aborted) {
-        throw new FanfareError('CANCELLED', 'the call was canceled');
+    const tried = new Set<Replica>();
+    while (!signal.aborted) {
+      // The order can change while a connection attempt is pending.
+      const replica = this.#order(preference).find((candidate) => !tried.has(candidate));
+      if (replica === undefined) {
+        throw new FanfareError('UNAVAILABLE', `no connection to ${this.#replicas.map(({ target }) => target).join(', ')}`);
       }
-      if (ready && this.#replicas.includes(replica)) { // a lookup may have removed it
-        return replica;
+      tried.add(replica);
+      const connection = streaming ? this.#reserveConnection(replica) : replica.connections[0];
+      const session = await connection.connect(this.#connectTimeout, signal);
+      if (session && !signal.aborted && this.#replicas.includes(replica)) { // a lookup may have removed it
+        if (preference === 'current') {
+          this.#current = this.#replicas.indexOf(replica);
+        }
+        return { replica, connection, session };
       }
-      this.failOver(replica, affinity);
+      if (streaming) {
+        connection.streamingCalls--;
+      }
+      if (!signal.aborted) {
+        this.startCooldown(replica);
+      }
     }
-    throw new FanfareError('UNAVAILABLE', `no connection to ${this.#replicas.map(({ target }) => target).join(', ')}`);
+    throw new FanfareError('CANCELLED', 'the call was canceled');
   }
 
-  #affinityOrder(): Replica[] {
-    for (const [replica, failedAt] of this.#failedAt) {
-      // After the cooldown, getConnectivityState(true) starts reconnecting in the background. The replica
-      // is preferred again only once it is connected, so an unreachable host does not delay calls.
-      if (performance.now() - failedAt >= cooldownMs && replica.client.getChannel().getConnectivityState(true) === connectivityState.READY) {
+  #reserveConnection(replica: Replica): Connection {
+    let connection = replica.connections.find(({ streamingCalls }) => streamingCalls < maxStreamingCallsPerConnection);
+    if (connection === undefined) {
+      connection = this.#newConnection(replica.target);
+      replica.connections.push(connection);
+    }
+    connection.streamingCalls++;
+    return connection;
+  }
+
+  /** Returns all replicas in the order in which to try them. It may contain duplicates. */
+  #order(preference: Preference): Replica[] {
+    for (const replica of this.#failedAt.keys()) {
+      // After the cooldown, the replica is preferred again only once it is connected, so an
+      // unreachable host does not delay calls.
+      if (!this.#inCooldown(replica) && replica.connections[0].tryConnect()) {
         this.#failedAt.delete(replica);
       }
     }
-    return [...this.#replicas.filter((replica) => !this.#failedAt.has(replica)), ...this.#failedAt.keys()];
+    const start = preference === 'first' ? 0 : this.#current;
+    const rotated = [...this.#replicas.slice(start), ...this.#replicas.slice(0, start)];
+    const order = [...rotated.filter((replica) => !this.#failedAt.has(replica)), ...this.#failedAt.keys()];
+    if (preference === 'first' || preference === 'current') {
+      return order;
+    }
+    const available = order.filter((replica) => !this.#inCooldown(replica));
+    const preferred = preference === 'random' ? pickRandom(available) : available.find((replica) => replica === preference);
+    return preferred ? [preferred, ...order] : order;
   }
 
-  /** Fails over to the next target. */
-  failOver(replica: Replica, affinity = false): void {
+  #inCooldown(replica: Replica): boolean {
+    return performance.now() - (this.#failedAt.get(replica) ?? -Infinity) < cooldownMs;
+  }
+
+  /** Makes new calls avoid a replica that has failed. */
+  startCooldown(replica: Replica): void {
     this.#nextLookup = this.#lastLookup + lookupAfterFailureMs;
-    if (affinity && this.#replicas.includes(replica)) {
+    if (this.#replicas.includes(replica)) {
       this.#failedAt.delete(replica);
       this.#failedAt.set(replica, performance.now());
-    } else if (this.#replicas[this.#current] === replica) {
+    }
+    if (this.#replicas[this.#current] === replica) {
       // Advance only once when many calls fail together.
       this.#current = (this.#current + 1) % this.#replicas.length;
     }
   }
 
+  /** Puts a replica that is not listening in cooldown, checks one other replica, and returns that one if it is ready. */
+  async #findReplacement(stalled: Replica, signal: AbortSignal): Promise<Replica | undefined> {
+    this.startCooldown(stalled);
+    if (this.#name) {
+      await this.#refresh(this.#name);
+    }
+    const others = this.#replicas.filter((replica) => replica !== stalled);
+    const candidate = pickRandom(others.filter((replica) => !this.#inCooldown(replica))) ?? pickRandom(others);
+    if (candidate === undefined || signal.aborted || !(await isStable(candidate.connections[0].client, signal))) {
+      return undefined;
+    }
+    this.#failedAt.delete(candidate);
+    return candidate;
+  }
+
   /** Closes the connections. Calls in flight fail with CANCELLED or UNAVAILABLE. */
   close(): void {
     this.#closed = true;
-    for (const { client, pipeline } of [...this.#replicas, ...this.#removed]) {
-      pipeline.close();
-      client.close();
+    for (const { connections, stalledCalls } of [...this.#replicas, ...this.#removed]) {
+      stalledCalls.clear();
+      connections.forEach((connection) => connection.close());
     }
   }
 }
 
-/**
- * Connects the gRPC channel, and reports whether it became ready within `timeout`
- * milliseconds. Without the timeout, an unresponsive host would block calls for minutes.
- */
-async function connect(channel: ReturnType<Client['getChannel']>, timeout: number, signal: AbortSignal): Promise<boolean> {
-  const deadline = Date.now() + timeout;
-  while (!signal.aborted) {
-    const state = channel.getConnectivityState(true);
-    if (state === connectivityState.READY) {
-      return true;
-    }
-    if (state === connectivityState.TRANSIENT_FAILURE || state === connectivityState.SHUTDOWN) {
-      return false;
-    }
-    if (!(await waitForStateChange(channel, state, deadline, signal))) {
-      return false;
-    }
-  }
-  return false;
-}
-
-/** Waits for a state change. Resolves to false on deadline or abort. */
-function waitForStateChange(channel: ReturnType<Client['getChannel']>, state: connectivityState, deadline: number, signal: AbortSignal): Promise<boolean> {
-  return new Promise((resolve) => {
-    const unregister = onAbort(signal, () => resolve(false));
-    channel.watchConnectivityState(state, deadline, (error) => {
-      unregister();
-      resolve(!error);
-    });
-  });
+function pickRandom<T>(items: readonly T[]): T | undefined {
+  return items[Math.floor(Math.random() * items.length)];
 }

@@ -4,6 +4,7 @@ import { durationMs } from '@bufbuild/protobuf/wkt';
 import { checkText, toFanfareError, FanfareError, GapError } from './errors.js';
 import { frameFromProto, gapFromProto, positionFromProto, subscribedFromProto, type Event, type Frame, type Gap, type Subscribed } from './events.js';
 import { SubscribeRequestSchema, type Frame as WireFrame, type SubscribeRequest, type SubscribeResponse } from './gen/fanfare/v1/fanfare_pb.js';
+import { MovedError } from './health.js';
 import { Position } from './position.js';
 import { joinToProto } from './presence.js';
 import { Backoff, backoffResetMs, isPermanent, sleep, type BackoffOptions } from './retry.js';
@@ -216,7 +217,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
     if (this.#subscribedAt !== undefined && performance.now() - this.#subscribedAt > backoffResetMs) {
       this.#backoff.reset();
     }
-    return this.#backoff.next(failure.retryIn ?? this.#requestedDelay);
+    return failure instanceof MovedError ? 0 : this.#backoff.next(failure.retryIn ?? this.#requestedDelay);
   }
 
   /**

@@ -7,6 +7,7 @@ import { durationMs } from '@bufbuild/protobuf/wkt';
 import { encode } from './calls.js';
 import { checkText, errorFromProto, toFanfareError, FanfareError } from './errors.js';
 import { TaskState, WorkRequestSchema, type WorkResponse, type WorkResult } from './gen/fanfare/v1/task_pb.js';
+import { MovedError } from './health.js';
 import { backoffResetMs, isPermanent, maxTimerMs, sleep, type Backoff } from './retry.js';
 import { onAbort } from './signals.js';
 import { failRequest, leaseToProto, PermanentFailure, RetryAfter, taskFromProto, toDuration, type Task } from './tasks.js';
@@ -198,6 +199,9 @@ export class Worker {
       }
       if (error?.reason !== 'DRAINING' && error?.reason !== 'MAX_CALL_AGE') {
         this.#onError(error ?? new FanfareError('UNAVAILABLE', 'the server ended the call unexpectedly'));
+      }
+      if (error instanceof MovedError) {
+        continue;
       }
       // While any lease is still valid, cap the delay at a sixth of the lease duration.
       // That leaves time for several attempts to reconnect and extend the lease.

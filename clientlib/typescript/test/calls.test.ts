@@ -117,7 +117,7 @@ test('a blocked event loop does not trigger the idle timeout', async (t) => {
 const serverWithoutFrames = { subscribe: (call: SubscribeCall) => call.write(subscribed('7-0')), publish: ackPublish };
 
 test('supports 101 subscriptions when the server allows 100 HTTP/2 streams per connection', async (t) => {
-  const client = newClient(t, await serve(t, serverWithoutFrames, 100), { idleTimeout: 15_000 });
+  const client = newClient(t, await serve(t, serverWithoutFrames, { 'grpc.max_concurrent_streams': 100 }), { idleTimeout: 15_000 });
   for (let i = 0; i < 101; i++) {
     assert.equal((await subscribe(client).next()).value?.type, 'subscribed');
   }
@@ -125,7 +125,7 @@ test('supports 101 subscriptions when the server allows 100 HTTP/2 streams per c
 });
 
 test('timeout errors mention the HTTP/2 stream limit', async (t) => {
-  const client = newClient(t, await serve(t, serverWithoutFrames, 1), { idleTimeout: 100 });
+  const client = newClient(t, await serve(t, serverWithoutFrames, { 'grpc.max_concurrent_streams': 1 }), { idleTimeout: 100 });
   const first = subscribe(client);
   while ((await first.next()).value?.type !== 'subscribed');
   const { value } = await subscribe(client).next();
