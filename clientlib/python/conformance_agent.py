@@ -43,6 +43,7 @@ from fanfare import (
     StreamState,
     Subscribed,
     Subscription,
+    Task,
     aio,
 )
 
@@ -96,8 +97,8 @@ class Agent:
         self.subscriptions: dict[str, Union[Subscription, PresenceWatch]] = {}
         self.readers: dict[str, threading.Thread] = {}
         self.tokens = Tokens()
-        # A single thread runs the unary commands, so frames are published in command order.
-        self.executor = ThreadPoolExecutor(1)
+        # Runs the unary commands concurrently, so that a call to an unresponsive replica delays no other.
+        self.executor = ThreadPoolExecutor(256)
 
     def run(self) -> None:
         for line in sys.stdin:
@@ -126,6 +127,8 @@ class Agent:
             reader = threading.Thread(target=emit_events, args=(id, subscription))
             self.subscriptions[id], self.readers[id] = subscription, reader
             reader.start()
+        elif op == "work":
+            self.client.work(command["channel"], command["group"], lambda task: emit_task(id, task))
         elif op == "unsubscribe":
             self.subscriptions[id].close()  # the reader thread emits "ended"
         else:
@@ -168,8 +171,6 @@ class AioAgent:
         self.subscriptions: dict[str, Union[aio.Subscription, aio.PresenceWatch]] = {}
         self.tasks: list[asyncio.Task[None]] = []
         self.tokens = Tokens()
-        # asyncio.Lock is FIFO, so frames are published in command order.
-        self.unary_call_lock = asyncio.Lock()
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
@@ -200,6 +201,8 @@ class AioAgent:
             subscription = start_subscription(self.client, command)
             self.subscriptions[id] = subscription
             self.tasks.append(asyncio.create_task(self.emit_events(id, subscription)))
+        elif op == "work":
+            self.client.work(command["channel"], command["group"], lambda task: self.handle_task(id, task))
         elif op == "unsubscribe":
             self.subscriptions[id].close()
         else:
@@ -208,10 +211,12 @@ class AioAgent:
     async def token(self, refresh: bool) -> str:
         return self.tokens.get(refresh)
 
+    async def handle_task(self, id: str, task: Task) -> None:
+        emit_task(id, task)
+
     async def run_command(self, command: Message) -> None:
         try:
-            async with self.unary_call_lock:
-                emit_result(command, await call_client(self.client, command))
+            emit_result(command, await call_client(self.client, command))
         except FanfareError as error:
             emit_error(error, id=command["id"])
 
@@ -261,6 +266,10 @@ def emit_event(id: str, event: Union[Event, PresenceUpdate]) -> None:
     elif isinstance(event, Interrupted):
         logging.info("%s: %s; retrying in %.2f s", id, event.error, event.retry_in)
         emit("interrupted", id=id)
+
+
+def emit_task(id: str, task: Task) -> None:
+    emit("task", id=id, payload=base64.b64encode(task.payload).decode())
 
 
 def format_position(position: Optional[Position]) -> Optional[str]:
