@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import abc
 import contextlib
 import functools
 import os
@@ -21,7 +22,8 @@ from ._presence import PresenceTracker
 from ._requests import check_join, check_stream, frames_in_request
 from ._resumption import BufferedEvent, Resumption, SequenceError
 from ._retry import Backoff, RetryState
-from .errors import FanfareError, should_fail_over
+from ._route import Outage, Outages, Route
+from .errors import FanfareError
 from .events import Event, Gap, GapError, GapReason
 from .frames import Position, Start
 from .presence import Member
@@ -29,10 +31,10 @@ from .v1 import fanfare_pb2 as pb
 from .v1.fanfare_pb2_grpc import FanfareServiceStub
 from .v1.task_pb2_grpc import TaskServiceStub
 
-# Keepalives detect a dead connection within 20 s, before the default publish timeout.
-# The server allows one ping per 10 s. Connection attempts time out after 5 s.
+# Keepalives detect a dead connection within 15 s, before the default publish timeout.
+# Servers before 0.3.0 allow one ping per 10 s. Connection attempts time out after 5 s.
 CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
-    ("grpc.keepalive_time_ms", 15_000),
+    ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
     # Recent grpcio versions apply this timeout to pings instead of keepalive_timeout_ms.
     ("grpc.http2.ping_timeout_ms", 5_000),
@@ -53,7 +55,7 @@ CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
 # HTTP/2 streams for publishes.
 MAX_SUBSCRIPTIONS_PER_CONNECTION = 90
 
-# How long publish calls avoid a target after a failure.
+# How long new calls avoid a target after a failure.
 COOLDOWN_SECONDS = 30.0
 
 # How often a client in use looks up its DNS name, normally and after a failure.
@@ -68,7 +70,7 @@ Connection = TypeVar("Connection")
 
 
 class Stub(FanfareServiceStub, TaskServiceStub):
-    """The FanfareService and TaskService RPCs, plus a health check used to open the connection."""
+    """The FanfareService and TaskService RPCs, plus the gRPC health check."""
 
     def __init__(self, channel: Any, pipeline: Callable[[Any], object]) -> None:
         FanfareServiceStub.__init__(self, channel)
@@ -128,6 +130,7 @@ class Targets(Generic[Connection]):
     Calls use the current target until it fails. The initial target is chosen at random to
     spread load. Publishes instead prefer the target that sorts first, so that one replica
     can commit the frames of all clients in large batches. This is called publish affinity.
+    After a failure, a target is in cooldown: new calls avoid it unless all targets are in cooldown.
 
     If the only target is a DNS name with several addresses, those addresses replace it.
     """
@@ -197,6 +200,13 @@ class Targets(Generic[Connection]):
             f" HTTP/2 streams (subscriptions: {count}); allow at least 100",
         )
 
+    def needs_lookup(self) -> bool:
+        """Reports whether the target is a DNS name without recent addresses, so that a call must `refresh` first."""
+        if self._name is None:
+            return False
+        with self._lock:
+            return time.monotonic() - self._last_lookup > 2 * LOOKUP_SECONDS or not self.lookup_done.is_set()
+
     def refresh(self) -> tuple[float, list[Connection]]:
         """Starts a DNS lookup in the background if one is due.
 
@@ -234,39 +244,60 @@ class Targets(Generic[Connection]):
     def _take_unused(self, now: float) -> list[Connection]:
         """Forgets removed targets that no subscription or worker uses, and returns their connections."""
         expired = {target for target, at in self._removed_at.items() if now - at >= REMOVED_TARGET_SECONDS}
-        expired -= {member._target for members in self._groups for member in members}
+        expired -= {member.target for members in self._groups for member in members}
         for target in expired:
             del self._removed_at[target]
         return [self._connections.pop(key) for key in list(self._connections) if key[0] in expired]
 
-    def current(self, group: int = 0, affinity: bool = False) -> tuple[str, Connection]:
-        """Returns the current target and its connection.
+    def current(
+        self, group: int = 0, affinity: bool = False, preferred: Optional[str] = None
+    ) -> tuple[str, Connection]:
+        """Returns the target for a new call, and its connection.
 
-        Publishes set ``affinity`` to get the first target, in sorted order, that has not
-        failed recently. If every target has failed recently, the target with the oldest
-        failure is used.
+        That is the first target not in cooldown: ``preferred``, then the others in sorted order.
+        The order starts at the current target, unless a publish sets ``affinity``. If every
+        target is in cooldown, the target with the oldest failure is used.
         """
+        with self._lock:
+            start = 0 if affinity else self._targets.index(self._current)
+            order = self._targets[start:] + self._targets[:start]
+            if preferred is not None and preferred in order:
+                order.insert(0, preferred)
+            now = time.monotonic()
+            target = min(order, key=lambda t: max(now, self._avoid_until.get(t, now)))
+            if not affinity and preferred is None:
+                self._current = target
+        return target, self.connection(target, group)
+
+    def pick_random(self, exclude: str = "") -> Optional[str]:
+        """Returns a target other than ``exclude``, if there is one. It is in cooldown only if they all are."""
+        with self._lock:
+            now = time.monotonic()
+            others = [target for target in self._targets if target != exclude]
+            available = [target for target in others if self._avoid_until.get(target, now) <= now]
+            return random.choice(available or others) if others else None
+
+    def connection(self, target: str, group: int = 0) -> Connection:
         with self._lock:
             if self._closed:
                 raise ClientClosed
-            target = self._current
-            if affinity:
-                now = time.monotonic()
-                target = min(self._targets, key=lambda t: max(now, self._avoid_until.get(t, now)))
             if (target, group) not in self._connections:
                 name_options = self._name.options if self._name and target not in self._configured else ()
                 self._connections[target, group] = self._connect(target, (*self._options, *name_options))
                 _prepare_for_forks()
-            return target, self._connections[target, group]
+            return self._connections[target, group]
 
-    def fail_over(self, target: str, affinity: bool = False) -> None:
-        """Moves away from a failed target, unless another call has already done so."""
+    def fail_over(self, target: str) -> None:
+        """Puts a failed target in cooldown and moves away from it, unless another call has already done so."""
         with self._lock:
             self._next_lookup = self._last_lookup + LOOKUP_AFTER_FAILURE_SECONDS
-            if affinity:
-                self._avoid_until[target] = time.monotonic() + COOLDOWN_SECONDS
-            elif target == self._current:
+            self._avoid_until[target] = time.monotonic() + COOLDOWN_SECONDS
+            if target == self._current:
                 self._current = next((t for t in self._targets if t > target), self._targets[0])
+
+    def end_cooldown(self, target: str) -> None:
+        with self._lock:
+            self._avoid_until.pop(target, None)
 
     def close(self) -> list[Connection]:
         """Prevents new connections and returns the existing ones for the caller to close."""
@@ -277,7 +308,7 @@ class Targets(Generic[Connection]):
             return connections
 
 
-class ClientBase(Generic[Connection]):
+class ClientBase(abc.ABC, Generic[Connection]):
     """Holds a client's targets and retry settings."""
 
     def __init__(
@@ -300,6 +331,7 @@ class ClientBase(Generic[Connection]):
         ):
             check_seconds(name, seconds)
         self._targets = Targets(targets, options, connect)
+        self._outages = Outages(self._targets, self._start_checks)
         self._timeout = timeout
         self._attempt_timeout = attempt_timeout
         self._idle_timeout = idle_timeout
@@ -307,6 +339,13 @@ class ClientBase(Generic[Connection]):
         self._publish_affinity = publish_affinity
         self._has_token = has_token
         self._token_cache = TokenCache()
+
+    @abc.abstractmethod
+    def _start_checks(self, outage: Outage[Connection]) -> Callable[[], object]:
+        """Looks for a ready replica in the background. Returns a function that stops the search."""
+
+    def _new_route(self) -> Route[Connection]:
+        return Route(self._targets, self._outages)
 
     def _new_auth_state(self) -> AuthState:
         self._targets.check_process()  # every call, subscription and worker starts here
@@ -344,10 +383,9 @@ class ClientBase(Generic[Connection]):
 class SubscriptionBase(Generic[Connection]):
     """Buffers received events and tracks the position of the last one yielded."""
 
-    def __init__(self, targets: Targets[Connection], resumption: Resumption, auth: AuthState) -> None:
-        self._targets = targets
-        self._target = ""
-        self._group = targets.join(self)
+    def __init__(self, client: ClientBase[Connection], resumption: Resumption, auth: AuthState) -> None:
+        self._targets = client._targets
+        self._route = client._new_route()
         self._resumption = resumption
         self._auth = auth
         self._position = resumption.position
@@ -396,28 +434,30 @@ class SubscriptionBase(Generic[Connection]):
             self._buffer.extend(error.received)
             self._call.cancel()
             self._handle_end(error)
+            return
+        if response.HasField("status"):
+            self._route.handle_status(response.status.listening, self._call)
 
     def _idle_error(self, timeout: float) -> FanfareError:
         error = FanfareError(grpc.StatusCode.UNAVAILABLE, f"idle timeout: no frame or heartbeat for {timeout:g} s")
-        return error if self._resumption.subscribed else self._targets.explain_timeout(error, self._group)
+        return error if self._resumption.subscribed else self._targets.explain_timeout(error, self._route.group)
 
     def _handle_end(self, error: Optional[FanfareError]) -> None:
         """Handles the end of the current call."""
         self._call = None
-        if error is not None and should_fail_over(error):
-            self._targets.fail_over(self._target)
-        self._schedule_retry(error)
+        error, at_once = self._route.handle_end(error)
+        self._schedule_retry(error, at_once)
 
-    def _schedule_retry(self, error: Optional[FanfareError]) -> None:
+    def _schedule_retry(self, error: Optional[FanfareError], at_once: bool = False) -> None:
         """Schedules the next call, or finishes the subscription if it cannot be retried."""
         try:
-            interrupted = self._resumption.handle_end(error, refreshing_token=self._auth.try_refresh(error))
+            interrupted = self._resumption.handle_end(error, self._auth.try_refresh(error), at_once)
         except FanfareError as permanent_error:
             self._failure = permanent_error
             interrupted = None
         if interrupted is None:
             self._finished = True
-            self._targets.leave(self, self._group)
+            self._route.close()
             return
         self._resume_at = time.monotonic() + interrupted.retry_in
         self._buffer.append(BufferedEvent(interrupted, self._resumption.position))

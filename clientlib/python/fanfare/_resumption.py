@@ -207,11 +207,14 @@ class Resumption:
         self._move_to(gap.resume_after, gap.head)
         return None if still_closed else gap
 
-    def handle_end(self, error: Optional[FanfareError], refreshing_token: bool = False) -> Optional[Interrupted]:
+    def handle_end(
+        self, error: Optional[FanfareError], refreshing_token: bool = False, at_once: bool = False
+    ) -> Optional[Interrupted]:
         """Handles the end of a call; ``error`` is None for status OK.
 
         Returns the event to yield, or None if the stream was closed. Raises permanent
         errors, unless ``refreshing_token`` indicates that the next call will use a new token.
+        ``at_once`` skips the backoff.
         """
         if self._closed:
             return None
@@ -225,7 +228,8 @@ class Resumption:
             raise error
         if self._subscribed and self._clock() - self._started_at >= BACKOFF_RESET_SECONDS:
             self._backoff.reset()
-        retry_in = self._backoff.next(error.retry_in if self._retry_in is None else self._retry_in)
+        requested_delay = error.retry_in if self._retry_in is None else self._retry_in
+        retry_in = 0.0 if at_once else self._backoff.next(requested_delay)
         self._interrupted = self._interrupted or self._subscribed
         if not self._subscribed:
             self._log_failure(error, retry_in)

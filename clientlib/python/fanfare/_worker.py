@@ -16,7 +16,7 @@ from ._base import ClientBase
 from ._requests import complete_request, extend_request, fail_request, task_from_proto
 from ._resumption import BACKOFF_RESET_SECONDS, logger
 from ._retry import Backoff
-from .errors import FanfareError, is_permanent, should_fail_over
+from .errors import FanfareError, is_permanent
 from .tasks import PermanentFailure, RetryAfter, Task
 from .v1 import fanfare_pb2 as pb
 from .v1 import task_pb2
@@ -86,8 +86,8 @@ class WorkerBase(abc.ABC):
         self._release_timeout = client._attempt_timeout
         self._auth = client._new_auth_state()
         self._targets = client._targets
-        self._target = ""
-        self._connection_group = client._targets.join(self)
+        self._route = client._new_route()
+        self._route.reading = True  # even while all handlers are busy
         self._backoff = Backoff(*client._backoff)
         self._leases: set[Lease] = set()
         # The leases whose handlers are still running. A canceled handler counts toward
@@ -291,7 +291,7 @@ class WorkerBase(abc.ABC):
             send(task_pb2.WorkRequest(credits=credits))
 
     def _clean_up(self) -> None:
-        self._targets.leave(self, self._connection_group)
+        self._route.close()
         for lease in [lease for lease in self._running if lease.task.canceled.is_set()]:
             self._abandon_handler(lease)
         if self._leases:
@@ -301,19 +301,18 @@ class WorkerBase(abc.ABC):
 
     def _start_timeout_error(self) -> FanfareError:
         error = FanfareError(grpc.StatusCode.UNAVAILABLE, "idle timeout: the server did not answer the Work call")
-        return self._targets.explain_timeout(error, self._connection_group)
+        return self._targets.explain_timeout(error, self._route.group)
 
     def _retry_delay(self, error: Optional[FanfareError], call_seconds: float) -> float:
         """Returns the seconds to wait before the next call, or raises a permanent error."""
+        error, at_once = self._route.handle_end(error)
         if error is None:
             return 0.0 if self._stopping else self._backoff.next()
         if is_permanent(error) and not self._auth.try_refresh(error):
             raise error
-        if should_fail_over(error):
-            self._targets.fail_over(self._target)
         if call_seconds >= BACKOFF_RESET_SECONDS:
             self._backoff.reset()
-        delay = self._backoff.next(error.retry_in)
+        delay = 0.0 if at_once else self._backoff.next(error.retry_in)
         if any(lease.expires_at > time.monotonic() for lease in self._leases.copy()):
             delay = min(delay, self._lease_seconds / 6)  # reconnect in time to extend the leases
         log = logger.info if error.reason in ("DRAINING", "MAX_CALL_AGE") else logger.warning

@@ -55,6 +55,7 @@ from ._requests import (
     work_start,
 )
 from ._resumption import Resumption
+from ._route import CHECK_TIMEOUT_SECONDS, STABLE_REQUEST, Outage
 from ._worker import Lease, WorkerBase
 from .errors import AttemptFailed, FanfareError, from_rpc_error, should_fail_over
 from .events import Event
@@ -313,6 +314,7 @@ class Client(ClientBase[_Connection]):
         self._closed = True
         for consumer in list(self._consumers):
             consumer.close()
+        self._outages.close()
         for connection in self._targets.close():
             await connection.channel.close()
 
@@ -353,8 +355,32 @@ class Client(ClientBase[_Connection]):
             if refreshing_token and not error.retry_in:
                 continue
             if should_fail_over(error):
-                self._targets.fail_over(target, affinity)
+                self._targets.fail_over(target)
             await asyncio.sleep(retries.record_failure(error, refreshing_token))
+
+    def _start_checks(self, outage: Outage[_Connection]) -> Callable[[], object]:
+        async def run() -> None:
+            while not self._closed:
+                await asyncio.sleep(outage.next_wait())
+                with contextlib.suppress(_CallCanceled, ClientClosed):
+                    await self._check_other_replica(outage)
+
+        return asyncio.create_task(run()).cancel
+
+    async def _check_other_replica(self, outage: Outage[_Connection]) -> None:
+        if not outage.begin_check():
+            return
+        await self._refresh_targets()
+        if (candidate := outage.pick_candidate()) is None:
+            return
+        target, connection = candidate
+        try:
+            call = connection.stub.check_health(STABLE_REQUEST, timeout=CHECK_TIMEOUT_SECONDS, wait_for_ready=True)
+            response = await _await_response(call)
+        except grpc.RpcError as rpc_error:
+            outage.handle_error(target, from_rpc_error(rpc_error))
+        else:
+            outage.handle_response(target, response)
 
     async def _refresh_targets(self) -> None:
         wait, unused = self._targets.refresh()
@@ -532,20 +558,28 @@ class Subscription(SubscriptionBase[_Connection]):
     """
 
     def __init__(self, client: Client, resumption: Resumption, auth: AuthState) -> None:
-        super().__init__(client._targets, resumption, auth)
+        super().__init__(client, resumption, auth)
         self._client = client
         self._closing = asyncio.Event()
         self._read: Optional[asyncio.Future[Any]] = None
         self._timed_out = False
+        self._starting: Optional[asyncio.Future[None]] = None
         # Start the call now unless it needs a token. A constructor cannot await the token
         # callback, so in that case __anext__ starts the call.
-        if client._token is None:
+        if client._token is not None:
+            return
+        if self._targets.needs_lookup():
+            # If grpc resolved the name, the client would not know which replica has the call.
+            self._starting = asyncio.ensure_future(self._start_call())
+        else:
             self._open_call(auth.metadata(None))
 
     def close(self) -> None:
         """Ends the subscription and wakes a waiting iterator."""
-        self._targets.leave(self, self._group)
+        self._route.close()
         self._closing.set()
+        if self._starting is not None:
+            self._starting.cancel()
         if self._call is not None:
             self._call.cancel()
 
@@ -566,7 +600,10 @@ class Subscription(SubscriptionBase[_Connection]):
                 return event
             if self._finished:
                 break
-            if self._call is not None:
+            if self._starting is not None:
+                await asyncio.wait((self._starting,))  # leaves it running if this task is canceled
+                self._starting = None
+            elif self._call is not None:
                 await self._receive()
             elif not await self._wait_for_close(self._resume_at):
                 await self._start_call()
@@ -598,12 +635,13 @@ class Subscription(SubscriptionBase[_Connection]):
 
     def _open_call(self, metadata: Metadata) -> None:
         self._read, self._timed_out = None, False
-        self._target, connection = self._targets.current(self._group)
+        connection = self._route.connect()
         self._call = connection.stub.Subscribe(self._resumption.next_request(), metadata=metadata)
 
     async def _receive(self) -> None:
         if self._read is None:
             self._read = asyncio.ensure_future(self._call.read())
+            self._route.reading = True
             self._start_idle_timer(self._read)
         # Canceling a read would cancel the whole call. asyncio.wait leaves the read
         # running when this task is canceled.
@@ -639,6 +677,7 @@ class Subscription(SubscriptionBase[_Connection]):
             self._timed_out = read.cancel()
 
         def done(_: Any) -> None:
+            self._route.reading = False
             timer.cancel()
             if not read.cancelled():
                 read.exception()  # avoids asyncio's "exception was never retrieved"
@@ -814,7 +853,7 @@ class Worker(WorkerBase):
         """Runs one Work call. Raises `FanfareError` unless it ends with OK."""
         await self._client._refresh_targets()
         metadata = await self._client._auth_metadata(self._auth)
-        self._target, connection = self._targets.current(self._connection_group)
+        connection = self._route.connect()
         call = connection.stub.Work(metadata=metadata)
         requests: asyncio.Queue[Optional[WorkRequest]] = asyncio.Queue()
         requests.put_nowait(self._start_request)
@@ -828,11 +867,17 @@ class Worker(WorkerBase):
             response = read.result()
             while response is not grpc.aio.EOF:
                 self._auth.mark_accepted()
+                if response.HasField("status"):
+                    self._route.handle_status(response.status.listening, call)
                 self._handle_response(response, requests.put_nowait)
                 self._state_changed.set()
                 response = await call.read()
         except grpc.RpcError as rpc_error:
             raise from_rpc_error(rpc_error) from rpc_error
+        except asyncio.CancelledError:
+            # grpc also raises this error if the client canceled the call in order to move.
+            if self._closed or self._route.moved_to is None:
+                raise
         finally:
             for pending in (call, read, writer):
                 pending.cancel()

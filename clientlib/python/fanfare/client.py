@@ -44,6 +44,7 @@ from ._requests import (
     work_start,
 )
 from ._resumption import Resumption
+from ._route import CHECK_TIMEOUT_SECONDS, STABLE_REQUEST, Outage
 from ._worker import Lease, WorkerBase
 from .errors import AttemptFailed, FanfareError, from_rpc_error, should_fail_over
 from .events import Event
@@ -105,6 +106,8 @@ class Client(ClientBase[_Connection]):
         targets: One or more gRPC targets, "host:port" or "unix:///path". Calls use one
             target until it fails, then move to the next. If the only target is a DNS name,
             each of its addresses counts as a target. They are looked up every 30 seconds.
+            New calls avoid a target for 30 seconds after a failure. Subscriptions and workers
+            also leave a target that has lost its database, if another target is ready.
         credentials: Enables TLS, for example ``grpc.ssl_channel_credentials()``.
         options: gRPC channel options. They take precedence over the client's defaults.
         timeout: Seconds allowed for a unary call, including retries. A publish with a
@@ -121,8 +124,7 @@ class Client(ClientBase[_Connection]):
             exception, a publish fails, whereas a subscription retries.
         publish_affinity: If true, publishes go to the first target in sorted order, so
             that all clients use the same replica and it can commit their frames in large
-            batches. A target that fails is skipped for 30 seconds. If false, publishes use
-            the same target as other calls.
+            batches. If false, publishes use the same target as other calls.
     """
 
     def __init__(
@@ -161,6 +163,7 @@ class Client(ClientBase[_Connection]):
         self._token_lock = threading.Lock()  # serializes token callbacks
         self._watchdog = _IdleWatchdog(idle_timeout)
         self._senders = _SenderThreads()
+        self._check_threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
         self._closing = threading.Event()
         self._lock = threading.Lock()  # guards _consumers against a concurrent close
         self._consumers: weakref.WeakSet[Union[Subscription, PresenceWatch, Worker]] = weakref.WeakSet()
@@ -447,8 +450,11 @@ class Client(ClientBase[_Connection]):
         for consumer in consumers:
             consumer.close()
         self._watchdog.close()
+        self._outages.close()
         for connection in self._targets.close():
             connection.channel.close()
+        for thread in list(self._check_threads):
+            thread.join()  # the caller may fork next, which is unsafe while a thread is inside grpc
 
     def __enter__(self) -> Client:
         return self
@@ -484,7 +490,7 @@ class Client(ClientBase[_Connection]):
             if refreshing_token and not error.retry_in:
                 continue
             if should_fail_over(error):
-                self._targets.fail_over(target, affinity)
+                self._targets.fail_over(target)
             self._wait_for_retry(retries.record_failure(error, refreshing_token), affinity)
             if self._closing.is_set():
                 raise retries.final_error(error)
@@ -493,6 +499,32 @@ class Client(ClientBase[_Connection]):
         """Waits before the next attempt, unless the client is closed."""
         with contextlib.suppress(ClientClosed), _keep_reconnecting(self._targets.current(affinity=affinity)[1]):
             self._closing.wait(seconds)
+
+    def _start_checks(self, outage: Outage[_Connection]) -> Callable[[], object]:
+        stopped = threading.Event()
+
+        def run() -> None:
+            while not stopped.wait(outage.next_wait()):
+                # Either ClientClosed or grpc's error for a closed channel.
+                with contextlib.suppress(ValueError):
+                    self._check_other_replica(outage)
+
+        self._check_threads.add(_start_thread("fanfare-health", run))
+        return stopped.set
+
+    def _check_other_replica(self, outage: Outage[_Connection]) -> None:
+        if not outage.begin_check():
+            return
+        self._refresh_targets()
+        if (candidate := outage.pick_candidate()) is None:
+            return
+        target, connection = candidate
+        try:
+            response = connection.stub.check_health(STABLE_REQUEST, timeout=CHECK_TIMEOUT_SECONDS, wait_for_ready=True)
+        except grpc.RpcError as rpc_error:
+            outage.handle_error(target, from_rpc_error(rpc_error))
+        else:
+            outage.handle_response(target, response)
 
     def _refresh_targets(self) -> None:
         wait, unused = self._targets.refresh()
@@ -643,14 +675,14 @@ class Subscription(SubscriptionBase[_Connection]):
     """
 
     def __init__(self, client: Client, resumption: Resumption, auth: AuthState) -> None:
-        super().__init__(client._targets, resumption, auth)
+        super().__init__(client, resumption, auth)
         self._client = client
         self._closing = threading.Event()
         self._lock = threading.Lock()  # prevents starting a call after close
 
     def close(self) -> None:
         """Ends the subscription and wakes a blocked iterator."""
-        self._targets.leave(self, self._group)
+        self._route.close()
         with self._lock:
             self._closing.set()
             call = self._call
@@ -694,7 +726,7 @@ class Subscription(SubscriptionBase[_Connection]):
     def _start_call(self) -> None:
         """Waits out the backoff and starts a call, unless the subscription is closed."""
         if self._resume_at:
-            with contextlib.suppress(ClientClosed), _keep_reconnecting(self._targets.current(self._group)[1]):
+            with contextlib.suppress(ClientClosed), _keep_reconnecting(self._targets.current(self._route.group)[1]):
                 self._closing.wait(self._resume_at - time.monotonic())
         if self._closing.is_set():
             return
@@ -707,16 +739,18 @@ class Subscription(SubscriptionBase[_Connection]):
             return
         with self._lock:
             if not self._closing.is_set():
-                self._target, connection = self._targets.current(self._group)
+                connection = self._route.connect()
                 self._call = connection.stub.subscribe_bidirectional(iter([request]), metadata=metadata)
 
     def _receive(self) -> None:
         watchdog, timed_out = self._client._watchdog, False
         try:
             watchdog.begin(self._call)
+            self._route.reading = True
             try:
                 response = next(self._call)
             finally:
+                self._route.reading = False
                 timed_out = watchdog.end(self._call)
         except StopIteration:
             self._handle_end(None)
@@ -891,7 +925,7 @@ class Worker(WorkerBase):
                 if self._exited.is_set() or self._client._closing.is_set():
                     return
                 delay = self._retry_delay(error, time.monotonic() - started_at)
-                with _keep_reconnecting(self._targets.current(self._connection_group)[1]):
+                with _keep_reconnecting(self._targets.current(self._route.group)[1]):
                     self._exited.wait(delay)
         except Exception as failure:
             self._events.put(partial(self._handle_close, failure))
@@ -907,7 +941,7 @@ class Worker(WorkerBase):
             with self._lock:
                 if self._exited.is_set():
                     return None
-                self._target, connection = self._targets.current(self._connection_group)
+                connection = self._route.connect()
                 self._call = connection.stub.Work(iter(requests.get, None), metadata=metadata)
             # For a Work call, the idle timeout applies only to the first response.
             watchdog.begin(self._call)
@@ -917,6 +951,8 @@ class Worker(WorkerBase):
                 timed_out = watchdog.end(self._call)
             while response is not None:
                 self._auth.mark_accepted()
+                if response.HasField("status"):
+                    self._route.handle_status(response.status.listening, self._call)
                 self._events.put(partial(self._handle_response, response, requests.put))
                 response = next(self._call, None)
             return None
@@ -929,8 +965,10 @@ class Worker(WorkerBase):
             self._events.put(self._handle_disconnect)
 
 
-def _start_thread(name: str, target: Callable[[], None]) -> None:
-    threading.Thread(target=target, name=name, daemon=True).start()
+def _start_thread(name: str, target: Callable[[], None]) -> threading.Thread:
+    thread = threading.Thread(target=target, name=name, daemon=True)
+    thread.start()
+    return thread
 
 
 class _IdleWatchdog:

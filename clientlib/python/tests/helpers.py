@@ -194,10 +194,16 @@ class Proxy:
             source.close()
 
 
-def serve(test: unittest.TestCase, servicer: rpc.FanfareServiceServicer, max_streams: int = 100) -> str:
-    """Runs a fake service until the test ends, and returns its address."""
+def serve(
+    test: unittest.TestCase,
+    servicer: rpc.FanfareServiceServicer,
+    max_streams: int = 100,
+    register: Callable[[grpc.Server], None] = lambda _: None,
+) -> str:
+    """Runs a fake service until the test ends, and returns its address. ``register`` may add other services."""
     server = grpc.server(ThreadPoolExecutor(2 * max_streams), options=[("grpc.max_concurrent_streams", max_streams)])
     rpc.add_FanfareServiceServicer_to_server(servicer, server)
+    register(server)
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
     test.addCleanup(lambda: server.stop(None).wait())

@@ -30,7 +30,7 @@ class DNSTest(unittest.TestCase):
 
     def test_follows_the_addresses(self) -> None:
         self.assertEqual(self.refresh(0, "::1", "10.0.0.1"), ("name:1", []))
-        subscription = mock.Mock(_target="name:1")
+        subscription = mock.Mock(target="name:1")
         group = self.targets.join(subscription)
         self.assertEqual(self.refresh(30, "::1", "10.0.0.1", "10.0.0.10"), ("10.0.0.10:1", []))
         self.assertEqual(self.refresh(59, "10.0.0.2", "10.0.0.3"), ("10.0.0.10:1", []))
