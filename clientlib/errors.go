@@ -112,7 +112,8 @@ type Error struct {
 	cause error
 	// unsent is true if the request never left the client.
 	unsent bool
-	// resumeOn is set if the client ended the call to move it to the replica at this address.
+	// resumeOn is set if the client ended the call to move it to the replica at this address. The
+	// call's requests may have taken effect.
 	resumeOn string
 }
 
@@ -229,7 +230,7 @@ func (e *Error) isPermanent() bool {
 func (e *Error) retryableWithoutKey() bool {
 	switch e.Code {
 	case codes.Unavailable:
-		return e.Reason != "" || e.unsent
+		return e.Reason != "" && e.resumeOn == "" || e.unsent
 	case codes.ResourceExhausted:
 		return e.Reason != "" && e.RetryIn > 0
 	default:
@@ -245,7 +246,7 @@ func (e *Error) mayHaveStored() bool {
 	}
 	switch e.Code {
 	case codes.Unavailable:
-		return e.Reason == ""
+		return e.Reason == "" || e.resumeOn != ""
 	case codes.Unknown, codes.DeadlineExceeded, codes.Canceled, codes.Internal:
 		return true
 	default:

@@ -14,54 +14,73 @@ import (
 
 // A replica that has lost its database cannot tell its own fault from an outage of the database.
 // In an outage, a call that left could not start again anywhere. Calls therefore leave a replica
-// only when another one is known to be ready.
+// only when it is not ready and another one is known to be.
 const (
-	// stableService is the health service that is SERVING after 10 s of unbroken readiness.
-	stableService = "stable"
-	// The wait before each check of another replica starts at firstCheckDelay and doubles up to
-	// maxCheckDelay. Jitter takes off up to a third.
+	// readyService is the health service for readiness. stableService is SERVING after 10 s of
+	// unbroken readiness.
+	readyService, stableService = "", "stable"
+	// The wait before each check starts at firstCheckDelay and doubles up to maxCheckDelay. Jitter
+	// takes off up to a third.
 	firstCheckDelay = 3 * time.Second
 	maxCheckDelay   = 30 * time.Second
 	checkTimeout    = 2 * time.Second
+	// slowResponse is how long a request may go unanswered before its replica is suspected. A
+	// replica whose database has stopped responding takes up to a minute to fail the request.
+	slowResponse = time.Second
 )
 
-// movableCall is a Subscribe, Session or Work call that can leave its replica.
+// movableCall is an RPC that can leave its replica. It is safe for concurrent use.
 type movableCall struct {
 	client *Client
 	route  route
 	cancel context.CancelCauseFunc
-	// search is set while the replica is unhealthy. Only the call's receiving goroutine uses it.
-	search *replicaSearch
+
+	mu     sync.Mutex     // guards the fields below; lock it before replicaSearches.mu
+	search *replicaSearch // set while the replica is suspected
+	closed bool
 }
 
-// newMovableCall returns the state and the context for the next call. If the previous call left
-// its replica, the new one goes to the replica that was found. cancel must end the call. The
-// caller must call close when the call has ended.
-func (r *retryPolicy) newMovableCall(ctx context.Context, cancel context.CancelCauseFunc) (context.Context, *movableCall) {
-	call := &movableCall{client: r.client, route: route{target: r.resumeOn}, cancel: cancel}
-	r.resumeOn = ""
+// newMovableCall returns the context and the state for an RPC that cancel ends. target is the
+// address of the replica to prefer, or empty. The caller must call close when the RPC has ended.
+func (c *Client) newMovableCall(ctx context.Context, cancel context.CancelCauseFunc, target string) (context.Context, *movableCall) {
+	call := &movableCall{client: c, route: route{target: target}, cancel: cancel}
 	return call.route.attach(ctx), call
 }
 
-// setHealthy records what the replica has reported about its database connection.
+// suspect records a sign that the replica has lost its database.
+func (c *movableCall) suspect() { c.setHealthy(false) }
+
+// setHealthy records the latest sign of the replica's health.
 func (c *movableCall) setHealthy(healthy bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	switch {
-	case healthy && c.search != nil:
-		c.client.searches.leave(c.search, c)
-		c.search = nil
-	case !healthy && c.search == nil:
+	case healthy:
+		c.leaveSearchLocked()
+	case c.search == nil && !c.closed:
 		c.search = c.client.searches.join(c)
 	}
 }
 
-func (c *movableCall) close() { c.setHealthy(true) }
+func (c *movableCall) close() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.closed = true
+	c.leaveSearchLocked()
+}
 
-// replicaSearch looks for a ready replica on behalf of all the calls that a client has on one
-// unhealthy replica.
+func (c *movableCall) leaveSearchLocked() {
+	if c.search != nil {
+		c.client.searches.leave(c.search, c)
+		c.search = nil
+	}
+}
+
+// replicaSearch looks for a ready replica on behalf of all the calls that suspect one replica.
 type replicaSearch struct {
-	unhealthy *readyReplica
-	calls     map[*movableCall]struct{} // guarded by replicaSearches.mu
-	stop      context.CancelFunc
+	address string                    // of the suspected replica
+	calls   map[*movableCall]struct{} // guarded by replicaSearches.mu
+	stop    context.CancelFunc
 }
 
 // replicaSearches holds a client's running searches. The zero value is ready to use.
@@ -71,7 +90,7 @@ type replicaSearches struct {
 }
 
 // join adds a call to the search for its replica, and starts that search if necessary. It returns
-// nil if the connection does not use the balancer of [DialOptions].
+// nil if the call has no replica yet, or does not use the balancer of [DialOptions].
 func (s *replicaSearches) join(call *movableCall) *replicaSearch {
 	replica := call.route.replica.Load()
 	if replica == nil {
@@ -82,13 +101,13 @@ func (s *replicaSearches) join(call *movableCall) *replicaSearch {
 	search := s.byAddress[replica.address]
 	if search == nil {
 		ctx, stop := context.WithCancel(context.Background())
-		search = &replicaSearch{unhealthy: replica, calls: map[*movableCall]struct{}{}, stop: stop}
+		search = &replicaSearch{address: replica.address, calls: map[*movableCall]struct{}{}, stop: stop}
 		if s.byAddress == nil {
 			s.byAddress = map[string]*replicaSearch{}
 		}
 		s.byAddress[replica.address] = search
 		call.client.spawn(ctx, func(ctx context.Context) {
-			if address, ok := call.client.findStableReplica(ctx, replica); ok {
+			if address, ok := call.client.findReplacement(ctx, replica); ok {
 				s.finish(search, address)
 			}
 		})
@@ -115,39 +134,47 @@ func (s *replicaSearches) finish(search *replicaSearch, address string) {
 	for call := range search.calls {
 		call.cancel(&Error{
 			Code: codes.Unavailable, Reason: ReasonName(fanfarev1.ErrorReason_ERROR_REASON_NOT_LISTENING), resumeOn: address,
-			Message: "replica " + search.unhealthy.address + " has lost its database connection; moving to " + address,
+			Message: "replica " + search.address + " is not ready; moving to " + address,
 		})
 	}
 }
 
 func (s *replicaSearches) removeLocked(search *replicaSearch) {
 	search.stop()
-	if s.byAddress[search.unhealthy.address] == search {
-		delete(s.byAddress, search.unhealthy.address)
+	if s.byAddress[search.address] == search {
+		delete(s.byAddress, search.address)
 	}
 }
 
-// findStableReplica checks one other replica after each wait, until one is stable or ctx is done.
-func (c *Client) findStableReplica(ctx context.Context, unhealthy *readyReplica) (address string, ok bool) {
-	replicas := unhealthy.replicas
-	for delay := firstCheckDelay; ; delay = min(2*delay, maxCheckDelay) {
-		replicas.reconnectAll() // only connected replicas can be checked
-		if !sleep(ctx, delay-rand.N(delay/3)) {
-			return "", false
+// findReplacement waits until the suspected replica is not ready while another one is stable, and
+// returns that replica's address. It returns false when ctx is done. Servers before 0.3.0 are never
+// stable, because they do not know the service name.
+func (c *Client) findReplacement(ctx context.Context, suspected *readyReplica) (address string, ok bool) {
+	replicas := suspected.replicas
+	for delay := firstCheckDelay; sleep(ctx, delay-rand.N(delay/3)); {
+		delay = min(2*delay, maxCheckDelay)
+		other, ok := replicas.randomOther(suspected.address)
+		if !ok {
+			replicas.reconnectAll()
+			continue
 		}
-		replicas.startCooldown(unhealthy.address)
-		if address, ok := replicas.randomOther(unhealthy.address); ok && c.isStable(ctx, address) {
-			return address, true
+		if c.isServing(ctx, suspected.address, readyService) || ctx.Err() != nil {
+			delay = firstCheckDelay // a slow request must not delay the reaction to a later fault
+			continue
+		}
+		replicas.startCooldown(suspected.address)
+		if c.isServing(ctx, other, stableService) {
+			return other, true
 		}
 	}
+	return "", false
 }
 
-// isStable reports whether the replica at address is stable. Servers before 0.3.0 never are,
-// because they do not know the service name.
-func (c *Client) isStable(ctx context.Context, address string) bool {
+// isServing checks a health service of the replica at address.
+func (c *Client) isServing(ctx context.Context, address, service string) bool {
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	route := &route{target: address}
-	response, err := grpc_health_v1.NewHealthClient(c.conn).Check(route.attach(ctx), &grpc_health_v1.HealthCheckRequest{Service: stableService})
+	response, err := grpc_health_v1.NewHealthClient(c.conn).Check(route.attach(ctx), &grpc_health_v1.HealthCheckRequest{Service: service})
 	return err == nil && response.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVING && route.reachedTarget()
 }

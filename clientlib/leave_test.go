@@ -105,14 +105,16 @@ func newLeaveFixture(t *testing.T, options ...clientlib.Option) *leaveFixture {
 	return f
 }
 
-// findCall makes the first replica that has received a call the current one, and returns it.
+// findCall makes the first replica that has received a call the current one, and returns it. That
+// replica then fails its readiness check.
 func (f *leaveFixture) findCall() *fakeServer {
 	synctest.Wait()
 	all := f.others
 	f.others = nil
 	for _, s := range all {
-		if f.current == nil && len(s.calls) > 0 {
+		if f.current == nil && (len(s.calls) > 0 || len(s.frames()) > 0) {
 			f.current = s
+			healthOf(s).SetServingStatus("", grpc_health_v1.HealthCheckResponse_NOT_SERVING)
 		} else {
 			f.others = append(f.others, s)
 		}
@@ -165,6 +167,56 @@ func TestLeave_StaysAfterBriefOutage(t *testing.T) {
 		time.Sleep(time.Minute)
 		require.NoError(t, f.call.ctx.Err())
 		require.Zero(t, f.checks())
+	})
+}
+
+func TestLeave_StaysOnReadyReplica(t *testing.T) {
+	forEachMovableCall(t, func(t *testing.T, f *leaveFixture) {
+		f.setOthersStable()
+		healthOf(f.current).SetServingStatus("", grpc_health_v1.HealthCheckResponse_SERVING)
+		f.report(false)
+		time.Sleep(5 * time.Minute)
+		require.NoError(t, f.call.ctx.Err())
+		healthOf(f.current).SetServingStatus("", grpc_health_v1.HealthCheckResponse_NOT_SERVING)
+		time.Sleep(3 * time.Second)
+		require.Error(t, f.call.ctx.Err())
+	})
+}
+
+func TestLeave_MovesUnansweredPublish(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newLeaveFixture(t)
+		f.others[0].onPublish = func(ctx context.Context, _ int) error {
+			<-ctx.Done()
+			return ctx.Err()
+		}
+		result := make(chan error, 1)
+		go func() { result <- publishMethods["unary"](t.Context(), f.client, frame("s", "")) }()
+		f.findCall()
+		f.setOthersStable()
+		time.Sleep(5 * time.Second)
+		require.Len(t, result, 1)
+		require.NoError(t, <-result)
+		require.Equal(t, f.current.frames()[0].GetIdempotencyKey(), f.others[0].frames()[0].GetIdempotencyKey())
+	})
+}
+
+// The replica may have stored the frames in flight, so only those with a key are sent again.
+func TestLeave_MovesUnansweredPublisher(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newLeaveFixture(t)
+		p := f.client.NewPublisher(t.Context())
+		keyed := enqueue(t, p, "s", "1")
+		unkeyed, err := p.Publish(t.Context(), ephemeral("s", "2"))
+		require.NoError(t, err)
+		f.findCall()
+		f.setOthersStable()
+		time.Sleep(5 * time.Second)
+		require.Len(t, f.others[0].calls, 1)
+		f.others[0].acceptPublishPipeline().expectAndAck("1")
+		requirePublished(t, keyed...)
+		_, err = unkeyed.Wait(t.Context())
+		require.ErrorIs(t, err, clientlib.ErrOutcomeUnknown)
 	})
 }
 

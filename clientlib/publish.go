@@ -288,7 +288,12 @@ func (c *Client) attempt(ctx context.Context, idempotent bool, auth *authState, 
 			return nil
 		}))
 	}
-	if err = try(ctx, options...); err == nil {
+	if idempotent {
+		err = c.tryMovable(ctx, try, options)
+	} else {
+		err = try(ctx, options...)
+	}
+	if err == nil {
 		return nil, nil
 	}
 	rpcErr = c.publishError(err, server)
@@ -297,6 +302,20 @@ func (c *Client) attempt(ctx context.Context, idempotent bool, auth *authState, 
 		return callLimitError(), nil
 	}
 	return rpcErr, nil
+}
+
+// tryMovable makes an RPC that is safe to repeat. It gives up early if the RPC is waiting on a
+// replica that is not ready, while another one is.
+func (c *Client) tryMovable(ctx context.Context, try func(context.Context, ...grpc.CallOption) error, options []grpc.CallOption) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	ctx, movable := c.newMovableCall(ctx, cancel, "")
+	defer movable.close()
+	defer time.AfterFunc(slowResponse, movable.suspect).Stop()
+	if err := try(ctx, options...); err != nil {
+		return recvError(ctx, err)
+	}
+	return nil
 }
 
 // beforeSend returns a call option that runs hook when the request is marshaled, and

@@ -49,8 +49,7 @@ type Publisher struct {
 	cfg         publisherConfig
 	cancel      context.CancelCauseFunc
 	// done is closed when the publisher's goroutines have exited.
-	done  chan struct{}
-	route route
+	done chan struct{}
 
 	mu sync.Mutex // guards pipeline
 	pipeline
@@ -246,27 +245,29 @@ func (p *Publisher) runCall(ctx context.Context, r *retryPolicy) *Error {
 	if err != nil {
 		return unsentError(err)
 	}
+	ctx, movable := p.client.newMovableCall(ctx, cancel, "")
+	defer movable.close()
 	server := &peer.Peer{}
 	call, err := openCall(ctx, cancel, p.client, func() (fanfarev1.FanfareService_PublishPipelineClient, error) {
-		return p.client.stub.PublishPipeline(p.route.attach(ctx), publishCallOptions(server)...)
+		return p.client.stub.PublishPipeline(ctx, publishCallOptions(server)...)
 	})
 	if err != nil {
 		return p.client.publishError(err, server)
 	}
-	idle := p.newIdleTimer(func() {
-		p.route.recordError(&Error{Code: codes.DeadlineExceeded})
+	timers := p.newAckTimers(movable.suspect, func() {
+		movable.route.recordError(&Error{Code: codes.DeadlineExceeded})
 		cancel(errIdle)
 	})
-	defer idle.stop()
+	defer timers.stop()
 	sendErr := make(chan *Error, 1)
 	go func() {
-		e := p.send(ctx, call)
+		e := p.send(ctx, call, &movable.route)
 		if e != nil {
 			cancel(e) // an interceptor's error does not abort the RPC by itself
 		}
 		sendErr <- e
 	}()
-	err = p.receive(call, r)
+	err = p.receive(call, movable, r)
 	cancel(nil)
 	switch e := <-sendErr; {
 	case e == errReplicaChanged:
@@ -284,15 +285,29 @@ func (p *Publisher) runCall(ctx context.Context, r *retryPolicy) *Error {
 // client's new preferred replica.
 var errReplicaChanged = &Error{Code: codes.Canceled, Message: "the preferred replica has changed"}
 
-// newIdleTimer creates the idle timer for a new RPC and stores it in p. The timer is
-// initially stopped, because it must run only while frames are in flight.
-func (p *Publisher) newIdleTimer(onTimeout func()) watchdog {
+// ackTimers measure the wait for the next acknowledgment. slow makes the client suspect the
+// replica, and idle cancels the RPC.
+type ackTimers struct{ slow, idle watchdog }
+
+func (t ackTimers) start() {
+	t.slow.start()
+	t.idle.start()
+}
+
+func (t ackTimers) stop() {
+	t.slow.stop()
+	t.idle.stop()
+}
+
+// newAckTimers creates the timers for a new RPC and stores them in p. They are initially
+// stopped, because they must run only while frames are in flight.
+func (p *Publisher) newAckTimers(onSlow, onIdle func()) ackTimers {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.cancelCallAsIdle = onTimeout
-	p.idleTimer = newWatchdog(p.client.idleTimeout, onTimeout)
-	p.idleTimer.stop()
-	return p.idleTimer
+	p.cancelCallAsIdle = onIdle
+	p.ackTimers = ackTimers{slow: newWatchdog(slowResponse, onSlow), idle: newWatchdog(p.client.idleTimeout, onIdle)}
+	p.ackTimers.stop()
+	return p.ackTimers
 }
 
 // unsentError converts an error that occurred before the request was sent.
@@ -304,9 +319,9 @@ func unsentError(err error) *Error {
 
 // send sends queued frames until the publisher is drained or the RPC ends. It returns
 // only client-side errors; receive reports the RPC's status.
-func (p *Publisher) send(ctx context.Context, call grpc.BidiStreamingClient[fanfarev1.PublishPipelineRequest, fanfarev1.PublishPipelineResponse]) *Error {
+func (p *Publisher) send(ctx context.Context, call grpc.BidiStreamingClient[fanfarev1.PublishPipelineRequest, fanfarev1.PublishPipelineResponse], route *route) *Error {
 	for {
-		if p.route.isStale() {
+		if route.isStale() {
 			return p.drainBeforeReplicaChange(ctx)
 		}
 		f, finished := p.next()
@@ -352,7 +367,7 @@ func (p *Publisher) hasInFlight() bool {
 	return len(p.inFlight) > 0
 }
 
-func (p *Publisher) receive(call grpc.BidiStreamingClient[fanfarev1.PublishPipelineRequest, fanfarev1.PublishPipelineResponse], r *retryPolicy) error {
+func (p *Publisher) receive(call grpc.BidiStreamingClient[fanfarev1.PublishPipelineRequest, fanfarev1.PublishPipelineResponse], movable *movableCall, r *retryPolicy) error {
 	for {
 		response, err := call.Recv()
 		if err != nil {
@@ -361,7 +376,9 @@ func (p *Publisher) receive(call grpc.BidiStreamingClient[fanfarev1.PublishPipel
 		r.onAccepted()
 		r.onProgress()
 		if e := response.GetError(); e != nil {
-			p.route.recordError(errorFromProto(e))
+			movable.route.recordError(errorFromProto(e))
+		} else {
+			movable.setHealthy(true)
 		}
 		p.handleResponse(response)
 	}
@@ -402,9 +419,8 @@ type pipeline struct {
 	isolating bool
 	// poisonAttempts counts consecutive RPCs aborted by the isolated frame.
 	poisonAttempts int
-	// idleTimer cancels the current RPC if acknowledgments stop.
-	idleTimer watchdog
-	// cancelCallAsIdle cancels the current RPC as if idleTimer had fired.
+	ackTimers      ackTimers
+	// cancelCallAsIdle cancels the current RPC as if the idle timer had fired.
 	cancelCallAsIdle func()
 	// callError is the error that ended the previous RPC. It is cleared when the server
 	// responds again.
@@ -504,7 +520,7 @@ func (p *Publisher) next() (f *Pending, finished bool) {
 		}
 		state.inFlight++
 		if len(p.inFlight) == 0 {
-			p.idleTimer.start()
+			p.ackTimers.start()
 		}
 		p.inFlight[f.id], p.isolating = f, suspect
 		return f, false
@@ -588,9 +604,9 @@ func (p *Publisher) handleResponse(r *fanfarev1.PublishPipelineResponse) {
 	}
 	delete(p.inFlight, f.id)
 	p.poisonAttempts, p.callError = 0, nil
-	p.idleTimer.start()
+	p.ackTimers.start()
 	if len(p.inFlight) == 0 {
-		p.idleTimer.stop()
+		p.ackTimers.stop()
 		signal(p.wake) // the sender may be waiting until no frame is in flight
 	}
 	state := p.streams[f.input.Stream]

@@ -372,7 +372,7 @@ func (s *session) runCall(ctx context.Context, r *retryPolicy) *Error {
 	}
 	idle := newWatchdog(s.client.idleTimeout, func() { cancel(errIdle) })
 	defer idle.stop()
-	ctx, movable := r.newMovableCall(ctx, cancel)
+	ctx, movable := s.client.newMovableCall(ctx, cancel, r.resumeOn)
 	defer movable.close()
 	call, err := openCall(ctx, cancel, s.client, func() (fanfarev1.FanfareService_SessionClient, error) {
 		return s.client.stub.Session(ctx, grpc.MaxCallRecvMsgSize(maxMessageBytes))

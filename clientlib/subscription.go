@@ -221,7 +221,7 @@ func (s *Subscription) runCall(ctx context.Context, retry *retryPolicy) error {
 	}
 	idleTimer := newWatchdog(s.client.idleTimeout, func() { cancel(errIdle) })
 	defer idleTimer.stop()
-	ctx, movable := retry.newMovableCall(ctx, cancel)
+	ctx, movable := s.client.newMovableCall(ctx, cancel, retry.resumeOn)
 	defer movable.close()
 	call, err := openCall(ctx, cancel, s.client, func() (fanfarev1.FanfareService_SubscribeClient, error) {
 		return s.client.stub.Subscribe(ctx, s.resume.beginCall(), grpc.MaxCallRecvMsgSize(maxMessageBytes))

@@ -273,7 +273,7 @@ func (w *worker) runCall(ctx context.Context, retry *retryPolicy) error {
 	if err != nil {
 		return err
 	}
-	ctx, movable := retry.newMovableCall(ctx, cancel)
+	ctx, movable := w.client.newMovableCall(ctx, cancel, retry.resumeOn)
 	defer movable.close()
 	call, err := openCall(ctx, cancel, w.client, func() (fanfarev1.TaskService_WorkClient, error) {
 		return w.client.taskStub.Work(ctx, grpc.MaxCallRecvMsgSize(maxMessageBytes))
