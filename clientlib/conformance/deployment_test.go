@@ -34,7 +34,7 @@ import (
 )
 
 // tickInterval is the time between the frames, tasks and requests of each kind of traffic.
-const tickInterval = 200 * time.Millisecond
+var tickInterval = testenv.Scale(500*time.Millisecond, 200*time.Millisecond)
 
 // room is the stream that all subscribers follow and join. Its payloads count up from 1.
 var room = clientlib.Stream{Channel: "room", Scope: "1"}
@@ -66,6 +66,15 @@ type node struct {
 }
 
 func (n *node) address() string { return n.ip + ":7420" }
+
+func (n *node) dropDatabaseTraffic() { n.link.Blackhole(pgtest.BothWays) }
+
+func (n *node) refuseDatabaseConnections() {
+	n.link.Refuse()
+	n.link.Cut()
+}
+
+func (n *node) restoreDatabase() { n.link.Restore() }
 
 // newDeployment prepares replicas, but does not start them.
 func newDeployment(t *testing.T, replicas int, flags ...string) *deployment {
@@ -210,7 +219,7 @@ func (c *consumer) hasReceived(payload int) bool {
 
 // startAgent starts a client with default options. Its name is also the subject of its token.
 func (d *deployment) startAgent(name string, command, targets []string, session bool) *agent {
-	a := launchAgent(d.t, command, message{"op": "connect", "targets": targets, "session": session, "tokens": true, "defaults": true})
+	a := launchAgent(d.t, command, message{"op": "connect", "targets": targets, "session": session, "tokens": true})
 	a.send(message{"op": "tokens", "tokens": []string{d.token(name)}})
 	return a
 }
@@ -243,30 +252,36 @@ func (d *deployment) addWorker(name string, a *agent) {
 	d.follow(a, "worker"+group, c.handleAgentEvent)
 }
 
-// addBrowser follows the room with an SSE client that reconnects as EventSource does.
 func (d *deployment) addBrowser(name, address string) {
 	c := &consumer{name: name}
 	d.subscribers = append(d.subscribers, c)
-	request, err := http.NewRequestWithContext(d.ctx, http.MethodGet, "http://"+address+"/v1/events/"+room.Channel+"/"+room.Scope+"?from=oldest&join=here", nil)
-	require.NoError(d.t, err)
-	request.Header.Set("Authorization", "Bearer "+d.token(fmt.Sprint("browser", len(d.subscribers))))
-	client := gosse.Client{
-		HTTPClient: &http.Client{Transport: &http.Transport{DisableKeepAlives: true}},
-		Backoff:    gosse.Backoff{InitialInterval: 3 * time.Second, Multiplier: 1, Jitter: -1},
-		OnRetry:    func(error, time.Duration) { c.update(func() { c.interruptions++ }) },
-	}
-	connection := client.NewConnection(request)
-	connection.SubscribeToAll(func(event gosse.Event) {
+	onEvent := func(event gosse.Event) {
 		switch {
 		case event.Type == "" && event.Data != "":
 			c.receive(event.Data)
 		case event.Type == "fanfare.gap":
 			c.update(func() { c.problems = append(c.problems, event.Data) })
 		}
-	})
+	}
+	onReconnect := func() { c.update(func() { c.interruptions++ }) }
+	d.readEvents(address, room.Channel+"/"+room.Scope+"?from=oldest&join=here", fmt.Sprint("browser", len(d.subscribers)), onEvent, onReconnect)
+}
+
+// readEvents reads /v1/events/PATH in the background, and reconnects as EventSource does.
+func (d *deployment) readEvents(address, path, subject string, onEvent func(gosse.Event), onReconnect func()) {
+	request, err := http.NewRequestWithContext(d.ctx, http.MethodGet, "http://"+address+"/v1/events/"+path, nil)
+	require.NoError(d.t, err)
+	request.Header.Set("Authorization", "Bearer "+d.token(subject))
+	client := gosse.Client{
+		HTTPClient: &http.Client{Transport: &http.Transport{DisableKeepAlives: true}},
+		Backoff:    gosse.Backoff{InitialInterval: 3 * time.Second, Multiplier: 1, Jitter: -1},
+		OnRetry:    func(error, time.Duration) { onReconnect() },
+	}
+	connection := client.NewConnection(request)
+	connection.SubscribeToAll(onEvent)
 	d.goroutines.Go(func() {
 		err := connection.Connect()
-		assert.Error(d.t, d.ctx.Err(), "%s gave up: %v", name, err)
+		assert.Error(d.t, d.ctx.Err(), "%s gave up: %v", subject, err)
 	})
 }
 

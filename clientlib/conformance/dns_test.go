@@ -20,8 +20,25 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/tlstest"
 )
 
-// TestDNSName gives every client one name for several replicas. Each agent runs in a mount
-// namespace with a private /etc/hosts. The certificate is valid for the name but not for the addresses.
+// privateHosts returns a prefix that runs a command in a mount namespace with its own /etc/hosts,
+// and a function that sets the addresses of the names in that file. The names must end in ".test".
+func privateHosts(t *testing.T, names ...string) (inNamespace []string, resolveTo func(ips ...string)) {
+	t.Setenv("RESOLV_MULTI", "on") // makes glibc return every matching line
+	t.Setenv("no_proxy", os.Getenv("no_proxy")+",.test")
+	t.Setenv("NO_PROXY", os.Getenv("no_proxy"))
+	hosts := filepath.Join(t.TempDir(), "hosts")
+	inNamespace = []string{"unshare", "--map-root-user", "--mount", "sh", "-c", `mount --bind "$0" /etc/hosts && exec "$@"`, hosts}
+	return inNamespace, func(ips ...string) {
+		var lines strings.Builder
+		for _, ip := range ips {
+			fmt.Fprintln(&lines, ip, strings.Join(names, " "))
+		}
+		require.NoError(t, os.WriteFile(hosts, []byte(lines.String()), 0o600))
+	}
+}
+
+// TestDNSName gives every client one name for several replicas. The certificate is valid for the
+// name but not for the addresses.
 func TestDNSName(t *testing.T) {
 	const lookupTimeout = 90 * time.Second // clients look up the name every 30 s
 	certificates := tlstest.New(t)
@@ -45,21 +62,10 @@ func TestDNSName(t *testing.T) {
 		addressByEpoch[epoch(published.Position.String())] = ip
 	}
 
-	hosts := filepath.Join(t.TempDir(), "hosts")
-	resolveTo := func(ips ...string) {
-		var lines strings.Builder
-		for _, ip := range ips {
-			fmt.Fprintln(&lines, ip, tlstest.Name, "wrong.test")
-		}
-		require.NoError(t, os.WriteFile(hosts, []byte(lines.String()), 0o600))
-	}
+	inNamespace, resolveTo := privateHosts(t, tlstest.Name, "wrong.test")
 	resolveTo("127.0.0.4", "127.0.0.3", "127.0.0.20")
 
 	t.Setenv("FANFARE_CONFORMANCE_CA_FILE", certificates.CA)
-	t.Setenv("RESOLV_MULTI", "on") // makes glibc return every matching line
-	t.Setenv("no_proxy", os.Getenv("no_proxy")+",.test")
-	t.Setenv("NO_PROXY", os.Getenv("no_proxy"))
-	inNamespace := []string{"unshare", "--map-root-user", "--mount", "sh", "-c", `mount --bind "$0" /etc/hosts && exec "$@"`, hosts}
 	agents, misdirected := map[string]*agent{}, map[string]*agent{}
 	for language, command := range agentCommands(t) {
 		command = slices.Concat(inNamespace, command)

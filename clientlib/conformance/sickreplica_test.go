@@ -23,7 +23,6 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/fanfare-io/fanfare/backlog"
-	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest/haproxytest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
@@ -44,12 +43,11 @@ func TestSickReplica(t *testing.T) {
 		{name: "killed", begin: signal(syscall.SIGKILL)},
 		{name: "drained", begin: signal(syscall.SIGTERM)},
 		{name: "frozen", begin: signal(syscall.SIGSTOP), end: signal(syscall.SIGCONT)},
-		{name: "cut off", begin: func(n *node) { n.link.Blackhole(pgtest.BothWays) }, end: func(n *node) { n.link.Restore() }},
+		{name: "cut off silently", begin: (*node).dropDatabaseTraffic, end: (*node).restoreDatabase},
+		{name: "cut off with errors", begin: (*node).refuseDatabaseConnections, end: (*node).restoreDatabase},
 	} {
+		// The runs are not parallel, because on an overloaded machine every replica looks sick.
 		t.Run(fault.name, func(t *testing.T) {
-			if !testenv.Long() { // the times of a full-size run must not depend on the other runs
-				t.Parallel()
-			}
 			d := startBusyDeployment(t, commands)
 			sick, healthy := d.nodes[0], d.nodes[1]
 			publishers, probes := d.startPublishers(), d.startProbes()
@@ -254,7 +252,7 @@ func (d *busyDeployment) startProbes() (probes []*requester) {
 			}
 			return err
 		}},
-		{"HTTP publish", func(ctx context.Context) error { return awaitLine(ctx, http.MethodPost, `"sequence"`) }},
+		{"HTTP publish", func(ctx context.Context) error { return awaitLine(ctx, http.MethodPost, `"position"`) }},
 		{"SSE subscribe", func(ctx context.Context) error { return awaitLine(ctx, http.MethodGet, "fanfare.subscribed") }},
 	} {
 		probes = append(probes, d.startRequester(probe.name, func(int) error {
@@ -288,6 +286,7 @@ func (d *busyDeployment) logTimes(faultAt time.Time, publishers, probes []*reque
 		for _, r := range p.results {
 			if r.err != nil {
 				failures++
+				d.t.Log("DEBUG", p.name, r.startedAt.Sub(faultAt), r.duration, r.err)
 				lastFailure = max(lastFailure, r.startedAt.Sub(faultAt))
 			}
 		}
