@@ -137,7 +137,9 @@ func TestKubernetes(t *testing.T) {
 			require.NoError(t, n.admitPod(), name)
 			require.Equal(t, "fanfare:new", n.deployment(".spec.template.spec.containers[0].image"), name)
 			require.Equal(t, tt.wantReplicas, n.deployment(".spec.replicas"), name)
-			require.Equal(t, before, n.deployment(".spec.template.spec"+security), name)
+			after := n.deployment(".spec.template.spec" + security)
+			require.Equal(t, "65532", n.deployment(".spec.template.spec.containers[0].securityContext.runAsGroup"), name)
+			require.Equal(t, before, strings.Replace(after, `,"runAsGroup":65532`, "", 1), name)
 		}
 	})
 
@@ -148,7 +150,7 @@ func TestKubernetes(t *testing.T) {
 serviceAccount: {create: true, annotations: {role: database}}
 podLabels: {build: 20261226}
 priorityClassName: high
-podSecurityContext: {runAsUser: 1000000, fsGroup: null}
+podSecurityContext: {runAsUser: 1000000, runAsGroup: 2000, fsGroup: null}
 securityContext: {readOnlyRootFilesystem: false}
 topologySpreadConstraints: [{maxSkew: 1, topologyKey: zone, whenUnsatisfiable: DoNotSchedule}]
 initContainers: [{name: init, image: init, securityContext: &restricted {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}}]
@@ -158,8 +160,9 @@ extraContainers: [{name: proxy, image: proxy, securityContext: *restricted}]`))
 			"metadata.labels.build":   "20261226",
 			"spec.serviceAccountName": "fanfare",
 			"spec.priorityClassName":  "high",
-			"spec.securityContext":    `{"runAsNonRoot":true,"runAsUser":1000000,"seccompProfile":{"type":"RuntimeDefault"}}`,
+			"spec.securityContext":    `{"runAsGroup":2000,"runAsNonRoot":true,"runAsUser":1000000,"seccompProfile":{"type":"RuntimeDefault"}}`,
 			"spec.containers[0].securityContext.readOnlyRootFilesystem": "false",
+			"spec.containers[0].securityContext.runAsGroup":             "",
 			"spec.topologySpreadConstraints[*].topologyKey":             "zone",
 			"spec.initContainers[*].name":                               "init",
 			"spec.containers[*].name":                                   "fanfare proxy",

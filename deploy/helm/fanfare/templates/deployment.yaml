@@ -133,6 +133,10 @@ spec:
           resources: {{ toJson .Values.resources }}
           securityContext:
             {{- $defaults := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
+            {{- /* Kubernetes takes only the user from the image, and would run the server in group 0. */}}
+            {{- if not (hasKey ($podSecurity | default dict) "runAsGroup") }}
+            {{- $_ := set $defaults "runAsGroup" 65532 }}
+            {{- end }}
             {{- mergeOverwrite $defaults (.Values.securityContext | default dict) | toYaml | nindent 12 }}
           volumeMounts:
             {{- if $sqlite }}
