@@ -39,6 +39,8 @@
 //     key makes the retry safe. Durable frames get a key by default.
 //   - A subscription reconnects after any transient error and resumes from its last
 //     position on any replica.
+//   - Subscriptions, workers and publishes leave a replica that is frozen or has lost its
+//     database. While the database is down for all replicas, subscriptions stay open.
 //
 // Retries use exponential backoff with jitter and honor the server's retry delay.
 //
