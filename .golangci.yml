@@ -1,7 +1,7 @@
 version: "2"
 
 run:
-  build-tags: [e2e, caddy, cluster, compat, deploy, lint, release]
+  build-tags: [e2e, cluster, compat, containers, deploy, lint, release]
 
 linters:
   default: standard

@@ -51,7 +51,7 @@ WITH_POSTGRES := deploy/postgres.sh env
 E2E_PACKAGES = $(sort $(dir $(shell grep -rlE --include='*_test.go' --exclude-dir=.tools --exclude-dir=node_modules '^//go:build.*e2e' .)))
 TIME ?= 10m
 
-.PHONY: test-unit test test-e2e test-clients test-compat test-long test-caddy test-deploy chaos chaos-tasks bench bench-peers bench-tasks bench-go
+.PHONY: test-unit test test-e2e test-clients test-compat test-long test-deploy test-containers chaos chaos-tasks bench bench-peers bench-tasks bench-go
 
 test-unit: ## Run the unit tests (needs only Go)
 	$(GO_TEST) -short ./...
@@ -110,7 +110,7 @@ test-compat: $(COMPAT_TOOLS) test-metrics test-sse-clients test-java test-python
 	$(GO_TEST) -tags e2e,compat -count 1 -timeout 10m -run '^TestDNSName$$' ./clientlib/conformance
 
 POSTGRES_VERSIONS := 15 16 17 18
-SUITES := test-long test-upgrade test-compat test-cluster chaos chaos-tasks test-caddy test-deploy
+SUITES := test-long test-upgrade test-compat test-cluster chaos chaos-tasks test-deploy test-containers
 
 .PHONY: nightly
 nightly: ## Run the long SUITES on each of POSTGRES_VERSIONS, and print a summary (takes hours)
@@ -119,13 +119,13 @@ nightly: ## Run the long SUITES on each of POSTGRES_VERSIONS, and print a summar
 test-long: $(E2E_TOOLS) # Run all Go tests with full-size load and chaos (up to an hour)
 	FANFARE_LONG=1 $(WITH_POSTGRES) go test $(TESTFLAGS) -tags e2e -timeout 120m ./...
 
-test-caddy: $(CADDY) # Build Caddy and test deploy/caddy with it
-	FANFARE_TEST_CADDY='$(CADDY)' $(WITH_POSTGRES) $(GO_TEST) -tags caddy ./deploy/caddy
-
 # The subst call joins the directories of the prerequisite tools with colons, for use in
 # PATH.
 test-deploy: $(DEPLOY_TOOLS) # Check the deployment files, and the chart on a Kubernetes API server (needs systemd-analyze)
 	PATH="$$PATH":'$(subst $() ,:,$(^D))' $(WITH_POSTGRES) $(GO_TEST) -tags deploy -count 1 ./deploy
+
+test-containers: # Build the image, and run it alone and with Compose (needs Docker or Podman)
+	$(GO_TEST) -tags deploy,containers -count 1 -v -timeout 30m -run '^TestContainers' ./deploy
 
 .PHONY: test-cluster
 test-cluster: $(CLUSTER)/run ## Fail over a Patroni cluster in network namespaces and check the guarantees; set SEED to reproduce a run

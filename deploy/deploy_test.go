@@ -2,7 +2,7 @@
 
 // Package deploy_test validates each deployment file with the matching tool, such as
 // goreleaser or systemd-analyze, and runs the commands in those files against the real
-// binary. The tests need Linux, but no container engine.
+// binary. The tests need Linux. Only those with the build tag "containers" need a container engine.
 package deploy_test
 
 import (

@@ -6,7 +6,6 @@ GOLANGCI_LINT := $(TOOLS)/golangci-lint-v2.15.0/golangci-lint
 ACTIONLINT := $(TOOLS)/actionlint-v1.7.12/actionlint
 GOVULNCHECK := $(TOOLS)/govulncheck-v1.11.0/govulncheck
 HEALTH_PROBE := $(TOOLS)/grpc-health-probe-v0.4.63/grpc-health-probe
-CADDY := $(TOOLS)/caddy-v2.11.9/caddy
 PROTOC_GEN_GO := $(TOOLS)/protoc-gen-go-v1.36.12/protoc-gen-go
 PROTOC_GEN_GO_GRPC := $(TOOLS)/protoc-gen-go-grpc-v1.6.2/protoc-gen-go-grpc
 PROTOC_GEN_OPENAPIV2 := $(TOOLS)/protoc-gen-openapiv2-v2.33.0/protoc-gen-openapiv2
@@ -24,9 +23,6 @@ $(TOOLS)/govulncheck-%/govulncheck:
 
 $(TOOLS)/grpc-health-probe-%/grpc-health-probe:
 	GOBIN='$(@D)' go install github.com/grpc-ecosystem/grpc-health-probe@$*
-
-$(TOOLS)/caddy-%/caddy:
-	GOBIN='$(@D)' go install github.com/caddyserver/caddy/v2/cmd/caddy@$*
 
 $(TOOLS)/protoc-gen-go-%/protoc-gen-go:
 	GOBIN='$(@D)' go install google.golang.org/protobuf/cmd/protoc-gen-go@$*
@@ -254,7 +250,7 @@ $(TOOLS)/buildah-rpath/buildah:
 	deploy/debian.sh '$(@D)' buildah patchelf
 	'$(@D)/run' patchelf --force-rpath --set-rpath "$$('$(@D)/run' printenv LD_LIBRARY_PATH)" --output '$@' '$(@D)/usr/bin/buildah'
 
-DEPLOY_TOOLS = $(HELM) $(COMPOSE) $(GORELEASER) $(call prebuilt,caddy,caddy) $(call prebuilt,openssl,openssl) \
+DEPLOY_TOOLS = $(HELM) $(COMPOSE) $(GORELEASER) $(filter $(TOOLS)/%,$(FANFARE_TEST_HAPROXY)) $(call prebuilt,openssl,openssl) \
 	$(call prebuilt,etcd,etcd) $(call prebuilt,kubernetes-server,kube-apiserver) $(call prebuilt,kubernetes-client,kubectl)
 HELM := $(call prebuilt,kubernetes-helm,helm)
 COMPOSE := $(call prebuilt,docker-compose,docker-compose)

@@ -12,6 +12,10 @@ concurrency:
   group: ${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true
 
+env:
+  # The runners use Ubuntu, and some test tools come from Debian.
+  DEBIAN_MIRROR: http://deb.debian.org/debian
+
 jobs:
   make:
     name: make ${{ matrix.target }}

@@ -9,10 +9,14 @@ on:
 permissions:
   contents: read
 
+env:
+  # The runners use Ubuntu, and some test tools come from Debian.
+  DEBIAN_MIRROR: http://deb.debian.org/debian
+
 jobs:
   nightly:
     name: PostgreSQL ${{ matrix.postgres }}
-    # This image includes Chrome, nginx, Node.js, Python, Java, Maven, Helm and conda.
+    # This image includes Chrome, nginx, Node.js, Python, Java, Maven, Helm, Docker and conda.
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     strategy:

@@ -41,11 +41,25 @@ services:
     stop_grace_period: 30s
 
   proxy:
-    image: caddy:2.11
+    image: haproxy:3.2
     restart: unless-stopped
     depends_on:
       fanfare: { condition: service_healthy }
-    volumes: ["./Caddyfile:/etc/caddy/Caddyfile:ro"]
+    volumes: ["../haproxy/haproxy.cfg:/usr/local/etc/haproxy/haproxy.cfg:ro"]
+    cap_drop: [ALL]
+    healthcheck:
+      # Passes if a request reaches a replica. The image has neither curl nor wget.
+      test:
+        - CMD
+        - bash
+        - -c
+        - >-
+          exec 3<>/dev/tcp/127.0.0.1/7480 &&
+          printf 'GET /livez HTTP/1.0\r\n\r\n' >&3 &&
+          read -r _ status _ <&3 && [ "$$status" = 200 ]
+      interval: 5s
+      timeout: 5s
+      start_period: 10s
     # Bind to loopback only, because clients send tokens to these ports without TLS.
     ports: ["127.0.0.1:7420:7420", "127.0.0.1:7480:7480"]
 

@@ -11,6 +11,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -125,10 +126,16 @@ func (p *Proxy) PID() int { return p.process.PID() }
 func (p *Proxy) AwaitUp(t testing.TB, n int, backends ...string) {
 	t.Helper()
 	for _, backend := range backends {
-		stateChange := regexp.MustCompile(`Server ` + backend + `/.* (\d+) active and`)
-		testenv.Eventually(t, fmt.Sprintf("backend %s has %d replicas", backend, n), func() bool {
-			changes := stateChange.FindAllStringSubmatch(p.Log(), -1)
-			return len(changes) > 0 && changes[len(changes)-1][1] == fmt.Sprint(n)
-		})
+		testenv.Eventually(t, fmt.Sprintf("backend %s has %d replicas", backend, n), func() bool { return CountUp(p.Log(), backend) == n })
 	}
+}
+
+// CountUp returns the number of replicas that take requests in a backend, according to HAProxy's log.
+func CountUp(log, backend string) int {
+	changes := regexp.MustCompile(`Server `+backend+`/.* (\d+) active and`).FindAllStringSubmatch(log, -1)
+	if len(changes) == 0 {
+		return 0
+	}
+	count, _ := strconv.Atoi(changes[len(changes)-1][1])
+	return count
 }
