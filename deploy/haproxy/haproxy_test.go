@@ -1,7 +1,6 @@
 //go:build e2e
 
-// Package haproxy_test tests haproxy.cfg with real HAProxy and Fanfare processes. The tests of
-// sick replicas are in cmd/fanfare/e2e.
+// Package haproxy_test tests haproxy.cfg with real HAProxy and Fanfare processes.
 package haproxy_test
 
 import (
