@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
@@ -97,7 +96,7 @@ func (c *committerConfig) queueShare(n int) commitqueue.Size {
 //   - The queues have at most one transaction in flight per stream.
 type committer struct {
 	cfg                  committerConfig
-	pool                 *pgxpool.Pool
+	pool                 *pool
 	logger               *slog.Logger
 	sharedLoop, laneLoop *backlog.Loop
 	// runTx is runPublish, except in tests.
@@ -153,7 +152,7 @@ type committer struct {
 	lockLoggedAt time.Time
 }
 
-func newCommitter(pool *pgxpool.Pool, cfg committerConfig, logger *slog.Logger) *committer {
+func newCommitter(pool *pool, cfg committerConfig, logger *slog.Logger) *committer {
 	cfg = cfg.withDefaults()
 	schema := pgx.Identifier{cfg.Schema}.Sanitize()
 	c := &committer{

@@ -196,6 +196,12 @@ const poolerExecMode = pgx.QueryExecModeCacheDescribe
 // setsExecMode reports whether the URL chooses how pgx executes queries.
 func (c Config) setsExecMode() bool { return strings.Contains(c.URL, "default_query_exec_mode") }
 
+// setsConnLifetime reports whether the URL limits the lifetime of pooled connections.
+func (c Config) setsConnLifetime() bool {
+	config, err := pgx.ParseConfig(c.URL)
+	return err == nil && config.RuntimeParams["pool_max_conn_lifetime"] != ""
+}
+
 // poolConfig configures one pool. purpose becomes part of application_name.
 func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 	p, err := pgxpool.ParseConfig(c.URL)

@@ -63,7 +63,7 @@ func openOnTwoHosts(t testing.TB, params string) (s *Store, silence func()) {
 func TestUserTimeout_LeavesSilentHost(t *testing.T) {
 	t.Parallel()
 	s, silence := openOnTwoHosts(t, "&connect_timeout=1&tcp_user_timeout=500")
-	conn, err := s.pagePool.Acquire(t.Context())
+	conn, err := s.pagePool.acquire(t.Context())
 	require.NoError(t, err)
 	defer conn.Release()
 	silence()

@@ -16,7 +16,7 @@ import (
 func TestConfig_ConnectionsMatchesPools(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	pooledConns := s.publishPool.Config().MaxConns + s.loadPool.Config().MaxConns + s.pagePool.Config().MaxConns + s.revocationPool.Config().MaxConns
+	pooledConns := s.publishPool.conns.Config().MaxConns + s.loadPool.conns.Config().MaxConns + s.pagePool.conns.Config().MaxConns + s.revocationPool.conns.Config().MaxConns
 	n := s.cfg.maxConnections()
 	require.Equal(t, int(pooledConns)+listenerConns, n)
 	require.Equal(t, 32, n, "default number of connections per replica")

@@ -453,15 +453,14 @@ func (d *diagnosis) checkNotify(ctx context.Context) (Finding, error) {
 	if d.cfg.CheckListen == nil {
 		return skippedFinding("polling mode does not use LISTEN"), nil
 	}
-	// OriginSQL and Notify need only these two fields.
-	store := &Store{cfg: d.cfg.Store, publishPool: d.pool}
+	store := &Store{cfg: d.cfg.Store} // OriginSQL needs only this field
 	originSQL := ""
 	if d.schemaErr == nil {
 		originSQL = store.OriginSQL()
 	}
 	var notifyErr atomic.Pointer[pgconn.PgError]
 	f := d.cfg.CheckListen(ctx, originSQL, func(ctx context.Context, notifyChannel, payload string) error {
-		err := store.Notify(ctx, notifyChannel, payload)
+		_, err := d.pool.Exec(ctx, notifySQL, notifyChannel, payload)
 		if pgErr, ok := errors.AsType[*pgconn.PgError](err); ok {
 			notifyErr.Store(pgErr)
 		}

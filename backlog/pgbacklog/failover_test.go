@@ -193,8 +193,8 @@ func TestFailover_RejectsStandbyReads(t *testing.T) {
 	// standby at any time.
 	s := openStoreOn(t, Config{URL: proxy.URL(primary.URL("postgres")) + "&target_session_attrs=prefer-standby"})
 	proxy.SetTarget(t, standby.URL("postgres"))
-	s.loadPool.Reset()
-	s.pagePool.Reset()
+	s.loadPool.conns.Reset()
+	s.pagePool.conns.Reset()
 	_, err := s.Load(t.Context(), 0, nil)
 	require.ErrorIs(t, err, backlog.ErrOriginMismatch)
 	_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream})

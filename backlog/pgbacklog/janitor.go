@@ -118,7 +118,7 @@ func (s *Store) RetentionLag(ctx context.Context) (time.Duration, error) {
 		var batch pgx.Batch
 		batch.Queue(plannerSettingsSQL)
 		batch.Queue(s.sql.janitor.lag).QueryRow(func(row pgx.Row) error { return row.Scan(&lag) })
-		return s.pagePool.SendBatch(ctx, &batch).Close()
+		return s.pagePool.runBatch(ctx, &batch)
 	})
 	if err != nil {
 		return 0, readError(ctx, "read retention lag", err)
@@ -158,7 +158,7 @@ delete from fanfare.dead_letters
 // never waits for a row lock. Frames are kept for at least the grace period
 // (settings.grace), so that running subscriptions can finish reading them.
 type janitor struct {
-	pool      *pgxpool.Pool
+	pool      *pool
 	sql       janitorStatements
 	schema    string
 	interval  time.Duration
@@ -169,7 +169,7 @@ type janitor struct {
 	unfinished atomic.Bool
 }
 
-func newJanitor(pool *pgxpool.Pool, sql statements, cfg Config) *janitor {
+func newJanitor(pool *pool, sql statements, cfg Config) *janitor {
 	return &janitor{
 		pool: pool, sql: sql.janitor, schema: cfg.Schema, interval: cfg.JanitorInterval, txTimeout: janitorTxTimeout,
 		logger: cfg.Logger, loop: cfg.loops.Add("janitor"),
@@ -310,17 +310,19 @@ func (j *janitor) repeatInTx(ctx context.Context, fn func(context.Context, pgx.T
 	start := time.Now()
 	for more := true; more; {
 		ctx, cancel := context.WithTimeout(ctx, j.txTimeout)
-		err := pgx.BeginTxFunc(ctx, j.pool, pgx.TxOptions{BeginQuery: janitorBeginSQL}, func(tx pgx.Tx) error {
-			var acquired bool
-			err := tx.QueryRow(ctx, j.sql.lock, j.schema).Scan(&acquired)
-			if err != nil {
+		err := j.pool.use(ctx, func(ctx context.Context, conn *pgxpool.Conn) error {
+			return pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{BeginQuery: janitorBeginSQL}, func(tx pgx.Tx) error {
+				var acquired bool
+				err := tx.QueryRow(ctx, j.sql.lock, j.schema).Scan(&acquired)
+				if err != nil {
+					return err
+				}
+				if !acquired {
+					return errJanitorLockHeld
+				}
+				more, err = fn(ctx, tx)
 				return err
-			}
-			if !acquired {
-				return errJanitorLockHeld
-			}
-			more, err = fn(ctx, tx)
-			return err
+			})
 		})
 		cancel()
 		if err != nil {

@@ -279,8 +279,12 @@ const minLaneLockTimeout = 10 * time.Millisecond
 // laneLockTimeout returns a lane's row lock timeout, or 0 for the default. The timeout
 // gets shorter as more lanes wait for a worker, so that one pass over all lanes takes
 // roughly constant time. A stream whose lock has been released is therefore retried
-// promptly.
+// promptly. The timeout is also short while PostgreSQL has no free connections, because other
+// streams and Ping may then be waiting for the lane's connection.
 func (c *committer) laneLockTimeout() time.Duration {
+	if c.pool.limited() {
+		return minLaneLockTimeout
+	}
 	c.mu.Lock()
 	waiting := len(c.ready)
 	c.mu.Unlock()

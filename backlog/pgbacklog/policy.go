@@ -67,11 +67,8 @@ func (c *committer) setPolicy(ctx context.Context, p backlog.Policy, reset []str
 // Policies implements backlog.Store.
 func (s *Store) Policies(ctx context.Context) ([]backlog.Policy, error) {
 	var policies []backlog.Policy
-	err := retryRead(func() error {
-		// CollectRows also returns any error from Query.
-		rows, _ := s.loadPool.Query(ctx, s.sql.policies)
-		var err error
-		policies, err = pgx.CollectRows(rows, scanPolicy)
+	err := retryRead(func() (err error) {
+		policies, err = queryAll(ctx, s.loadPool, s.sql.policies, scanPolicy)
 		return err
 	})
 	if err != nil {

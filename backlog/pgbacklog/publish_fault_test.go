@@ -262,7 +262,7 @@ func TestPublish_StaleStatements(t *testing.T) {
 	publish("after a migration")
 	changeResultType("integer", "smallint")
 	publish("after a second migration")
-	for _, conn := range s.publishPool.AcquireAllIdle(t.Context()) {
+	for _, conn := range s.publishPool.conns.AcquireAllIdle(t.Context()) {
 		_, err := conn.Conn().PgConn().Exec(t.Context(), "deallocate all").ReadAll()
 		assert.NoError(t, err)
 		conn.Release()

@@ -47,12 +47,12 @@ func TestRead_StaleStatements(t *testing.T) {
 	execute(t, s.url, "drop view fanfare.stream_states; create view fanfare.stream_states as "+
 		strings.Replace(definition, "p.backlog,", "p.backlog::numeric as backlog,", 1))
 	// Confirm that the statement really is stale.
-	conn, err := s.loadPool.Acquire(t.Context())
+	conn, err := s.loadPool.acquire(t.Context())
 	require.NoError(t, err)
 	_, err = conn.Exec(t.Context(), s.sql.listAll, "", "", 9)
 	conn.Release()
 	require.True(t, isStaleStatement(err))
-	s.pagePool.Reset()
+	s.pagePool.conns.Reset()
 	for range 3 {
 		read()
 	}
@@ -113,8 +113,8 @@ func TestRead_UsesPrimaryKey(t *testing.T) {
 	flushStats := func() {
 		// Close the connections, because PostgreSQL flushes a session's statistics when it
 		// ends.
-		s.loadPool.Reset()
-		s.pagePool.Reset()
+		s.loadPool.conns.Reset()
+		s.pagePool.conns.Reset()
 		testenv.Eventually(t, "the sessions to end", func() bool {
 			return query[int](t, s.url, `select count(*) from pg_stat_activity where datname = current_database() and application_name in ('fanfare-load', 'fanfare-page')`) == 0
 		})
@@ -233,8 +233,8 @@ func TestRead_UsesGenericPlan(t *testing.T) {
 		require.NoError(t, err)
 		requirePage(t, s, p[0], "2")
 	}
-	for sql, pool := range map[string]*pgxpool.Pool{s.sql.load: s.loadPool, s.sql.page: s.pagePool} {
-		conn, err := pool.Acquire(t.Context())
+	for sql, pool := range map[string]*pool{s.sql.load: s.loadPool, s.sql.page: s.pagePool} {
+		conn, err := pool.acquire(t.Context())
 		require.NoError(t, err)
 		n := pgtest.Query[int](t, conn.Conn(), `select coalesce(sum(custom_plans), -1) from pg_prepared_statements where statement = $1`, sql)
 		conn.Release()
@@ -294,7 +294,7 @@ func TestRead_BinaryMatchesText(t *testing.T) {
 	textPool, err := pgxpool.New(t.Context(), url+"&default_query_exec_mode=exec")
 	require.NoError(t, err)
 	defer textPool.Close()
-	want := read(&Store{cfg: binaryStore.cfg, sql: binaryStore.sql, loadPool: textPool, pagePool: textPool})
+	want := read(&Store{cfg: binaryStore.cfg, sql: binaryStore.sql, loadPool: &pool{conns: textPool}, pagePool: &pool{conns: textPool}})
 	n := len(want.Load.Streams[0].Frames)
 	require.Equal(t, 6, n)
 	require.Len(t, want.Page.Frames, 6)

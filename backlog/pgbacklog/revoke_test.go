@@ -5,7 +5,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -65,9 +64,9 @@ func TestSequencer_PublishesRevocationsFirst(t *testing.T) {
 func TestRevocations_ReadDoesNotWaitForOtherReads(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	for _, pool := range []*pgxpool.Pool{s.loadPool, s.pagePool} {
-		for range pool.Config().MaxConns {
-			conn, err := pool.Acquire(t.Context())
+	for _, pool := range []*pool{s.loadPool, s.pagePool} {
+		for range pool.conns.Config().MaxConns {
+			conn, err := pool.acquire(t.Context())
 			require.NoError(t, err)
 			defer conn.Release()
 		}

@@ -30,10 +30,10 @@ type Store struct {
 	sql           statements
 	loops         backlog.Loops
 
-	publishPool    *pgxpool.Pool // for the committer, tasks, the janitor, Ping and Notify
-	loadPool       *pgxpool.Pool // for Load and metadata reads
-	pagePool       *pgxpool.Pool // for ReadPage and task listings
-	revocationPool *pgxpool.Pool // for Load and ReadPage of the revocations
+	publishPool    *pool // for the committer, tasks, the janitor, Ping and Notify
+	loadPool       *pool // for Load and metadata reads
+	pagePool       *pool // for ReadPage and task listings
+	revocationPool *pool // for Load and ReadPage of the revocations
 
 	// abort closes the sockets of all pools and makes later dials fail.
 	abort context.CancelFunc
@@ -82,23 +82,30 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 }
 
 // openPools creates the pools, which connect lazily.
+//
+// Ping and the reads of revocations keep one connection open in each reserved pool. These pools
+// do not renew their connections, because another client could take the place of a closed one.
 func (s *Store) openPools(ctx context.Context) error {
 	lifetime, abort := context.WithCancel(context.WithoutCancel(ctx))
 	s.abort = abort
 	for _, p := range []struct {
-		pool    **pgxpool.Pool
-		purpose string
-		conns   int
+		pool, lender **pool
+		purpose      string
+		conns        int
+		reserved     bool
 	}{
-		{&s.publishPool, "publish", s.cfg.publishConns()},
-		{&s.loadPool, "load", s.cfg.LoadConns},
-		{&s.pagePool, "page", s.cfg.PageConns},
-		{&s.revocationPool, "revocation", revocationConns},
+		{&s.publishPool, new(*pool), "publish", s.cfg.publishConns(), true},
+		{&s.loadPool, &s.publishPool, "load", s.cfg.LoadConns, true},
+		{&s.pagePool, &s.loadPool, "page", s.cfg.PageConns, false},
+		{&s.revocationPool, &s.publishPool, "revocation", revocationConns, true},
 	} {
 		config, err := s.cfg.poolConfig(p.purpose, p.conns)
 		if err != nil {
 			s.Close()
 			return err
+		}
+		if p.reserved && !s.cfg.setsConnLifetime() {
+			config.MaxConnLifetime = 0
 		}
 		// Parse the URL again for each connection. pgx reads the password file, the connection
 		// service file and the certificates only while parsing, and these files may have been
@@ -116,9 +123,9 @@ func (s *Store) openPools(ctx context.Context) error {
 			}
 			return nil
 		}
-		if *p.pool, err = pgxpool.NewWithConfig(ctx, config); err != nil {
+		if *p.pool, err = newPool(ctx, config, *p.lender, s.logger.With("pool", p.purpose)); err != nil {
 			s.Close()
-			return fmt.Errorf("open connection pool: %w", err)
+			return err
 		}
 	}
 	return nil
@@ -131,7 +138,7 @@ func (s *Store) adaptToPooler(ctx context.Context) error {
 	if s.cfg.setsExecMode() {
 		return nil
 	}
-	behindPooler, err := detectPooler(ctx, s.publishPool)
+	behindPooler, err := detectPooler(ctx, s.publishPool.conns)
 	if err != nil {
 		return wrapConnectError(err)
 	}
@@ -140,7 +147,7 @@ func (s *Store) adaptToPooler(ctx context.Context) error {
 	}
 	s.logger.Info("connection pooler detected; not using prepared statements")
 	s.behindPooler.Store(true)
-	s.publishPool.Reset()
+	s.publishPool.conns.Reset()
 	return nil
 }
 
@@ -158,7 +165,7 @@ func (s *Store) prepare(ctx context.Context) error {
 	if err := s.adaptToPooler(ctx); err != nil {
 		return err
 	}
-	conn, err := s.publishPool.Acquire(ctx)
+	conn, err := s.publishPool.acquire(ctx)
 	if err != nil {
 		return wrapConnectError(err)
 	}
@@ -217,8 +224,8 @@ func (s *Store) Loops() *backlog.Loops { return &s.loops }
 
 // PoolStats returns the statistics of the connection pools "publish", "load", "page" and
 // "revocation".
-func (s *Store) PoolStats() map[string]*pgxpool.Stat {
-	return map[string]*pgxpool.Stat{"publish": s.publishPool.Stat(), "load": s.loadPool.Stat(), "page": s.pagePool.Stat(), "revocation": s.revocationPool.Stat()}
+func (s *Store) PoolStats() map[string]PoolStat {
+	return map[string]PoolStat{"publish": s.publishPool.stat(), "load": s.loadPool.stat(), "page": s.pagePool.stat(), "revocation": s.revocationPool.stat()}
 }
 
 // These timeouts bound shutdown when the database is unresponsive.
@@ -254,9 +261,9 @@ func (s *Store) Run(ctx context.Context) error {
 func (s *Store) Close() {
 	defer s.abort()
 	defer time.AfterFunc(closeTimeout, s.abort).Stop()
-	for _, pool := range []*pgxpool.Pool{s.publishPool, s.loadPool, s.pagePool, s.revocationPool} {
+	for _, pool := range []*pool{s.publishPool, s.loadPool, s.pagePool, s.revocationPool} {
 		if pool != nil {
-			pool.Close()
+			pool.conns.Close()
 		}
 	}
 }
@@ -266,7 +273,9 @@ func (s *Store) Close() {
 func (s *Store) Ping(ctx context.Context) error {
 	var recovery, readOnly bool
 	var origin uint64
-	err := s.publishPool.QueryRow(ctx, s.sql.ping).Scan(&recovery, &readOnly, &origin)
+	err := s.publishPool.use(ctx, func(ctx context.Context, conn *pgxpool.Conn) error {
+		return conn.QueryRow(ctx, s.sql.ping).Scan(&recovery, &readOnly, &origin)
+	})
 	if errors.Is(err, errReadOnly) || errors.Is(err, errStandby) || errors.Is(err, pgconn.ErrReadOnlyConnection) {
 		err = fmt.Errorf("%w: %w", backlog.ErrReadOnly, err)
 	}
@@ -277,8 +286,9 @@ func (s *Store) Ping(ctx context.Context) error {
 		s.resetPools()
 		return unavailable(backlog.ErrReadOnly)
 	}
-	if load := s.loadPool.Stat(); load.IdleConns() == load.TotalConns() { // never wait behind a load
-		if err := s.loadPool.Ping(ctx); err != nil {
+	if load := s.loadPool.stat(); load.IdleConns() == load.TotalConns() && !s.loadPool.limited() { // never wait behind a load
+		err := s.loadPool.use(ctx, func(ctx context.Context, conn *pgxpool.Conn) error { return conn.Ping(ctx) })
+		if err != nil {
 			return readError(ctx, "ping the load pool", err)
 		}
 	}
@@ -294,11 +304,8 @@ type Key struct {
 // AnnouncementKeys returns the keys that sign the schema's announcements, oldest first.
 func (s *Store) AnnouncementKeys(ctx context.Context) ([]Key, error) {
 	var keys []Key
-	err := retryRead(func() error {
-		// CollectRows also returns any error from Query.
-		rows, _ := s.publishPool.Query(ctx, s.sql.announcementKeys)
-		var err error
-		keys, err = pgx.CollectRows(rows, pgx.RowToStructByPos[Key])
+	err := retryRead(func() (err error) {
+		keys, err = queryAll(ctx, s.publishPool, s.sql.announcementKeys, pgx.RowToStructByPos[Key])
 		return err
 	})
 	if err != nil {
@@ -307,10 +314,16 @@ func (s *Store) AnnouncementKeys(ctx context.Context) ([]Key, error) {
 	return keys, nil
 }
 
+const notifySQL = `select pg_notify($1::text, $2::text)`
+
 // Notify commits a NOTIFY through the publish pool. The listener uses it as a probe to
 // verify that it receives the publishers' notifications.
 func (s *Store) Notify(ctx context.Context, notifyChannel, payload string) error {
-	if _, err := s.publishPool.Exec(ctx, `select pg_notify($1::text, $2::text)`, notifyChannel, payload); err != nil {
+	err := s.publishPool.use(ctx, func(ctx context.Context, conn *pgxpool.Conn) error {
+		_, err := conn.Exec(ctx, notifySQL, notifyChannel, payload)
+		return err
+	})
+	if err != nil {
 		return readError(ctx, "notify", err)
 	}
 	return nil
@@ -329,8 +342,8 @@ func (s *Store) resetPools() {
 	}
 	s.lastReset = time.Now()
 	s.logger.Warn("database origin changed or server is read-only; resetting connection pools", "schema", s.cfg.Schema)
-	for _, pool := range []*pgxpool.Pool{s.publishPool, s.loadPool, s.pagePool, s.revocationPool} {
-		pool.Reset()
+	for _, pool := range []*pool{s.publishPool, s.loadPool, s.pagePool, s.revocationPool} {
+		pool.conns.Reset()
 	}
 }
 
@@ -343,11 +356,13 @@ type serverIdentity struct {
 // read runs a query and passes its rows to scan. If the server is in recovery or its
 // origin differs from a nonzero wantOrigin, read calls reconnectAll and returns
 // backlog.ErrOriginMismatch.
-func (s *Store) read(ctx context.Context, pool *pgxpool.Pool, wantOrigin uint64, label, sql string, args []any, scan func(pgx.Rows) (serverIdentity, error)) error {
+func (s *Store) read(ctx context.Context, pool *pool, wantOrigin uint64, label, sql string, args []any, scan func(pgx.Rows) (serverIdentity, error)) error {
 	var identity serverIdentity
-	err := retryRead(func() (err error) {
-		identity, err = queryOnce(ctx, pool, wantOrigin, sql, args, scan)
-		return err
+	err := retryRead(func() error {
+		return pool.use(ctx, func(ctx context.Context, conn *pgxpool.Conn) (err error) {
+			identity, err = queryOnce(ctx, conn, wantOrigin, sql, args, scan)
+			return err
+		})
 	})
 	if err != nil {
 		return readError(ctx, label, err)
@@ -372,12 +387,7 @@ const plannerSettingsSQL = "select set_config('jit', 'off', true), set_config('r
 	"set_config('enable_bitmapscan', 'off', true), set_config('enable_seqscan', 'off', true), " +
 	"set_config('enable_hashjoin', 'off', true), set_config('enable_mergejoin', 'off', true)"
 
-func queryOnce(ctx context.Context, pool *pgxpool.Pool, wantOrigin uint64, sql string, args []any, scan func(pgx.Rows) (serverIdentity, error)) (serverIdentity, error) {
-	conn, err := pool.Acquire(ctx)
-	if err != nil {
-		return serverIdentity{}, err
-	}
-	defer conn.Release()
+func queryOnce(ctx context.Context, conn *pgxpool.Conn, wantOrigin uint64, sql string, args []any, scan func(pgx.Rows) (serverIdentity, error)) (serverIdentity, error) {
 	var batch pgx.Batch
 	batch.Queue(plannerSettingsSQL)
 	batch.Queue(sql, args...)

@@ -231,7 +231,7 @@ func TestOpen_RejectsReadOnly(t *testing.T) {
 	execute(t, s.url, `do $$ begin execute format('alter database %I set default_transaction_read_only = on', current_database()); end $$`)
 	requireErrorContains(t, openError(t, Config{URL: s.url}), "read-only")
 	// A running store also detects the change when it reconnects.
-	s.publishPool.Reset()
+	s.publishPool.conns.Reset()
 	require.ErrorIs(t, s.Ping(t.Context()), backlog.ErrUnavailable)
 }
 
@@ -474,7 +474,7 @@ func testWithoutPreparedStatements(t *testing.T, mode string) {
 	for range cap(errs) {
 		assert.NoError(t, <-errs)
 	}
-	sessions := s.publishPool.AcquireAllIdle(t.Context())
+	sessions := s.publishPool.conns.AcquireAllIdle(t.Context())
 	assert.NotEmpty(t, sessions)
 	for _, conn := range sessions {
 		assert.Zero(t, pgtest.Query[int](t, conn.Conn(), `select count(*) from pg_prepared_statements where name <> ''`))
@@ -628,7 +628,7 @@ func TestPing_KeepsLoadConnection(t *testing.T) {
 	_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: testStream}})
 	require.NoError(t, err)
 
-	s.loadPool.Reset()
+	s.loadPool.conns.Reset()
 	require.ErrorIs(t, s.Ping(t.Context()), backlog.ErrUnavailable)
 }
 

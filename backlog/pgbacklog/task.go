@@ -216,7 +216,7 @@ func queryListing[T any](ctx context.Context, s *Store, sql string, args []any, 
 			list, err = pgx.CollectRows(rows, scan)
 			return err
 		})
-		return s.pagePool.SendBatch(ctx, &batch).Close()
+		return s.pagePool.runBatch(ctx, &batch)
 	})
 	if err != nil {
 		return nil, readError(ctx, "list tasks", err)

@@ -156,7 +156,7 @@ func (c *committer) runPublish(ctx context.Context, mode string, dequeue func() 
 func (c *committer) acquire(ctx context.Context) (*pgxpool.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.ConnectTimeout)
 	defer cancel()
-	conn, err := c.pool.Acquire(ctx)
+	conn, err := c.pool.acquire(ctx)
 	if err != nil {
 		return nil, &notSentError{err}
 	}
@@ -387,7 +387,7 @@ func (c *committer) withConnRecovery(ctx context.Context, conn *pgxpool.Conn, ru
 		// may reach the new primary. If this connection was lost, the pool's other
 		// connections are probably dead too, and publishes sent on them would have
 		// unknown outcomes.
-		c.pool.Reset()
+		c.pool.conns.Reset()
 	}
 	if data[notReplicatedKey] != nil {
 		return errNotReplicated

@@ -1,11 +1,13 @@
 package integration
 
 import (
+	"context"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -313,4 +315,32 @@ func TestHealthz_ReportsReadOnlyDatabase(t *testing.T) {
 	pgtest.Exec(t, conn, `alter system set default_transaction_read_only = on`)
 	pgtest.Exec(t, conn, `select pg_reload_conf()`)
 	fx.awaitHealthz(http.StatusServiceUnavailable, "read-only")
+}
+
+func TestOutage_NoFreeConnections(t *testing.T) {
+	parallel(t)
+	server := pgtest.Start(t, "max_connections=20", "superuser_reserved_connections=0")
+	fx := newFixture(t, servicetest.Database{URL: server.NewDatabase(t)})
+	fx.publishN(testStream, 10, 0)
+	testenv.Eventually(t, "the database to be full", func() bool {
+		for {
+			conn, err := pgx.Connect(fx.ctx, fx.db.URL)
+			if err != nil {
+				return strings.Contains(err.Error(), "53300")
+			}
+			t.Cleanup(func() { _ = conn.Close(context.Background()) })
+		}
+	})
+	var failed atomic.Int32
+	concurrently(t, 100, func(int) error {
+		page, err := fx.replicaA.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, Scope: testStream.Scope})
+		if err != nil || len(page.GetFrames()) != 10 {
+			failed.Add(1)
+		}
+		return nil
+	})
+	require.Zero(t, failed.Load(), "failed calls")
+	sub := fx.subscribeN(fx.replicaA.Client, 1, live(testStream))[0]
+	fx.publish(durable(testStream, "after"))
+	sub.requirePayloads("after")
 }

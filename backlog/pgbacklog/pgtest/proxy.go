@@ -32,6 +32,7 @@ type ProxyServer struct {
 
 	idleTimeout   atomic.Int64 // a time.Duration
 	bytesToClient atomic.Int64
+	accepted      atomic.Int64
 
 	// mu guards the fields below.
 	mu     sync.Mutex
@@ -173,6 +174,9 @@ func (p *ProxyServer) SetIdleTimeout(d time.Duration) { p.idleTimeout.Store(int6
 // BytesToClient returns the total number of bytes forwarded to clients.
 func (p *ProxyServer) BytesToClient() int64 { return p.bytesToClient.Load() }
 
+// Accepted returns the number of connections that clients have opened, including closed ones.
+func (p *ProxyServer) Accepted() int64 { return p.accepted.Load() }
+
 // Connections returns the number of open connections.
 func (p *ProxyServer) Connections() int {
 	p.mu.Lock()
@@ -214,6 +218,7 @@ func (p *ProxyServer) accept() {
 }
 
 func (p *ProxyServer) serve(client net.Conn) {
+	p.accepted.Add(1)
 	defer client.Close()
 	target, ok := p.targetIfAccepting()
 	if !ok {

@@ -44,7 +44,7 @@ func (s sampleWriter) writePoolStats(store *pgbacklog.Store) {
 		s.gauge("fanfare_pool_connections_used", "Database connections in use.", float64(pool.AcquiredConns()), "pool", name)
 		s.gauge("fanfare_pool_connections_open", "Open database connections.", float64(pool.TotalConns()), "pool", name)
 		s.gauge("fanfare_pool_connections_max", "Limit on database connections.", float64(pool.MaxConns()), "pool", name)
-		s.sample(prometheus.CounterValue, "fanfare_pool_wait_seconds_total", "Time spent waiting for a database connection.", pool.EmptyAcquireWaitTime().Seconds(), "pool", name)
+		s.sample(prometheus.CounterValue, "fanfare_pool_wait_seconds_total", "Time spent waiting for a database connection.", pool.WaitTime.Seconds(), "pool", name)
 	}
 }
 

@@ -1,0 +1,151 @@
+package pgbacklog
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// newServerRole returns a URL for a new role with the documented grants of a replica, and the
+// role's name. Unlike a superuser, the role is subject to connection limits.
+func newServerRole(t *testing.T, url string) (roleURL, role string) {
+	role = query[string](t, url, "select 'server_' || md5(random()::text)")
+	execute(t, url, fmt.Sprintf(`create role %[1]s login password 'x';
+		grant usage on schema fanfare to %[1]s;
+		grant select, insert, update, delete on all tables in schema fanfare to %[1]s;
+		grant execute on all functions in schema fanfare to %[1]s`, role))
+	t.Cleanup(func() { execute(t, url, fmt.Sprintf("drop owned by %[1]s; drop role %[1]s", role)) })
+	return withUser(t, url, role, "x"), role
+}
+
+// fullDatabase is a store that holds one connection, in its publish pool, and cannot open more.
+type fullDatabase struct {
+	*testStore
+	adminURL, role string
+	proxy          *pgtest.ProxyServer
+}
+
+func newFullDatabase(t *testing.T) *fullDatabase {
+	url := newMigratedDatabase(t)
+	roleURL, role := newServerRole(t, url)
+	proxy := pgtest.Proxy(t, url)
+	execute(t, url, "alter role "+role+" connection limit 1")
+	return &fullDatabase{openStoreOn(t, Config{URL: proxy.URL(roleURL)}), url, role, proxy}
+}
+
+// occupy takes the only connection, and returns once another call is waiting for it.
+func (db *fullDatabase) occupy(ctx context.Context, t *testing.T) (conn *pgxpool.Conn, waiter chan error) {
+	conn, err := db.publishPool.acquire(t.Context())
+	require.NoError(t, err)
+	t.Cleanup(conn.Release)
+	waiter = runConcurrently(1, func(int) error { return db.Notify(ctx, "c", "") })
+	testenv.Eventually(t, "a refusal", db.publishPool.limited)
+	return conn, waiter
+}
+
+func TestPool_SharesConnectionsWhenFull(t *testing.T) {
+	t.Parallel()
+	db := newFullDatabase(t)
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	defer cancel()
+	mustPublish(t, db.Store, publication("s", "0"))
+	locker := pgtest.Dial(t, db.adminURL)
+	lockStreams(t, locker, "locked")
+	inLane := submit(ctx, db.Store, publication("locked", "x"))
+
+	stream, revocations := publication("s", "").Stream, backlog.StreamName{Channel: backlog.RevocationChannel}
+	group := backlog.GroupName{Channel: "c", Group: "g"}
+	errorOf := func(_ any, err error) error { return err }
+	calls := []func() error{
+		func() error { return db.Ping(ctx) },
+		func() error { return db.Notify(ctx, "c", "") },
+		func() error { return db.janitor.sweep(ctx) },
+		func() error { return publishBatch(ctx, db.Store, "x", "s", "t") },
+		func() error { return errorOf(backlog.Publish(ctx, db, publication("s", "x"))) },
+		func() error { return errorOf(db.Load(ctx, 0, []backlog.LoadRequest{{Stream: stream}})) },
+		func() error { return errorOf(db.Load(ctx, 0, []backlog.LoadRequest{{Stream: revocations}})) },
+		func() error { return errorOf(db.ReadPage(ctx, 0, backlog.PageRequest{Stream: revocations})) },
+		func() error { return errorOf(db.OutboxStats(ctx)) },
+		func() error { return errorOf(db.RetentionLag(ctx)) },
+		func() error { return errorOf(db.AnnouncementKeys(ctx)) },
+		func() error { return errorOf(db.Revoke(ctx, "alice")) },
+		func() error { return errorOf(db.Enqueue(ctx, backlog.NewTask{Group: group})) },
+	}
+	results := runConcurrently(8*len(calls), func(i int) error { return calls[i%len(calls)]() })
+	for range cap(results) {
+		assert.NoError(t, <-results)
+	}
+	require.Positive(t, db.PoolStats()["page"].WaitTime)
+	pgtest.Exec(t, locker, "rollback")
+	inLane.requireSuccess(t)
+}
+
+func TestPool_ThrottlesAttemptsAndGrowsAgain(t *testing.T) {
+	t.Parallel()
+	db := newFullDatabase(t)
+	start, accepted := time.Now(), db.proxy.Accepted()
+	_, waiter := db.occupy(t.Context(), t)
+	require.Equal(t, minLaneLockTimeout, db.committer.laneLockTimeout())
+	ctx, cancel := context.WithTimeout(t.Context(), 2*growInterval)
+	defer cancel()
+	require.NoError(t, checkAllDeadlineExceeded(runConcurrently(100, func(int) error { return db.Notify(ctx, "c", "") })))
+	// With sslmode=prefer, pgx dials twice for each attempt.
+	require.LessOrEqual(t, db.proxy.Accepted()-accepted, 2*(1+int64(time.Since(start)/growInterval)))
+
+	execute(t, db.adminURL, "alter role "+db.role+" connection limit -1")
+	require.NoError(t, <-waiter)
+	require.False(t, db.publishPool.limited())
+}
+
+func TestPool_OutageEndsWait(t *testing.T) {
+	t.Parallel()
+	db := newFullDatabase(t)
+	_, waiter := db.occupy(t.Context(), t)
+	db.proxy.Refuse()
+	require.ErrorIs(t, <-waiter, backlog.ErrUnavailable)
+}
+
+func TestPool_FailsWithoutConnections(t *testing.T) {
+	t.Parallel()
+	db := newFullDatabase(t)
+	execute(t, db.adminURL, "alter role "+db.role+" connection limit 0")
+	db.resetPools()
+	_, err := db.OutboxStats(t.Context())
+	require.ErrorIs(t, err, backlog.ErrUnavailable)
+	requireCode(t, err, codeTooManyConnections)
+}
+
+func TestPool_CanceledQueryKeepsConnectionWhenFull(t *testing.T) {
+	t.Parallel()
+	db := newFullDatabase(t)
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	err := db.pagePool.use(ctx, func(ctx context.Context, _ *pgxpool.Conn) error {
+		cancel()
+		err := ctx.Err()
+		<-ctx.Done() // a query that hangs is still canceled
+		return err
+	})
+	require.NoError(t, err)
+}
+
+func TestOpen_ReservedConnectionsHaveNoLifetime(t *testing.T) {
+	t.Parallel()
+	url := newMigratedDatabase(t)
+	for parameter, want := range map[string]time.Duration{"": 0, "pool_max_conn_lifetime_jitter=1m": 0, "pool_max_conn_lifetime=2h": 2 * time.Hour} {
+		s := openStoreOn(t, Config{URL: strings.TrimSuffix(url+"&"+parameter, "&")})
+		for _, reserved := range []*pool{s.publishPool, s.loadPool, s.revocationPool} {
+			assert.Equal(t, want, reserved.conns.Config().MaxConnLifetime, parameter)
+		}
+	}
+}
