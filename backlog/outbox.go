@@ -11,9 +11,15 @@ type OutboxReader interface {
 	OutboxStats(ctx context.Context) (OutboxStats, error)
 	// DeadLetters returns up to limit dead letters, newest first.
 	DeadLetters(ctx context.Context, limit int) ([]DeadLetter, error)
-	// HasPendingRevocations reports whether the outbox holds a revocation older than minAge.
-	HasPendingRevocations(ctx context.Context, minAge time.Duration) (bool, error)
+	// FlushRevocations publishes the revocations in the outbox, if any is older than minAge. It
+	// does not need the sequencer. A nil error means that all those older than minAge had left the
+	// outbox. If they cannot be published within about a second, the error wraps ErrUnavailable
+	// and ErrRevocationsInOutbox, and another call continues the work.
+	FlushRevocations(ctx context.Context, minAge time.Duration) error
 }
+
+// ErrRevocationsInOutbox means that the stream of revocations is incomplete.
+const ErrRevocationsInOutbox = PublicError("revocations are waiting in the outbox")
 
 // OutboxStats describes a schema's outbox. All replicas report the same values.
 type OutboxStats struct {

@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -29,24 +28,45 @@ func (s *Server) Revoke(ctx context.Context, req *fanfarev1.RevokeRequest) (*fan
 // Revocations returns [Config.Revocations].
 func (s *Server) Revocations() *auth.Revocations { return s.cfg.Revocations }
 
-const errRevocationsInOutbox = backlog.PublicError("revocations from before the start are still in the outbox")
+// revocationFlushDelay is how long a revocation is left to the sequencer.
+const revocationFlushDelay = time.Second
+
+// flushRevocations runs before each read of the revocations, by this server or by an edge. It
+// fails while an overdue revocation is in the outbox, so that the reader does not count as current.
+func (s *Server) flushRevocations(ctx context.Context, firstPage bool) error {
+	if s.cfg.Outbox == nil {
+		return nil
+	}
+	minAge := revocationFlushDelay
+	if firstPage {
+		minAge = 0 // a restart must not accept a token whose revocation has committed
+	}
+	err := s.cfg.Outbox.FlushRevocations(ctx, minAge)
+	if err == nil {
+		return nil
+	}
+	rpc := toReadError(err)
+	if errors.Is(err, backlog.ErrRevocationsInOutbox) {
+		rpc.message, rpc.cause = backlog.ErrRevocationsInOutbox.Error(), err
+	}
+	return rpc
+}
+
+// readRevocations reads a page for this server's own reader.
+func (s *Server) readRevocations(ctx context.Context, req *fanfarev1.ReadFramesRequest) (*fanfarev1.ReadFramesResponse, error) {
+	page, err := s.ReadFrames(auth.NewContext(ctx, trustedIdentity), req)
+	if rpc, ok := errors.AsType[*rpcError](err); ok && errors.Is(rpc.cause, backlog.ErrRevocationsInOutbox) {
+		return nil, rpc.cause // lets /healthz name the problem
+	}
+	return page, err
+}
 
 // FollowRevocations keeps [Config.Revocations], which must not be nil, current until ctx is
 // canceled. It then returns nil.
 func (s *Server) FollowRevocations(ctx context.Context) error {
-	started, outboxChecked := time.Now(), s.cfg.Outbox == nil
 	reader := RevocationReader{
 		Revocations: s.cfg.Revocations,
-		Read: func(ctx context.Context, req *fanfarev1.ReadFramesRequest) (*fanfarev1.ReadFramesResponse, error) {
-			// A restart must not accept a token whose revocation has committed but is still queued.
-			if !outboxChecked {
-				if pending, err := s.cfg.Outbox.HasPendingRevocations(ctx, time.Since(started)); err != nil || pending {
-					return nil, cmp.Or(err, error(errRevocationsInOutbox))
-				}
-				outboxChecked = true
-			}
-			return s.ReadFrames(auth.NewContext(ctx, trustedIdentity), req)
-		},
+		Read:        s.readRevocations,
 		Watch: func(ctx context.Context, wake func()) {
 			sub := s.hub.Subscribe(backlog.StreamName{Channel: backlog.RevocationChannel}, hub.Live())
 			defer sub.Close()

@@ -35,6 +35,28 @@ func TestRevocations_UnavailableUntilLoaded(t *testing.T) {
 	require.False(t, s.Stats().Ready)
 }
 
+// stuckOutbox cannot publish its revocations.
+type stuckOutbox struct {
+	backlog.OutboxReader
+	minAges []time.Duration
+}
+
+func (o *stuckOutbox) FlushRevocations(_ context.Context, minAge time.Duration) error {
+	o.minAges = append(o.minAges, minAge)
+	return errors.Join(backlog.ErrUnavailable, backlog.ErrRevocationsInOutbox)
+}
+
+func TestReadRevocations_FailsUntilFlushed(t *testing.T) {
+	t.Parallel()
+	outbox := &stuckOutbox{}
+	s := configuredServer(nil, Config{Outbox: outbox})
+	for _, after := range []*fanfarev1.Position{nil, {Epoch: 1, Sequence: 1}} {
+		_, err := s.readRevocations(t.Context(), &fanfarev1.ReadFramesRequest{Channel: backlog.RevocationChannel, After: after})
+		require.Contains(t, describeLoopError(err), backlog.ErrRevocationsInOutbox.Error())
+	}
+	require.Equal(t, []time.Duration{0, revocationFlushDelay}, outbox.minAges)
+}
+
 func TestRevocation_Session(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

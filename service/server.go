@@ -104,7 +104,8 @@ type Config struct {
 	// Announcements returns the number of announcements received since startup, for any stream,
 	// for /healthz. It must not block. Nil means that the number is not reported.
 	Announcements func() uint64
-	// Outbox serves GetOutbox. Nil means that the store has no outbox.
+	// Outbox serves GetOutbox and flushes overdue revocations. Nil means that the store has no
+	// outbox.
 	Outbox backlog.OutboxReader
 	// Verifier verifies the bearer token in each call's "authorization" metadata. Nil
 	// disables authentication and permits every call.

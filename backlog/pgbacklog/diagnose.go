@@ -290,6 +290,8 @@ func (d *diagnosis) checkPrimary(ctx context.Context) (Finding, error) {
 //
 // A holder that is itself waiting is not the cause, so it is replaced by the end of its chain of
 // blockers. Otherwise the list would include replicas that wait for a locked stream.
+//
+// The state and age of another role's session are omitted without pg_read_all_stats.
 const blockingLocksSQL = `
 with recursive locks as (select * from pg_locks),
 held as (select * from locks where granted and database = (select oid from pg_database where datname = current_database())),
@@ -317,7 +319,9 @@ root as (
     from chain c join locks l on coalesce(l.pid, 0) = c.pid
    where pg_blocking_pids(c.pid) = '{}' and l.virtualtransaction not in (select virtualtransaction from blocking))
 select b.holder, format('%s holds %s', coalesce(
-         (select format('session %s of role %s (application %L)', pid, usename, application_name) from pg_stat_activity where pid = b.pid),
+         (select format('session %s of role %s (%s)', pid, usename, concat_ws('; ', format('application %L', application_name), state,
+                        'transaction age ' || round(extract(epoch from clock_timestamp() - xact_start)) || ' s'))
+            from pg_stat_activity where pid = b.pid),
          (select format('prepared transaction %L', gid) from pg_prepared_xacts join locks on transactionid = transaction
            where virtualtransaction = b.virtualtransaction and granted)), string_agg(b.object, ' and ' order by b.object)) as description
   from root b group by b.holder, b.pid, b.virtualtransaction`
@@ -620,7 +624,7 @@ func (d *diagnosis) checkOutbox(ctx context.Context) (Finding, error) {
 	}
 	f := newFinding("the oldest unpublished outbox frame is %s old, for channel %q and scope %q", lag.Round(time.Millisecond), channel, scope)
 	if lag > maxOutboxLag {
-		f = f.warn("make sure that a replica is running, check its log for a rejected feed copy, and end any open transaction that has published to this stream or closed it")
+		f = f.warn("see the locks check for a holder of sequencer_lock, make sure that a replica is running, check its log for a rejected feed copy, and end any open transaction that has published to this stream or closed it")
 	}
 	return f, err
 }

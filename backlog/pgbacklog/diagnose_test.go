@@ -116,6 +116,10 @@ func TestDiagnose_NamesLockHolders(t *testing.T) {
 
 	f := requireFinding(t, DiagnoseConfig{Store: Config{URL: withUser(t, url, "limited", "x")}}, "locks", VerdictWarn, "")
 	require.ElementsMatch(t, want, strings.Split(f.Evidence, ", "))
+
+	execute(t, url, "grant pg_read_all_stats to limited")
+	f = requireFinding(t, DiagnoseConfig{Store: Config{URL: withUser(t, url, "limited", "x")}}, "locks", VerdictWarn, "")
+	require.Regexp(t, `session \d+ of role postgres \(application ''; idle in transaction; transaction age \d+ s\) holds sequencer_lock`, f.Evidence)
 }
 
 // Sessions that wait are not the cause, even though they hold locks of their own.

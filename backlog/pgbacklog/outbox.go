@@ -1,8 +1,10 @@
 package pgbacklog
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"strings"
 	"sync"
@@ -48,6 +50,10 @@ const (
 	maxFlushes    = 32
 	// rejectedFeedDelay is the time between flushes of a feed whose next copy the database rejects.
 	rejectedFeedDelay = time.Second
+
+	// progressInterval is the time between checks that the outbox is moving, while another
+	// session holds sequencer_lock.
+	progressInterval = 5 * time.Second
 )
 
 // States that the SQL function _sequence returns.
@@ -61,8 +67,13 @@ const (
 // sequenceSQL is sent as one simple query, which the server runs and commits without
 // further input. The transaction therefore releases its locks even if the replica loses its
 // network connection.
+//
+// The last column tells whether the round was skipped because another session holds
+// sequencer_lock. Only then does _sequence return the state "idle" with the cursor that it was
+// given, including the key "skipped".
 const sequenceSQL = `set transaction isolation level read committed; set local statement_timeout = %d;
-select cursor, state from %s._sequence(nullif(%s, '')::jsonb, %d, %d, %t)`
+select cursor - 'skipped', state, state = 'idle' and jsonb_exists(cursor, 'skipped')
+  from %s._sequence(coalesce(nullif(%s, ''), '{}')::jsonb || '{"skipped": true}', %d, %d, %t)`
 
 const flushStreamSQL = `select fanfare._flush_stream($1::text, $2::text, $3::int)`
 
@@ -95,7 +106,7 @@ func (s *Store) RunSequencer(ctx context.Context, cfg SequencerConfig) error {
 	for ctx.Err() == nil {
 		loop.Begin()
 		state, err := q.round(ctx)
-		loop.End(err)
+		loop.End(cmp.Or(err, q.checkProgress(ctx)))
 		if ctx.Err() != nil {
 			break
 		}
@@ -124,6 +135,45 @@ type sequencer struct {
 	rescanAt time.Time
 	backoff  time.Duration
 	failing  bool
+	skipped  bool // the latest successful round found sequencer_lock held
+	progress outboxProgress
+}
+
+// outboxProgress tracks the oldest row of the outbox during a series of skipped rounds.
+type outboxProgress struct {
+	checkedAt time.Time
+	oldestID  int64 // 0 if the outbox was empty
+	err       error // of the latest check
+}
+
+const errOutboxStalled = backlog.PublicError("the outbox is not moving, and another session holds sequencer_lock; run fanfare doctor to find it")
+
+const oldestOutboxRowSQL = `select coalesce(min(id), 0) from fanfare.outbox where id > 0`
+
+// checkProgress returns an error while rounds are skipped and the oldest row of the outbox stays
+// the same. Skipped rounds alone are normal, because the replicas take turns.
+func (q *sequencer) checkProgress(ctx context.Context) error {
+	p := &q.progress
+	if !q.skipped {
+		*p = outboxProgress{checkedAt: time.Now()}
+		return nil
+	}
+	if time.Since(p.checkedAt) < progressInterval {
+		return p.err
+	}
+	s := q.store
+	ctx, cancel := context.WithTimeout(ctx, s.committer.cfg.TxTimeout)
+	defer cancel()
+	previousID := p.oldestID
+	p.err = s.read(ctx, s.publishPool, 0, "find the oldest outbox row", qualify(s.cfg.Schema, oldestOutboxRowSQL), nil, func(rows pgx.Rows) (_ serverIdentity, err error) {
+		p.oldestID, err = pgx.CollectOneRow(rows, pgx.RowTo[int64])
+		return serverIdentity{}, err
+	})
+	if p.err == nil && p.oldestID != 0 && p.oldestID == previousID {
+		p.err = errOutboxStalled
+	}
+	p.checkedAt = time.Now()
+	return p.err
 }
 
 // round calls _sequence and returns its state, which is empty if there was no result. The
@@ -168,7 +218,7 @@ func (q *sequencer) round(ctx context.Context) (state string, err error) {
 		results, err := conn.Conn().PgConn().Exec(ctx, sql).ReadAll()
 		if err == nil {
 			row := results[len(results)-1].Rows[0]
-			q.cursor, state = string(row[0]), string(row[1])
+			q.cursor, state, q.skipped = string(row[0]), string(row[1]), string(row[2]) == "t"
 		}
 		return err
 	})
@@ -287,8 +337,46 @@ func (s *Store) OutboxStats(ctx context.Context) (backlog.OutboxStats, error) {
 const pendingRevocationsSQL = `
 select exists (select from fanfare.outbox where scope = '' and channel = 'fanfare.revocations' and created < clock_timestamp() - $1::interval)`
 
-// HasPendingRevocations implements backlog.OutboxReader.
-func (s *Store) HasPendingRevocations(ctx context.Context, minAge time.Duration) (pending bool, err error) {
+// revocationFlushBudget is how long FlushRevocations keeps starting transactions. It leaves the
+// last one time to finish before a reader's timeout, which would close the connection.
+const revocationFlushBudget = time.Second
+
+var errTooManyRevocations = errors.New("too many to publish at once")
+
+// FlushRevocations implements backlog.OutboxReader. The stream's lock makes the flushes of
+// several replicas run one at a time.
+func (s *Store) FlushRevocations(ctx context.Context, minAge time.Duration) error {
+	start := time.Now()
+	// A failed flush does not matter if another replica has published the rows meanwhile.
+	var flushErr error
+	for attempted := false; ; attempted = true {
+		// Adding the elapsed time ignores newer revocations, which could keep arriving forever.
+		pending, err := s.hasPendingRevocations(ctx, minAge+time.Since(start))
+		if err != nil || !pending {
+			return err
+		}
+		if attempted && (flushErr != nil || time.Since(start) > revocationFlushBudget) {
+			cause := cmp.Or(flushErr, errTooManyRevocations)
+			return readError(ctx, "flush revocations", fmt.Errorf("%w: %w", backlog.ErrRevocationsInOutbox, cause))
+		}
+		flushErr = s.flushRevocationsOnce(ctx)
+	}
+}
+
+// flushRevocationsOnce avoids the committer's queues and connections, which may all be busy.
+func (s *Store) flushRevocationsOnce(ctx context.Context) error {
+	c := s.committer
+	return s.revocationPool.use(ctx, func(ctx context.Context, conn *pgxpool.Conn) error {
+		if err := c.initLockTimeout(ctx, conn); err != nil {
+			return err
+		}
+		return c.transact(ctx, conn, lockTimeouts{}, []any{new(bool)}, qualify(s.cfg.Schema, flushStreamSQL),
+			backlog.RevocationChannel, "", c.lockTimeoutMillis(0))
+	})
+}
+
+// hasPendingRevocations reports whether the outbox holds a revocation older than minAge.
+func (s *Store) hasPendingRevocations(ctx context.Context, minAge time.Duration) (pending bool, err error) {
 	err = s.read(ctx, s.revocationPool, 0, "check the outbox for revocations", qualify(s.cfg.Schema, pendingRevocationsSQL), []any{minAge}, func(rows pgx.Rows) (_ serverIdentity, err error) {
 		pending, err = pgx.CollectOneRow(rows, pgx.RowTo[bool])
 		return serverIdentity{}, err

@@ -2,6 +2,7 @@ package pgbacklog
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strconv"
@@ -545,4 +546,33 @@ func TestSequencer_OneRoundAtATime(t *testing.T) {
 	require.Empty(t, storedPayloads(t, fx.conn, "a"))
 	pgtest.Exec(t, otherReplica, "commit")
 	fx.runUntilStored("a", "1")
+}
+
+func TestSequencer_ReportsOutboxThatDoesNotMove(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	check := func() error {
+		fx.runRound()
+		fx.sequencer.progress.checkedAt = time.Time{}
+		return fx.sequencer.checkProgress(t.Context())
+	}
+	holder := pgtest.Dial(t, fx.url)
+	pgtest.Exec(t, holder, "begin; lock fanfare.sequencer_lock")
+	for range 2 {
+		require.NoError(t, check(), "the outbox is empty")
+	}
+	fx.send(fx.conn, "s", numberedPayloads(4)...)
+	for range 3 {
+		pgtest.Exec(t, fx.conn, "delete from fanfare.outbox where id = (select min(id) from fanfare.outbox)")
+		require.NoError(t, check(), "the holder is making progress")
+	}
+	require.ErrorIs(t, check(), errOutboxStalled)
+	fx.send(fx.conn, "s", "newer")
+	require.ErrorIs(t, check(), errOutboxStalled)
+
+	fx.withSequencer(t)
+	testenv.Eventually(t, "the loop to report the stall", func() bool { return errors.Is(fx.loopError("sequencer"), errOutboxStalled) })
+	pgtest.Exec(t, holder, "rollback")
+	testenv.Eventually(t, "the loop to recover", func() bool { return fx.stats().Pending == 0 && fx.loopError("sequencer") == nil })
+	require.NoError(t, check())
 }

@@ -2,6 +2,7 @@ package pgbacklog
 
 import (
 	"context"
+	"errors"
 	"testing"
 	"time"
 
@@ -42,7 +43,7 @@ func TestSequencer_PublishesRevocationsFirst(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	pending := func(minAge time.Duration) bool {
-		pending, err := fx.HasPendingRevocations(t.Context(), minAge)
+		pending, err := fx.hasPendingRevocations(t.Context(), minAge)
 		require.NoError(t, err)
 		return pending
 	}
@@ -59,6 +60,43 @@ func TestSequencer_PublishesRevocationsFirst(t *testing.T) {
 		fx.runRound()
 		return len(storedPayloads(t, fx.conn, "s")) == 2000
 	})
+}
+
+func TestFlushRevocations(t *testing.T) {
+	t.Parallel()
+	url := newMigratedDatabase(t)
+	roleURL, role := newServerRole(t, url)
+	execute(t, url, "alter role "+role+" set default_transaction_isolation = serializable")
+	replicas := []*testStore{openStoreOn(t, Config{URL: roleURL}), openStoreOn(t, Config{URL: roleURL}), openStoreOn(t, Config{URL: roleURL})}
+	conn, holder := pgtest.Dial(t, url), pgtest.Dial(t, url)
+	stored := func() int { return pgtest.Query[int](t, conn, "select count(*) from fanfare.channel_frames") }
+	pgtest.Exec(t, holder, "begin; lock fanfare.sequencer_lock, fanfare.batch_lock")
+
+	const count = 5000 // more than one call of _flush_stream publishes
+	pgtest.Exec(t, conn, "select fanfare.revoke('user-' || n) from generate_series(1, $1::int) n", count)
+	require.NoError(t, replicas[0].FlushRevocations(t.Context(), time.Hour))
+	require.Zero(t, stored(), "recent revocations are left to the sequencer")
+	results := runConcurrently(len(replicas), func(i int) error {
+		for {
+			if err := replicas[i].FlushRevocations(t.Context(), 0); !errors.Is(err, backlog.ErrRevocationsInOutbox) {
+				return err
+			}
+		}
+	})
+	for range replicas {
+		testenv.Eventually(t, "a flush to finish", func() bool { return len(results) > 0 })
+		require.NoError(t, <-results)
+		require.Equal(t, count, stored())
+	}
+
+	// A locked stream matters only while a revocation is waiting.
+	pgtest.Exec(t, holder, "select from fanfare.streams for update")
+	require.NoError(t, replicas[0].FlushRevocations(t.Context(), 0))
+	pgtest.Exec(t, conn, "select fanfare.revoke('alice')")
+	err := replicas[0].FlushRevocations(t.Context(), 0)
+	require.ErrorIs(t, err, backlog.ErrRevocationsInOutbox)
+	require.ErrorIs(t, err, backlog.ErrUnavailable)
+	requireCode(t, err, codeLockNotAvailable)
 }
 
 func TestRevocations_ReadDoesNotWaitForOtherReads(t *testing.T) {

@@ -369,21 +369,51 @@ func (fx *revocationFixture) revoked(address, token string) bool {
 	return response.StatusCode == http.StatusUnauthorized
 }
 
+func TestRevocation_WithoutSequencer(t *testing.T) {
+	parallel(t)
+	fx := newRevocationFixture(t)
+	fx.start(0)
+	carol, alice, bob := fx.token("carol"), fx.openReaders("alice"), fx.openReaders("bob")
+	fx.publish("first")
+	fx.requireReceived(alice, []string{"first"})
+	conn, locker := pgtest.Dial(t, fx.database), pgtest.Dial(t, fx.database)
+	pgtest.Exec(t, locker, "begin; lock fanfare.sequencer_lock")
+	pgtest.Exec(t, conn, "select fanfare.revoke('alice')")
+	start := time.Now()
+	for name, reader := range alice {
+		testenv.Eventually(t, name+" to end", func() bool {
+			_, ended := reader.state()
+			return ended
+		})
+	}
+	t.Logf("the revocation held after %s", time.Since(start))
+	fx.publish("second")
+	fx.requireReceived(bob, []string{"first", "second"})
+
+	// If a revocation cannot be published at all, the replica and the edge fail closed.
+	pgtest.Exec(t, locker, "select from fanfare.streams where channel = 'fanfare.revocations' for update")
+	pgtest.Exec(t, conn, "select fanfare.revoke('carol')")
+	start = time.Now()
+	testenv.Eventually(t, "both to log the cause", func() bool { return len(fx.logs.Lines(backlog.ErrRevocationsInOutbox.Error())) >= 2 })
+	testenv.Eventually(t, "both to be not ready", func() bool { return !fx.ready(fx.replica.HTTP) && !fx.ready(fx.edge.HTTP) })
+	t.Logf("both failed closed after %s", time.Since(start))
+	pgtest.Exec(t, locker, "rollback")
+	for _, address := range []string{fx.replica.HTTP, fx.edge.HTTP} {
+		testenv.Eventually(t, "carol to be rejected", func() bool { return fx.revoked(address, carol) })
+	}
+	fx.publish("third")
+	fx.requireReceived(bob, []string{"first", "second", "third"})
+}
+
 func TestRevocation_StartupMissingRowsAndRestore(t *testing.T) {
 	parallel(t)
 	fx := newRevocationFixture(t)
 	alice, bob, carol := fx.token("alice"), fx.token("bob"), fx.token("carol")
 	conn := pgtest.Dial(t, fx.database)
-	// The lock keeps the revocations, which fill more than one page, in the outbox for a while.
+	// The lock keeps the revocations, which fill more than one page, from the sequencer.
 	locker := pgtest.Dial(t, fx.database)
 	pgtest.Exec(t, locker, "begin; lock fanfare.sequencer_lock")
 	pgtest.Exec(t, conn, "select fanfare.revoke('user-' || n) from generate_series(1, 1500) n; select fanfare.revoke('alice')")
-	var unlocking sync.WaitGroup
-	defer unlocking.Wait()
-	unlocking.Go(func() {
-		time.Sleep(time.Second)
-		assert.NoError(t, locker.Close(t.Context()))
-	})
 	fx.start(time.Hour) // neither notifications nor polls report the revocations
 	require.True(t, fx.revoked(fx.replica.HTTP, alice))
 	testenv.Eventually(t, "the edge to reject alice", func() bool { return fx.revoked(fx.edge.HTTP, alice) })
