@@ -29,9 +29,9 @@ func TestCompose(t *testing.T) {
 	require.Error(t, client.command(publishArgs...).Run(), "a token must be required")
 	client.env = append(client.env, "FANFARE_TOKEN="+run(t, replicas[0].command("token", "--publish", "*", "--subscribe", "*", "--enqueue", "*")))
 	run(t, client.command(publishArgs...))
-	stopAndCheckLog(t, servers[0])
 	require.Contains(t, run(t, client.command("subscribe", "news", "sport", "--count", "1")), "hello")
 	run(t, client.command("task", "enqueue", "mail", "senders", "--data", "hello"))
+	stopAndCheckLog(t, servers[0])
 }
 
 func startComposeReplicas(t *testing.T) (replicas []*container, servers []*servicetest.Process) {

@@ -377,3 +377,14 @@ func TestHTTP_IdleAnonymousClientsDoNotReachTheReplica(t *testing.T) {
 	_, metrics := send(t, ip+":7480", http.MethodGet, "/metrics")
 	require.Contains(t, metrics, `fanfare_rejections_total{limit="anonymous_connections"} 0`)
 }
+
+// While no replica has been ready for 10 s, the proxy marks none down, so requests also go to the
+// address without a server.
+func TestHTTP_RefusedConnectionsAreRetried(t *testing.T) {
+	t.Parallel()
+	proxy := startProxy(t, haproxytest.Config(t), haproxytest.NewIP(t), startReplica(t))
+	for range 4 {
+		response, body := send(t, proxy.HTTP, http.MethodPost, eventsPath)
+		require.Equal(t, http.StatusOK, response.StatusCode, body)
+	}
+}
