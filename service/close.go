@@ -17,6 +17,9 @@ func (s *Server) CloseStream(ctx context.Context, req *fanfarev1.CloseStreamRequ
 	if err := backlog.ValidateClose(stream, req.ExpectedEpoch); err != nil {
 		return nil, toRPCError(err)
 	}
+	if req.ExpectedEpoch == nil {
+		preventResend(ctx)
+	}
 	outcome, err := s.store.CloseStream(ctx, stream, req.ExpectedEpoch)
 	if err != nil {
 		return nil, toCloseError(err)

@@ -2,7 +2,10 @@ package service
 
 import (
 	"context"
+	"slices"
 	"time"
+
+	"google.golang.org/grpc"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -16,6 +19,9 @@ func (s *Server) Publish(ctx context.Context, req *fanfarev1.PublishRequest) (*f
 	}
 	if err := authorizePublish(s.caller(ctx), &p); err != nil {
 		return nil, err
+	}
+	if isUnkeyedDurable(p) {
+		preventResend(ctx)
 	}
 	outcome, err := backlog.Publish(ctx, s.store, p)
 	if err != nil {
@@ -35,6 +41,9 @@ func (s *Server) PublishBatch(ctx context.Context, req *fanfarev1.PublishBatchRe
 			return nil, batchError(&backlog.BatchError{Index: i, Err: err})
 		}
 	}
+	if slices.ContainsFunc(batch, isUnkeyedDurable) {
+		preventResend(ctx)
+	}
 	outcomes, err := s.store.PublishBatch(ctx, batch)
 	if err != nil {
 		return nil, s.recordPublishError(err, batch...)
@@ -44,6 +53,18 @@ func (s *Server) PublishBatch(ctx context.Context, req *fanfarev1.PublishBatchRe
 		results[i] = s.recordPublish(o)
 	}
 	return &fanfarev1.PublishBatchResponse{Results: results}, nil
+}
+
+func isUnkeyedDurable(p backlog.Publication) bool { return !p.Ephemeral && p.IdempotencyKey == "" }
+
+// preventResend sends the response headers before a write that must not be repeated. When HAProxy
+// loses a replica, it ends the calls that have no headers yet with REFUSED_STREAM. gRPC clients take
+// that to mean "not processed", and silently send the request again (gRFC A6). Headers also end
+// the retries of a service config, so calls that are safe to repeat do not send them early.
+func preventResend(ctx context.Context) {
+	if !isInProcess(ctx) { // the gateway is behind the proxy
+		_ = grpc.SendHeader(ctx, nil) // fails only if the call has ended
+	}
 }
 
 // recordPublishError records a failed publish for /healthz and converts err to an RPC error.

@@ -83,6 +83,7 @@ type ack struct {
 // sendAcks is the call's sendLoop. It returns once the pipeline has stopped accepting
 // requests and has acknowledged every request that it accepted.
 func (p *publishPipeline) sendAcks(ctx context.Context, w *responseSender, closeCtx context.Context) error {
+	preventResend(p.stream.Context())
 	// Requests that arrive while the call is closing are neither published nor
 	// acknowledged.
 	receiveResult := make(chan error, 1)

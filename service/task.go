@@ -23,6 +23,7 @@ func (s *Server) Enqueue(ctx context.Context, req *fanfarev1.EnqueueRequest) (*f
 	if err := s.authorizeGroup(ctx, auth.Enqueue, task.Group); err != nil {
 		return nil, err
 	}
+	preventResend(ctx)
 	result, err := s.tasks.Enqueue(ctx, task)
 	if err != nil {
 		return nil, toTaskError(err).withMessageIfReason(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
