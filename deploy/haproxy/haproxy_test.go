@@ -198,6 +198,21 @@ func TestReplicas_FromList(t *testing.T) {
 	require.Equal(t, http.StatusOK, response.StatusCode)
 }
 
+// HAProxy retries refused connections only for HTTP/1, so gRPC calls must stop at the first check.
+func TestReplicas_KilledReplicaGetsNoCallsBeforeItIsDown(t *testing.T) {
+	t.Parallel()
+	ip := haproxytest.NewIP(t)
+	killed := serve(t, ip, clienttest.MemoryStore)
+	proxy := startProxy(t, edit(t, haproxytest.Config(t), "rise 40", "rise 1"), ip, startReplica(t))
+	proxy.AwaitUp(t, 2, "ready")
+	killed.Kill()
+	testenv.Eventually(t, "the replica to stop and then go down", func() bool {
+		return regexp.MustCompile(`(?s)Server grpc/\w+ is stopping.*Server grpc/\w+ is DOWN,`).MatchString(proxy.Log())
+	})
+	serve(t, ip, clienttest.MemoryStore)
+	proxy.AwaitUp(t, 2, "grpc")
+}
+
 func TestConsole(t *testing.T) {
 	t.Parallel()
 	proxy := startProxy(t, haproxytest.Config(t), startReplica(t), startReplica(t))
