@@ -110,7 +110,7 @@ test-compat: $(COMPAT_TOOLS) test-metrics test-sse-clients test-java test-python
 	$(GO_TEST) -tags e2e,compat -count 1 -timeout 10m -run '^TestDNSName$$' ./clientlib/conformance
 
 POSTGRES_VERSIONS := 15 16 17 18
-SUITES := test-long test-upgrade test-compat test-cluster chaos chaos-tasks test-deploy test-containers
+SUITES := test-long test-balancing test-upgrade test-compat test-cluster chaos chaos-tasks test-deploy test-containers
 
 .PHONY: nightly
 nightly: ## Run the long SUITES on each of POSTGRES_VERSIONS, and print a summary (takes hours)
@@ -126,6 +126,10 @@ test-deploy: $(DEPLOY_TOOLS) # Check the deployment files, and the chart on a Ku
 
 test-containers: # Build the image, and run it alone and with Compose (needs Docker or Podman)
 	$(GO_TEST) -tags deploy,containers -count 1 -v -timeout 30m -run '^TestContainers' ./deploy
+
+.PHONY: test-balancing
+test-balancing: $(filter $(TOOLS)/%,$(FANFARE_TEST_HAPROXY)) # Test clients and HAProxy with a sick replica, outages, overload and an added replica, and log the times
+	FANFARE_LONG=1 $(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 -v -timeout 40m -run '^(TestSickReplica|TestBalancing_)' ./clientlib/conformance
 
 .PHONY: test-cluster
 test-cluster: $(CLUSTER)/run ## Fail over a Patroni cluster in network namespaces and check the guarantees; set SEED to reproduce a run

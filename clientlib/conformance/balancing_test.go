@@ -18,6 +18,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 	"github.com/fanfare-io/fanfare/service/servicetest/haproxytest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -60,6 +61,52 @@ func TestBalancing_DatabaseOutage(t *testing.T) {
 			assert.Empty(t, d.interrupted())
 			assert.NotRegexp(t, markedDown, d.proxy.Log())
 		})
+	}
+}
+
+// TestBalancing_LostWriteIsNotResent lets HAProxy drop a replica that has committed a write but has
+// not answered it. The call must fail. If it succeeds, gRPC has repeated the write elsewhere.
+func TestBalancing_LostWriteIsNotResent(t *testing.T) {
+	d := newDeployment(t, 2)
+	d.start(d.nodes...)
+	proxy := haproxytest.Start(t, ipsOf(d.nodes)...)
+	conn := clienttest.Connect(t, []string{proxy.GRPC})
+	client := clienttest.FromConn(t, conn, clientlib.WithToken(d.token("writer")), clientlib.WithoutIdempotencyKeys())
+	for name, write := range map[string]func(frame clientlib.FrameInput) error{
+		"Publish": func(frame clientlib.FrameInput) error {
+			_, err := client.Publish(d.ctx, frame)
+			return err
+		},
+		"PublishPipeline": func(frame clientlib.FrameInput) error {
+			publisher := client.NewPublisher(d.ctx)
+			defer publisher.Close()
+			pending, err := publisher.Publish(d.ctx, frame)
+			if err == nil {
+				_, err = pending.Wait(d.ctx)
+			}
+			return err
+		},
+	} {
+		proxy.AwaitUp(t, 2, "grpc", "ready")
+		sick := d.nodes[0]
+		committed := sick.link.HoldReply("lost-" + name)
+		frame := clientlib.FrameInput{Stream: clientlib.Stream{Channel: "c"}, Payload: []byte("lost-" + name)}
+		result := make(chan error, 1)
+		go func() {
+			for { // until a write goes to the sick replica
+				err := write(frame)
+				select {
+				case <-committed:
+					result <- err
+					return
+				default:
+				}
+			}
+		}()
+		<-committed
+		sick.dropDatabaseTraffic()
+		require.ErrorIs(t, <-result, clientlib.ErrOutcomeUnknown, name)
+		sick.restoreDatabase()
 	}
 }
 

@@ -286,7 +286,6 @@ func (d *busyDeployment) logTimes(faultAt time.Time, publishers, probes []*reque
 		for _, r := range p.results {
 			if r.err != nil {
 				failures++
-				d.t.Log("DEBUG", p.name, r.startedAt.Sub(faultAt), r.duration, r.err)
 				lastFailure = max(lastFailure, r.startedAt.Sub(faultAt))
 			}
 		}
