@@ -196,12 +196,17 @@ func TestBalancing_MaxCallAge(t *testing.T) {
 		d.readEvents(proxy.HTTP, "c/sse-via-haproxy", "browser", func(gosse.Event) {}, func() {})
 	}
 
+	scopes := append(slices.Collect(maps.Keys(agents)), "sse-via-haproxy")
+	for _, scope := range scopes { // GetStream needs the streams to exist
+		_, err := fanfarev1.NewFanfareServiceClient(initial[0].conn).Publish(d.ctx, &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Scope: scope}})
+		require.NoError(t, err)
+	}
+
 	d.start(added)
 	resolveTo(ipsOf(d.nodes)...)
 	proxy.SetReplicas(ipsOf(d.nodes)...)
 	addedAt := time.Now()
-	waiting := append(slices.Collect(maps.Keys(agents)), "sse-via-haproxy")
-	for len(waiting) > 0 {
+	for waiting := scopes; len(waiting) > 0; {
 		require.Less(t, time.Since(addedAt), 2*time.Minute, "too few subscribers moved: %q", waiting)
 		time.Sleep(time.Second)
 		waiting = slices.DeleteFunc(waiting, func(scope string) bool {
