@@ -130,7 +130,10 @@ func TestBalancing_Overload(t *testing.T) {
 	var subscribed, delivered, published atomic.Int64
 	for i := range subscribers / 2 {
 		d.goroutines.Go(func() {
-			for event := range client.Subscribe(d.ctx, stream(i), clientlib.Live()).All(d.ctx) {
+			for event, err := range client.Subscribe(d.ctx, stream(i), clientlib.Live()).All(d.ctx) {
+				if err != nil {
+					return // the test has ended
+				}
 				switch event.(type) {
 				case *clientlib.Subscribed:
 					subscribed.Add(1)
