@@ -44,13 +44,13 @@ func (fx *fixture) enqueueInGroup(group string) int64 {
 	return response.GetTaskId()
 }
 
-// nextWorkResponse returns the next response that is not a heartbeat.
+// nextWorkResponse returns the next response that is neither a heartbeat nor a Status.
 func nextWorkResponse(t *testing.T, stream fanfarev1.TaskService_WorkClient) *fanfarev1.WorkResponse {
 	t.Helper()
 	for {
 		response, err := stream.Recv()
 		require.NoError(t, err)
-		if response.GetHeartbeat() == nil {
+		if response.GetHeartbeat() == nil && response.GetStatus() == nil {
 			return response
 		}
 	}
