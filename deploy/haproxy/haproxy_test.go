@@ -18,6 +18,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
@@ -93,7 +94,11 @@ func newClient(t *testing.T, http2 bool) *http.Client {
 func send(t *testing.T, address, method, target string, headers ...string) (response *http.Response, body string) {
 	t.Helper()
 	conn := dial(t, address)
-	lines := append([]string{method + " " + target + " HTTP/1.1", "Host: localhost"}, headers...)
+	host := "localhost"
+	if method == http.MethodConnect { // HAProxy requires the header to match the target
+		host, _, _ = strings.Cut(target, "/")
+	}
+	lines := append([]string{method + " " + target + " HTTP/1.1", "Host: " + host}, headers...)
 	_, err := io.WriteString(conn, strings.Join(lines, "\r\n")+"\r\n\r\n")
 	require.NoError(t, err)
 	response, err = http.ReadResponse(bufio.NewReader(conn), nil)
@@ -130,6 +135,13 @@ func TestMetrics_ArePrivate(t *testing.T) {
 			require.NotContains(t, readBody(t, response), metric, "%s over HTTP/2", target)
 		}
 	}
+	// Replicas before 0.3.0 serve metrics for any method, so these must not reach a replica at all.
+	for _, target := range []string{"x:1/metrics", "localhost:1/metrics", "localhost/metrics", "/metrics"} {
+		response, _ := send(t, proxy.HTTP, http.MethodConnect, target)
+		require.Empty(t, response.Header.Get("X-Content-Type-Options"), "a replica answered CONNECT %s", target)
+		_, body := send(t, ip+":7480", http.MethodConnect, target)
+		require.NotContains(t, body, metric, target)
+	}
 	response, err := http2.Post("http://"+proxy.HTTP+"/v1/events/orders/metrics", "text/plain", strings.NewReader("hello"))
 	require.NoError(t, err)
 	require.Equal(t, http.StatusOK, response.StatusCode, readBody(t, response))
@@ -146,7 +158,7 @@ func TestRelay_AcceptsOnlyHealthChecks(t *testing.T) {
 		"POST " + eventsPath:      http.StatusNotFound,
 	} {
 		method, target, _ := strings.Cut(request, " ")
-		response, _ := send(t, proxy.Relay, method, target)
+		response, _ := send(t, proxy.Relay, method, target, "X-Haproxy-Server-State: UP; address=127.0.0.1")
 		require.Equal(t, want, response.StatusCode, request)
 	}
 }
@@ -178,14 +190,30 @@ func TestHTTP2_RequestsCountTowardTheLimit(t *testing.T) {
 
 func TestReplicas_FromDNS(t *testing.T) {
 	t.Parallel()
-	// While no replica is ready, every check passes, so these addresses need no servers.
 	ips := make([]string, 100)
 	for i := range ips {
 		ips[i] = haproxytest.NewIP(t)
 	}
-	proxy := startProxy(t, haproxytest.Config(t), ips...)
-	proxy.SetReplicas(ips[:3]...)
-	proxy.AwaitUp(t, 3, "grpc", "http")
+	proxy := haproxytest.Start(t, ips...)
+	testenv.Eventually(t, "all addresses to be in use", func() bool {
+		return len(regexp.MustCompile(`grpc/\w+: IP changed`).FindAllString(proxy.Log(), -1)) == len(ips)
+	})
+	proxy.SetReplicas(startReplica(t))
+	proxy.AwaitUp(t, 1, "grpc", "http")
+}
+
+// After a start or a database outage, no replica has been ready for 10 s. That must not bring back
+// one that is dead.
+func TestReplicas_DeadReplicaStaysDownWhileNoneCountsAsReady(t *testing.T) {
+	t.Parallel()
+	proxy := haproxytest.StartConfig(t, edit(t, haproxytest.Config(t), "rise 40", "rise 4000"), haproxytest.NewIP(t), startReplica(t))
+	testenv.Eventually(t, "a replica to be up", func() bool { return haproxytest.CountUp(proxy.Log(), "grpc") > 0 })
+	stub := fanfarev1.NewFanfareServiceClient(clienttest.Connect(t, []string{proxy.GRPC}))
+	for range 20 {
+		time.Sleep(50 * time.Millisecond) // span several checks
+		_, err := stub.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c"}})
+		require.NoError(t, err)
+	}
 }
 
 func TestReplicas_FromList(t *testing.T) {
@@ -215,19 +243,36 @@ func TestReplicas_KilledReplicaGetsNoCallsBeforeItIsDown(t *testing.T) {
 
 func TestConsole(t *testing.T) {
 	t.Parallel()
-	proxy := startProxy(t, haproxytest.Config(t), startReplica(t), startReplica(t))
+	ips := []string{startReplica(t), startReplica(t), startReplica(t)}
+	proxy := startProxy(t, haproxytest.Config(t), ips...)
 	page := browsertest.Start(t).Open("http://" + proxy.HTTP + "/")
 	page.Wait("the console shows a ready replica", `document.querySelector('a.state.good')`, `document.body.innerText`)
 
 	// The console clears its charts whenever the start time changes.
+	started := func(healthz string) string {
+		var health struct{ Started string }
+		require.NoError(t, json.Unmarshal([]byte(healthz), &health))
+		return health.Started
+	}
 	startTimes := map[string]bool{}
 	for range 6 {
-		var health struct{ Started string }
 		_, body := send(t, proxy.HTTP, http.MethodGet, "/healthz")
-		require.NoError(t, json.Unmarshal([]byte(body), &health))
-		startTimes[health.Started] = true
+		startTimes[started(body)] = true
 	}
 	require.Len(t, startTimes, 1)
+
+	// Each replica has its own store, so only the console's replica knows this stream.
+	for _, ip := range ips {
+		if _, body := send(t, ip+":7480", http.MethodGet, "/healthz"); startTimes[started(body)] {
+			clienttest.Publish(t, clienttest.New(t, ip+":7420"), "1", "hello")
+		}
+	}
+	for range 3 {
+		for _, target := range []string{"/v1/streams", "/v1/streams/get?channel=orders&scope=1"} {
+			_, body := send(t, proxy.HTTP, http.MethodGet, target)
+			require.Contains(t, body, `"head"`, target)
+		}
+	}
 }
 
 func TestSSE_ProxyErrorsBecomeEmptyStreams(t *testing.T) {
@@ -237,7 +282,11 @@ func TestSSE_ProxyErrorsBecomeEmptyStreams(t *testing.T) {
 	listener, err := net.Listen("tcp", ip+":7480")
 	require.NoError(t, err)
 	var abort atomic.Bool
-	replica := &httptest.Server{Listener: listener, Config: &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	replica := &httptest.Server{Listener: listener, Config: &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/healthz" {
+			fmt.Fprint(w, "{}")
+			return
+		}
 		if abort.Load() {
 			panic(http.ErrAbortHandler)
 		}
@@ -394,10 +443,13 @@ func TestHTTP_IdleAnonymousClientsDoNotReachTheReplica(t *testing.T) {
 }
 
 // While no replica has been ready for 10 s, the proxy marks none down, so requests also go to the
-// address without a server.
+// killed one.
 func TestHTTP_RefusedConnectionsAreRetried(t *testing.T) {
 	t.Parallel()
-	proxy := startProxy(t, haproxytest.Config(t), haproxytest.NewIP(t), startReplica(t))
+	ip := haproxytest.NewIP(t)
+	killed := serve(t, ip, clienttest.MemoryStore)
+	proxy := startProxy(t, haproxytest.Config(t), ip, startReplica(t))
+	killed.Kill()
 	for range 4 {
 		response, body := send(t, proxy.HTTP, http.MethodPost, eventsPath)
 		require.Equal(t, http.StatusOK, response.StatusCode, body)

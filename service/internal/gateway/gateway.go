@@ -185,7 +185,8 @@ func New(lis net.Listener, config Config) *Gateway {
 	protocols.SetUnencryptedHTTP2(true)
 	g.server = &http.Server{
 		Handler: withSecurityAndRecovery(withAnonymousLimits(func(response http.ResponseWriter, request *http.Request) {
-			if config.Metrics != nil && request.URL.Path == "/metrics" {
+			isRead := request.Method == http.MethodGet || request.Method == http.MethodHead
+			if config.Metrics != nil && isRead && request.URL.Path == "/metrics" {
 				config.Metrics.ServeHTTP(response, request)
 				return
 			}
