@@ -202,11 +202,11 @@ func TestReplicas_FromDNS(t *testing.T) {
 	proxy.AwaitUp(t, 1, "grpc", "http")
 }
 
-// After a start or a database outage, no replica has been ready for 10 s. That must not bring back
+// After a database outage, no replica has been ready for 10 s. That must not bring back
 // one that is dead.
 func TestReplicas_DeadReplicaStaysDownWhileNoneCountsAsReady(t *testing.T) {
 	t.Parallel()
-	proxy := haproxytest.StartConfig(t, edit(t, haproxytest.Config(t), "rise 40", "rise 4000"), haproxytest.NewIP(t), startReplica(t))
+	proxy := haproxytest.StartConfig(t, edit(t, haproxytest.Config(t), "rise 40", "rise 4000 init-state fully-down"), haproxytest.NewIP(t), startReplica(t))
 	testenv.Eventually(t, "a replica to be up", func() bool { return haproxytest.CountUp(proxy.Log(), "grpc") > 0 })
 	stub := fanfarev1.NewFanfareServiceClient(clienttest.Connect(t, []string{proxy.GRPC}))
 	for range 20 {
@@ -231,7 +231,7 @@ func TestReplicas_KilledReplicaGetsNoCallsBeforeItIsDown(t *testing.T) {
 	t.Parallel()
 	ip := haproxytest.NewIP(t)
 	killed := serve(t, ip, clienttest.MemoryStore)
-	proxy := startProxy(t, edit(t, haproxytest.Config(t), "rise 40", "rise 1"), ip, startReplica(t))
+	proxy := startProxy(t, haproxytest.Config(t), ip, startReplica(t))
 	proxy.AwaitUp(t, 2, "ready")
 	killed.Kill()
 	testenv.Eventually(t, "the replica to stop and then go down", func() bool {
@@ -448,7 +448,7 @@ func TestHTTP_RefusedConnectionsAreRetried(t *testing.T) {
 	t.Parallel()
 	ip := haproxytest.NewIP(t)
 	killed := serve(t, ip, clienttest.MemoryStore)
-	proxy := startProxy(t, haproxytest.Config(t), ip, startReplica(t))
+	proxy := startProxy(t, edit(t, haproxytest.Config(t), "rise 40", "rise 40 init-state fully-down"), ip, startReplica(t))
 	killed.Kill()
 	for range 4 {
 		response, body := send(t, proxy.HTTP, http.MethodPost, eventsPath)

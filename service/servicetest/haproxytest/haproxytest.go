@@ -122,7 +122,7 @@ func (p *Proxy) Log() string { return p.process.Log() }
 func (p *Proxy) PID() int { return p.process.PID() }
 
 // AwaitUp waits until each of the named backends has exactly n replicas that take requests.
-// HAProxy marks no replica down until the backend "ready" has one, which takes 10 s.
+// HAProxy marks no replica down until the backend "ready" has one, which can take 10 s.
 func (p *Proxy) AwaitUp(t testing.TB, n int, backends ...string) {
 	t.Helper()
 	for _, backend := range backends {
