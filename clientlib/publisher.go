@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/proto"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
@@ -24,8 +25,17 @@ const (
 	defaultWindowBytes  = 4 << 20
 )
 
+// maxCombinedBytes limits a message that carries several frames. Larger messages save little CPU.
+const maxCombinedBytes = 64 << 10
+
 // Publisher pipelines frames over one streaming RPC without waiting for each
 // acknowledgment. It is safe for concurrent use.
+//
+// Frames that are waiting to be sent share a message, but a frame never waits for others. Many
+// goroutines that share a Publisher therefore use much less CPU than they would with
+// [Client.Publish]. The differences are that a queued frame cannot be canceled, and that the
+// frames of a locked stream occupy the window until they have a result. Servers before 0.3.0
+// get one frame per message.
 //
 // If the RPC fails or exceeds [WithIdleTimeout], the publisher reconnects and resends
 // unacknowledged frames. Frames of one stream are stored in the order of the Publish
@@ -104,6 +114,9 @@ func (p *Publisher) Publish(ctx context.Context, frame FrameInput) (*Pending, er
 
 // acquire reserves window capacity for one frame.
 func (p *Publisher) acquire(ctx context.Context, size int64) error {
+	if ctx.Err() == nil && p.tryAcquire(size) {
+		return nil
+	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(p.failureCtx, func() { cancel(context.Cause(p.failureCtx)) })()
@@ -115,6 +128,17 @@ func (p *Publisher) acquire(ctx context.Context, size int64) error {
 		return context.Cause(ctx)
 	}
 	return nil
+}
+
+func (p *Publisher) tryAcquire(size int64) bool {
+	if !p.frameWindow.TryAcquire(1) {
+		return false
+	}
+	if !p.byteWindow.TryAcquire(size) {
+		p.frameWindow.Release(1)
+		return false
+	}
+	return true
 }
 
 func (p *Publisher) release(size int64) {
@@ -146,6 +170,8 @@ type Pending struct {
 	rejection *Error
 	// maybeStored is true if an earlier attempt may have stored the frame.
 	maybeStored bool
+	// sendFailed is true if the frame counts as in flight, but its message never left the client.
+	sendFailed bool
 
 	// done is closed once result and err are set.
 	done   chan struct{}
@@ -254,7 +280,7 @@ func (p *Publisher) runCall(ctx context.Context, r *retryPolicy) *Error {
 	if err != nil {
 		return p.client.publishError(err, server)
 	}
-	timers := p.newAckTimers(movable.suspect, func() {
+	timers := p.beginCall(movable.suspect, func() {
 		movable.route.recordError(&Error{Code: codes.DeadlineExceeded})
 		cancel(errIdle)
 	})
@@ -299,11 +325,12 @@ func (t ackTimers) stop() {
 	t.idle.stop()
 }
 
-// newAckTimers creates the timers for a new RPC and stores them in p. They are initially
+// beginCall resets the state for a new RPC and returns its timers. They are initially
 // stopped, because they must run only while frames are in flight.
-func (p *Publisher) newAckTimers(onSlow, onIdle func()) ackTimers {
+func (p *Publisher) beginCall(onSlow, onIdle func()) ackTimers {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	p.serverCombines = false
 	p.cancelCallAsIdle = onIdle
 	p.ackTimers = ackTimers{slow: newWatchdog(slowResponse, onSlow), idle: newWatchdog(p.client.idleTimeout, onIdle)}
 	p.ackTimers.stop()
@@ -324,18 +351,18 @@ func (p *Publisher) send(ctx context.Context, call grpc.BidiStreamingClient[fanf
 		if route.isStale() {
 			return p.drainBeforeReplicaChange(ctx)
 		}
-		f, finished := p.next()
+		frames, finished := p.nextMessage()
 		switch {
 		case finished:
 			_ = call.CloseSend() // receive reports any failure
 			return nil
-		case f != nil:
-			err := call.Send(&fanfarev1.PublishPipelineRequest{RequestId: f.id, Frame: f.frame})
+		case len(frames) > 0:
+			err := call.Send(newPipelineRequest(frames))
 			if errors.Is(err, io.EOF) {
 				return nil
 			}
 			if err != nil {
-				return p.handleSendError(f, err)
+				return p.handleSendError(frames, err)
 			}
 			continue
 		}
@@ -345,6 +372,15 @@ func (p *Publisher) send(ctx context.Context, call grpc.BidiStreamingClient[fanf
 			return nil
 		}
 	}
+}
+
+// newPipelineRequest returns the message for frames, whose request IDs must be consecutive.
+func newPipelineRequest(frames []*Pending) *fanfarev1.PublishPipelineRequest {
+	inputs := make([]*fanfarev1.FrameInput, len(frames))
+	for i, f := range frames {
+		inputs[i] = f.frame
+	}
+	return &fanfarev1.PublishPipelineRequest{RequestId: frames[0].id, Frame: inputs[0], MoreFrames: inputs[1:], IndependentFrames: true}
 }
 
 // drainBeforeReplicaChange waits until no frame is in flight, and then returns
@@ -375,12 +411,15 @@ func (p *Publisher) receive(call grpc.BidiStreamingClient[fanfarev1.PublishPipel
 		}
 		r.onAccepted()
 		r.onProgress()
-		if e := response.GetError(); e != nil {
-			movable.route.recordError(errorFromProto(e))
-		} else {
-			movable.setHealthy(true)
+		acks := append([]*fanfarev1.PublishPipelineResponse{response}, response.GetMoreResponses()...)
+		for _, ack := range acks {
+			if e := ack.GetError(); e != nil {
+				movable.route.recordError(errorFromProto(e))
+			} else {
+				movable.setHealthy(true)
+			}
 		}
-		p.handleResponse(response)
+		p.handleAcks(acks, response.GetSupportsIndependentFrames())
 	}
 }
 
@@ -419,7 +458,12 @@ type pipeline struct {
 	isolating bool
 	// poisonAttempts counts consecutive RPCs aborted by the isolated frame.
 	poisonAttempts int
-	ackTimers      ackTimers
+	// serverCombines is true once the current RPC's server has confirmed that one rejected frame
+	// does not abort the others in its message.
+	serverCombines bool
+	// neverCombine is true once the client's own gRPC stack has refused a message with several frames.
+	neverCombine bool
+	ackTimers    ackTimers
 	// cancelCallAsIdle cancels the current RPC as if the idle timer had fired.
 	cancelCallAsIdle func()
 	// callError is the error that ended the previous RPC. It is cleared when the server
@@ -493,16 +537,21 @@ func (p *Publisher) closeLocked() {
 	signal(p.wake)
 }
 
-// next returns the next frame to send and marks it in flight. It returns nil if no frame
-// is ready. finished is true once the publisher is closed and fully drained.
-func (p *Publisher) next() (f *Pending, finished bool) {
+// nextMessage returns the frames to send next and marks them in flight. It returns none if no
+// frame is ready. finished is true once the publisher is closed and fully drained.
+func (p *Publisher) nextMessage() (frames []*Pending, finished bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	bytes := 0
 	for len(p.queue) > 0 {
 		f := p.queue[0]
 		suspect := f.id <= p.lastSuspectID
 		if len(p.inFlight) > 0 && (suspect || p.isolating) {
-			return nil, false
+			break
+		}
+		bytes += proto.Size(f.frame)
+		if len(frames) > 0 && !p.canAppendLocked(frames, f, bytes) {
+			break
 		}
 		p.queue[0] = nil
 		p.queue = p.queue[1:]
@@ -523,9 +572,14 @@ func (p *Publisher) next() (f *Pending, finished bool) {
 			p.ackTimers.start()
 		}
 		p.inFlight[f.id], p.isolating = f, suspect
-		return f, false
+		frames = append(frames, f)
 	}
-	return nil, p.closed && p.unresolved == 0
+	return frames, p.closed && p.unresolved == 0
+}
+
+// canAppendLocked reports whether f may join a message, which would then have the given size.
+func (p *Publisher) canAppendLocked(message []*Pending, f *Pending, bytes int) bool {
+	return p.serverCombines && !p.neverCombine && f.id == message[len(message)-1].id+1 && bytes <= maxCombinedBytes
 }
 
 // rejectSealIfIncompleteLocked checks whether f would seal an incomplete stream. If so, it
@@ -594,21 +648,33 @@ func (p *Publisher) finished() bool {
 	return p.closed && p.unresolved == 0
 }
 
-// handleResponse resolves an in-flight frame or holds it for a retry.
-func (p *Publisher) handleResponse(r *fanfarev1.PublishPipelineResponse) {
+// handleAcks handles the acknowledgments of one response.
+func (p *Publisher) handleAcks(acks []*fanfarev1.PublishPipelineResponse, serverCombines bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	p.serverCombines = serverCombines
+	before := len(p.inFlight)
+	for _, ack := range acks {
+		p.handleAckLocked(ack)
+	}
+	switch len(p.inFlight) {
+	case before: // unknown request IDs are no sign of progress
+	case 0:
+		p.ackTimers.stop()
+		signal(p.wake) // the sender may be waiting until no frame is in flight
+	default:
+		p.ackTimers.start()
+	}
+}
+
+// handleAckLocked resolves an in-flight frame or holds it for a retry.
+func (p *Publisher) handleAckLocked(r *fanfarev1.PublishPipelineResponse) {
 	f := p.inFlight[r.GetRequestId()]
 	if f == nil {
 		return
 	}
 	delete(p.inFlight, f.id)
 	p.poisonAttempts, p.callError = 0, nil
-	p.ackTimers.start()
-	if len(p.inFlight) == 0 {
-		p.ackTimers.stop()
-		signal(p.wake) // the sender may be waiting until no frame is in flight
-	}
 	state := p.streams[f.input.Stream]
 	state.inFlight--
 	if r.GetError() == nil {
@@ -697,6 +763,10 @@ func (p *Publisher) handleCallError(e *Error) {
 	resend := slices.Collect(maps.Values(p.inFlight))
 	if e.mayHaveStored() {
 		resend = slices.DeleteFunc(resend, func(f *Pending) bool {
+			if f.sendFailed {
+				f.sendFailed = false
+				return false
+			}
 			f.maybeStored = true
 			if !f.idempotent() {
 				p.resolveLocked(f, Published{}, f.rejectionError(e))
@@ -737,17 +807,31 @@ func (p *Publisher) isolatePoisonFrameLocked(e *Error) {
 }
 
 // handleSendError fails a frame that was rejected on the client side, by a size limit,
-// codec or interceptor. It returns the error for the RPC, which has the code UNKNOWN:
-// the RPC is aborted before the server can acknowledge the other in-flight frames.
-func (p *Publisher) handleSendError(f *Pending, err error) *Error {
+// codec or interceptor. If the message had several frames, they are resent one by one instead.
+// It returns the error for the RPC, which has the code UNKNOWN: the RPC is aborted before the
+// server can acknowledge the other in-flight frames.
+func (p *Publisher) handleSendError(frames []*Pending, err error) *Error {
 	e := toError(err)
 	switch e.Code {
 	case codes.Unavailable, codes.Canceled, codes.DeadlineExceeded, codes.Unauthenticated:
 		// The RPC failed for a reason unrelated to the frame.
 	default:
-		p.failUnsent(f, e)
+		if len(frames) == 1 {
+			p.failUnsent(frames[0], e)
+		} else {
+			p.stopCombining(frames)
+		}
 	}
 	return &Error{Code: codes.Unknown, Message: "RPC aborted because a frame could not be sent: " + e.Error(), cause: e}
+}
+
+func (p *Publisher) stopCombining(unsent []*Pending) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.neverCombine = true
+	for _, f := range unsent {
+		f.sendFailed = true
+	}
 }
 
 func (p *Publisher) failUnsent(f *Pending, e *Error) {

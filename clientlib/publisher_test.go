@@ -429,6 +429,101 @@ func TestPublisher_RetriesTransientSendError(t *testing.T) {
 	}
 }
 
+// holdSends returns a dial option under which each message of a streaming RPC waits for a value
+// from the channel. Frames that are published meanwhile queue up.
+func holdSends(proceed <-chan struct{}) grpc.DialOption {
+	return grpc.WithChainStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, streamer grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
+		stream, err := streamer(ctx, desc, cc, method, options...)
+		return heldStream{stream, proceed}, err
+	})
+}
+
+type heldStream struct {
+	grpc.ClientStream
+	proceed <-chan struct{}
+}
+
+func (s heldStream) SendMsg(m any) error {
+	<-s.proceed
+	return s.ClientStream.SendMsg(m)
+}
+
+// queueBehindHeldFrame publishes the frame "first", which the server acknowledges, and the frame
+// "held", behind which it queues the given frames. It then lets all messages through.
+func queueBehindHeldFrame(t *testing.T, serverCombines bool, frames []clientlib.FrameInput, options ...grpc.DialOption) (*fakeServer, *publishCall, []*clientlib.Pending) {
+	proceed := make(chan struct{}, 1)
+	server, p := newFakePublisher(t, append(options, holdSends(proceed))...)
+	proceed <- struct{}{}
+	enqueue(t, p, "s", "first")
+	call := server.acceptPublishPipeline()
+	call.expect("first")
+	call.respond(&fanfarev1.PublishPipelineResponse{
+		RequestId: call.requestIDs["first"], SupportsIndependentFrames: serverCombines,
+		Outcome: &fanfarev1.PublishPipelineResponse_Published{Published: &fanfarev1.PublishResponse{}},
+	})
+	enqueue(t, p, "s", "held")
+	synctest.Wait()
+	var pending []*clientlib.Pending
+	for _, f := range frames {
+		pending = append(pending, enqueueFrame(t, p, f))
+	}
+	close(proceed)
+	call.expect("held")
+	return server, call, pending
+}
+
+func TestPublisher_CombinesWaitingFrames(t *testing.T) {
+	small, large, invalid := frame("s", "x"), frame("s", strings.Repeat("x", 40<<10)), frame("\xff", "x")
+	for name, test := range map[string]struct {
+		serverCombines bool
+		frames         []clientlib.FrameInput
+		messageSizes   []int
+	}{
+		"small frames":             {true, []clientlib.FrameInput{small, small, small}, []int{3}},
+		"size limit":               {true, []clientlib.FrameInput{large, small, large, large}, []int{2, 1, 1}},
+		"gap in the request IDs":   {true, []clientlib.FrameInput{small, invalid, small, small}, []int{1, 2}},
+		"server of an old version": {false, []clientlib.FrameInput{small, small, small}, []int{1, 1, 1}},
+	} {
+		runSynctest(t, name, func(t *testing.T) {
+			_, call, _ := queueBehindHeldFrame(t, test.serverCombines, test.frames)
+			for _, size := range test.messageSizes {
+				request, err := call.stream.Recv()
+				require.NoError(t, err)
+				require.True(t, request.GetIndependentFrames())
+				require.Equal(t, size, 1+len(request.GetMoreFrames()))
+			}
+		})
+	}
+}
+
+func TestPublisher_ResendsSinglyIfClientRefusesCombinedMessage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, b := strings.Repeat("a", sendLimit*2/3), strings.Repeat("b", sendLimit*2/3)
+		server, _, pending := queueBehindHeldFrame(t, true, []clientlib.FrameInput{ephemeral("s", a), ephemeral("s", b)},
+			grpc.WithDefaultCallOptions(grpc.MaxCallSendMsgSize(sendLimit)))
+		server.acceptPublishPipeline().expectAndAck("held", a, b)
+		requirePublished(t, pending...)
+	})
+}
+
+func TestPublisher_RejectedFrameDoesNotFailOthersInItsMessage(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t)
+	p := f.client.NewPublisher(t.Context())
+	requirePublished(t, enqueue(t, p, "s", "first")...)
+	var valid, rejected []*clientlib.Pending
+	for _, payload := range numbers(1, 500) {
+		valid = append(valid, enqueue(t, p, "s", payload)...)
+		rejected = append(rejected, enqueueFrame(t, p, clientlib.FrameInput{})) // it has no channel
+	}
+	for i := range valid {
+		published, err := valid[i].Wait(clienttest.Context(t))
+		require.NoError(t, err)
+		require.EqualValues(t, i+2, published.Position.Sequence)
+		requireCode(t, waitErr(t, rejected[i]), codes.InvalidArgument)
+	}
+}
+
 func TestPublisher_BlocksWhileWindowIsFull(t *testing.T) {
 	for name, window := range map[string]clientlib.PublisherOption{
 		"frames": clientlib.WithWindow(2, 0), "bytes": clientlib.WithWindow(0, 6),

@@ -66,6 +66,8 @@ type publishPipeline struct {
 	acks       chan ack
 	// combineAcks is set once the client has sent more_frames, and so understands more_responses.
 	combineAcks atomic.Bool
+	// confirmIndependent is set once the client has sent independent_frames.
+	confirmIndependent atomic.Bool
 
 	mu sync.Mutex // guards the fields below
 	// admitted counts the requests accepted for processing. Each of them must get an ack.
@@ -104,6 +106,7 @@ func (p *publishPipeline) sendAcks(ctx context.Context, w *responseSender, close
 				a.response.MoreResponses = append(a.response.MoreResponses, next.response)
 				a.weight += next.weight
 			}
+			a.response.SupportsIndependentFrames = p.confirmIndependent.Load()
 			if err := w.send(a.response); err != nil {
 				return toRPCError(err)
 			}
@@ -156,18 +159,25 @@ func (p *publishPipeline) receive(ctx context.Context) error {
 		if len(request.GetMoreFrames()) > 0 {
 			p.combineAcks.Store(true)
 		}
-		var rejected atomic.Bool
+		if request.GetIndependentFrames() {
+			p.confirmIndependent.Store(true)
+		}
+		rejected := new(atomic.Bool)
 		for i, frame := range append([]*fanfarev1.FrameInput{request.GetFrame()}, request.GetMoreFrames()...) {
-			if err := p.submit(ctx, publishCtx, request.GetRequestId()+uint64(i), frame, &rejected); err != nil {
+			if err := p.submit(ctx, publishCtx, request.GetRequestId()+uint64(i), frame, rejected); err != nil {
 				return toRPCError(err)
+			}
+			if request.GetIndependentFrames() {
+				rejected = new(atomic.Bool)
 			}
 		}
 	}
 }
 
 // submit waits for capacity, or for ctx to be canceled, and passes one frame to the
-// store. The store may discard the frame if publishCtx is canceled. The frames of a message
-// share rejected, so that they do not overtake a frame that is known to have failed.
+// store. The store may discard the frame if publishCtx is canceled. Unless they are independent,
+// the frames of a message share rejected, so that they do not overtake a frame that is known to
+// have failed.
 func (p *publishPipeline) submit(ctx, publishCtx context.Context, id uint64, frame *fanfarev1.FrameInput, rejected *atomic.Bool) error {
 	publication, rejectErr := p.server.parseFrame("frame", frame)
 	caller := p.server.caller(p.stream.Context())

@@ -153,6 +153,25 @@ func TestPublishPipeline_MoreFrames(t *testing.T) {
 	require.EqualValues(t, valid+1, responses[0].GetPublished().GetPosition().GetSequence(), "the next message is unaffected")
 }
 
+func TestPublishPipeline_IndependentFrames(t *testing.T) {
+	t.Parallel()
+	stream := openPublishPipeline(t, &fakeStore{})
+	request := publishRequest(1, "a")
+	request.MoreFrames, request.IndependentFrames = []*fanfarev1.FrameInput{{}, request.GetFrame()}, true
+	mustSend(t, stream, request)
+	responses := map[uint64]*fanfarev1.PublishPipelineResponse{}
+	for len(responses) < 3 {
+		response, err := stream.Recv()
+		require.NoError(t, err)
+		require.True(t, response.GetSupportsIndependentFrames())
+		for _, r := range append(response.GetMoreResponses(), response) {
+			responses[r.GetRequestId()] = r
+		}
+	}
+	require.Equal(t, "frame.channel", responses[2].GetError().GetField())
+	require.EqualValues(t, 2, responses[3].GetPublished().GetPosition().GetSequence())
+}
+
 func TestPublishPipeline_Backpressure(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -45,6 +45,7 @@ func TestStreamChaos(t *testing.T) {
 	c := newChaosRun(t, seed, length, servicetest.NewPostgreSQL(t))
 	c.startReplicas()
 	c.startWorkload()
+	c.startSharedPublisher()
 	c.causeRequiredEvents()
 	presence := c.startPresence()
 	for i, round := range planChaos(seed, length) {

@@ -16,8 +16,10 @@ import (
 	"github.com/stretchr/testify/assert"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
 // Number of streams in each channel of the chaos test.
@@ -240,6 +242,45 @@ func (p *chaosPublisher) publishIdempotent(ctx context.Context) error {
 
 func (p *chaosPublisher) publishStreaming(ctx context.Context) error {
 	return p.ignoreTransient(ctx, p.PublishBurst(ctx, p.randomFrames(16)))
+}
+
+// startSharedPublisher starts several callers that share one Publisher of the Go client, which
+// combines their frames and retries them on either replica.
+func (c *chaosRun) startSharedPublisher() {
+	var addresses []string
+	for _, r := range c.replicas {
+		addresses = append(addresses, r.clientProxy.Addr())
+	}
+	shared := clienttest.FromConn(c.t, clienttest.Connect(c.t, addresses)).NewPublisher(c.trafficCtx)
+	for i := range 3 {
+		c.startPublisher("shared", i, func(p *chaosPublisher, ctx context.Context) error { return p.publishShared(ctx, shared) })
+	}
+}
+
+// publishShared queues a few durable frames and waits for their results. A frame that fails stays
+// recorded with an unknown outcome.
+func (p *chaosPublisher) publishShared(ctx context.Context, shared *clientlib.Publisher) error {
+	attempts := map[*clientlib.Pending]*servicetest.Attempt{}
+	for range 1 + p.rng.IntN(4) {
+		s := chaosStream("chat", p.rng.IntN(chatStreams))
+		f := p.frame(s, false)
+		attempt := p.Recorder.BeginPublish(p.Name, f)
+		pending, err := shared.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream(s), Payload: f.GetPayload()})
+		if err != nil {
+			return err
+		}
+		attempts[pending] = attempt
+	}
+	for pending, attempt := range attempts {
+		published, err := pending.Wait(ctx)
+		switch {
+		case err == nil:
+			attempt.Confirmed(backlog.Position(published.Position), false)
+		case !errors.Is(err, clientlib.ErrOutcomeUnknown) && !servicetest.IsNilOrTransient(err):
+			return err
+		}
+	}
+	return nil
 }
 
 func (p *chaosPublisher) publishBatch(ctx context.Context) error {

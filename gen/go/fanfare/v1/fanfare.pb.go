@@ -809,9 +809,13 @@ type PublishPipelineRequest struct {
 	// frames are not stored atomically. Once a frame has been rejected, the message's frames
 	// that the server has not yet queued for a commit fail with ABORTED. If the rejected frame
 	// is invalid, is not permitted or finds the queue full, that includes all later frames.
-	MoreFrames    []*FrameInput `protobuf:"bytes,3,rep,name=more_frames,json=moreFrames,proto3" json:"more_frames,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	MoreFrames []*FrameInput `protobuf:"bytes,3,rep,name=more_frames,json=moreFrames,proto3" json:"more_frames,omitempty"`
+	// If true, a rejected frame does not abort the later frames of this message, so they behave
+	// exactly as if each had its own message. Servers before 0.3.0 ignore this field. To rely on
+	// it, send single frames until a response has supports_independent_frames.
+	IndependentFrames bool `protobuf:"varint,4,opt,name=independent_frames,json=independentFrames,proto3" json:"independent_frames,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *PublishPipelineRequest) Reset() {
@@ -865,6 +869,13 @@ func (x *PublishPipelineRequest) GetMoreFrames() []*FrameInput {
 	return nil
 }
 
+func (x *PublishPipelineRequest) GetIndependentFrames() bool {
+	if x != nil {
+		return x.IndependentFrames
+	}
+	return false
+}
+
 // PublishPipelineResponse is the result of publishing one frame.
 type PublishPipelineResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -880,8 +891,11 @@ type PublishPipelineResponse struct {
 	// Further responses, which do not nest. Used only after the client has sent more_frames on
 	// this call.
 	MoreResponses []*PublishPipelineResponse `protobuf:"bytes,4,rep,name=more_responses,json=moreResponses,proto3" json:"more_responses,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// True if the client has set independent_frames on this call, and the server honors it. It
+	// is not set within more_responses.
+	SupportsIndependentFrames bool `protobuf:"varint,5,opt,name=supports_independent_frames,json=supportsIndependentFrames,proto3" json:"supports_independent_frames,omitempty"`
+	unknownFields             protoimpl.UnknownFields
+	sizeCache                 protoimpl.SizeCache
 }
 
 func (x *PublishPipelineResponse) Reset() {
@@ -951,6 +965,13 @@ func (x *PublishPipelineResponse) GetMoreResponses() []*PublishPipelineResponse 
 		return x.MoreResponses
 	}
 	return nil
+}
+
+func (x *PublishPipelineResponse) GetSupportsIndependentFrames() bool {
+	if x != nil {
+		return x.SupportsIndependentFrames
+	}
+	return false
 }
 
 type isPublishPipelineResponse_Outcome interface {
@@ -4696,19 +4717,21 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x13PublishBatchRequest\x12.\n" +
 	"\x06frames\x18\x01 \x03(\v2\x16.fanfare.v1.FrameInputR\x06frames\"M\n" +
 	"\x14PublishBatchResponse\x125\n" +
-	"\aresults\x18\x01 \x03(\v2\x1b.fanfare.v1.PublishResponseR\aresults\"\x9e\x01\n" +
+	"\aresults\x18\x01 \x03(\v2\x1b.fanfare.v1.PublishResponseR\aresults\"\xcd\x01\n" +
 	"\x16PublishPipelineRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12,\n" +
 	"\x05frame\x18\x02 \x01(\v2\x16.fanfare.v1.FrameInputR\x05frame\x127\n" +
 	"\vmore_frames\x18\x03 \x03(\v2\x16.fanfare.v1.FrameInputR\n" +
-	"moreFrames\"\xf7\x01\n" +
+	"moreFrames\x12-\n" +
+	"\x12independent_frames\x18\x04 \x01(\bR\x11independentFrames\"\xb7\x02\n" +
 	"\x17PublishPipelineResponse\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12;\n" +
 	"\tpublished\x18\x02 \x01(\v2\x1b.fanfare.v1.PublishResponseH\x00R\tpublished\x12)\n" +
 	"\x05error\x18\x03 \x01(\v2\x11.fanfare.v1.ErrorH\x00R\x05error\x12J\n" +
-	"\x0emore_responses\x18\x04 \x03(\v2#.fanfare.v1.PublishPipelineResponseR\rmoreResponsesB\t\n" +
+	"\x0emore_responses\x18\x04 \x03(\v2#.fanfare.v1.PublishPipelineResponseR\rmoreResponses\x12>\n" +
+	"\x1bsupports_independent_frames\x18\x05 \x01(\bR\x19supportsIndependentFramesB\t\n" +
 	"\aoutcome\"\xe4\x01\n" +
 	"\x05Error\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\x05R\x04code\x12\x18\n" +

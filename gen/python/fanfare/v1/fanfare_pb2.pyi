@@ -177,26 +177,30 @@ class PublishBatchResponse(_message.Message):
     def __init__(self, results: _Optional[_Iterable[_Union[PublishResponse, _Mapping]]] = ...) -> None: ...
 
 class PublishPipelineRequest(_message.Message):
-    __slots__ = ("request_id", "frame", "more_frames")
+    __slots__ = ("request_id", "frame", "more_frames", "independent_frames")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     FRAME_FIELD_NUMBER: _ClassVar[int]
     MORE_FRAMES_FIELD_NUMBER: _ClassVar[int]
+    INDEPENDENT_FRAMES_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     frame: FrameInput
     more_frames: _containers.RepeatedCompositeFieldContainer[FrameInput]
-    def __init__(self, request_id: _Optional[int] = ..., frame: _Optional[_Union[FrameInput, _Mapping]] = ..., more_frames: _Optional[_Iterable[_Union[FrameInput, _Mapping]]] = ...) -> None: ...
+    independent_frames: bool
+    def __init__(self, request_id: _Optional[int] = ..., frame: _Optional[_Union[FrameInput, _Mapping]] = ..., more_frames: _Optional[_Iterable[_Union[FrameInput, _Mapping]]] = ..., independent_frames: bool = ...) -> None: ...
 
 class PublishPipelineResponse(_message.Message):
-    __slots__ = ("request_id", "published", "error", "more_responses")
+    __slots__ = ("request_id", "published", "error", "more_responses", "supports_independent_frames")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     PUBLISHED_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     MORE_RESPONSES_FIELD_NUMBER: _ClassVar[int]
+    SUPPORTS_INDEPENDENT_FRAMES_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     published: PublishResponse
     error: Error
     more_responses: _containers.RepeatedCompositeFieldContainer[PublishPipelineResponse]
-    def __init__(self, request_id: _Optional[int] = ..., published: _Optional[_Union[PublishResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., more_responses: _Optional[_Iterable[_Union[PublishPipelineResponse, _Mapping]]] = ...) -> None: ...
+    supports_independent_frames: bool
+    def __init__(self, request_id: _Optional[int] = ..., published: _Optional[_Union[PublishResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., more_responses: _Optional[_Iterable[_Union[PublishPipelineResponse, _Mapping]]] = ..., supports_independent_frames: bool = ...) -> None: ...
 
 class Error(_message.Message):
     __slots__ = ("code", "message", "reason", "field", "position", "retry_in")
