@@ -99,8 +99,8 @@ $(FANFARE_TEST_REACT)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(REACT_NPM)
 	touch '$@'
 
-# The release from which test-upgrade upgrades: 0.1.0.
-PREVIOUS_RELEASE := 59393b1a
+# The release from which test-upgrade upgrades: 0.2.0.
+PREVIOUS_RELEASE := 8f17db49
 export FANFARE_TEST_PREVIOUS_RELEASE ?= $(TOOLS)/fanfare-$(PREVIOUS_RELEASE)/fanfare
 
 $(TOOLS)/fanfare-%/fanfare:

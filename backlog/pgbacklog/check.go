@@ -236,7 +236,7 @@ const objectsSQL = `
 	    left join pg_class c on c.relname = v.name and c.relnamespace = (select oid from pg_namespace where nspname = $1)),
 	func as (
 	  select to_regprocedure(quote_ident($1) || '.' || signature)::oid as oid, signature
-	    from unnest(array['_origin()', '_try_lock(regclass)', '_publish(text,int,text[],text[],bytea[],text[],text[],text[],text[],boolean[],bigint[],bigint[],boolean[],boolean[],boolean[],boolean)',
+	    from unnest(array['_origin()', '_try_lock(regclass)', '_publish(text,int,text[],text[],bytea[],text[],text[],text[],uuid[],bytea[],boolean[],bigint[],bigint[],boolean[],boolean[],boolean[],boolean)',
 	                      '_publish_one(text,int,text,text,bytea,text,text,text,text,boolean,bigint,bigint,boolean,boolean)', '_seal(text,text,int)',
 	                      '_close(text,text,bigint,int)', '_await_stream(text,text,int)', '_first_locked_stream(text[],text[])', '_trim(text,text)', '_earliest_recent_tx_start(text,text,timestamptz)', '_policy(text,text)', '_feed_backlog(text)', '_last_used_update_interval()',
 	                      '_clean_streams(int,timestamptz)', '_rescan_streams(int)', '_presence_retention(text)',

@@ -175,8 +175,10 @@ func BenchmarkFeedCheck(b *testing.B) {
 		require.NoError(b, Migrate(b.Context(), url, schema, discardLogger))
 		pgtest.Exec(b, conn, "select "+schema+".set_policy('other', feed_backlog => 1), "+schema+".publish('c', '', '')")
 	}
-	for _, name := range []string{"unchecked._publish", "unchecked._publish_one"} {
-		definition := pgtest.Query[string](b, conn, "select pg_get_functiondef($1::regproc)", name)
+	definitions := pgtest.Query[[]string](b, conn, `select array(select pg_get_functiondef(oid) from pg_proc
+		where pronamespace = 'unchecked'::regnamespace and proname in ('_publish', '_publish_one') and prosrc ~ 'feed_backlog')`)
+	require.Len(b, definitions, 2)
+	for _, definition := range definitions {
 		unchecked := regexp.MustCompile(`exists \(select from policies .* is not null\)`).ReplaceAllString(definition, "false")
 		require.NotEqual(b, definition, unchecked)
 		pgtest.Exec(b, conn, unchecked)

@@ -7,6 +7,8 @@ import (
 	"errors"
 	"time"
 
+	"github.com/jackc/pgx/v5/pgtype"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
 )
@@ -23,6 +25,10 @@ type item struct {
 	op *operation
 	// headers is the JSON encoding of the publication's headers, or nil.
 	headers *string
+	// keyHash and digest are null unless the publication has an idempotency key. digest is also
+	// null if PostgreSQL must compute it.
+	keyHash pgtype.UUID
+	digest  []byte
 	// expected and expectedEpoch are publication.Expected as nullable SQL parameters.
 	expected, expectedEpoch *int64
 	// deadline is the caller's deadline, or zero if there is none. If an item without a
@@ -62,6 +68,10 @@ func newItem(p backlog.Publication, done func(backlog.Outcome, error)) *item {
 		b, _ := json.Marshal(headers)
 		s := string(b)
 		it.headers = &s
+	}
+	if p.IdempotencyKey != "" {
+		it.keyHash = pgtype.UUID{Bytes: keyHash(&p), Valid: true}
+		it.digest = contentDigest(&p)
 	}
 	if e := p.Expected; e != nil {
 		sequence := int64(e.Sequence)

@@ -22,11 +22,12 @@ const (
 	modeAtomic = "atomic" // wait for locked streams, and store all frames or none
 )
 
-// publishCall and publishOneCall take the same arguments, as arrays and as single values.
+// publishCall and publishOneCall describe frames with arrays and with single values. Only
+// publishCall takes hashes in place of keys.
 const (
 	publishCall = `._publish($1::text, $2::int, $3::text[], $4::text[], $5::bytea[], $6::text[], $7::text[], $8::text[],
-	p_key => $9::text[], p_generated_key => $10::boolean[], p_expected => $11::bigint[], p_expected_epoch => $12::bigint[],
-	p_ephemeral => $13::boolean[], p_seal => $14::boolean[])`
+	p_key_hash => $9::uuid[], p_digest => $10::bytea[], p_generated_key => $11::boolean[],
+	p_expected => $12::bigint[], p_expected_epoch => $13::bigint[], p_ephemeral => $14::boolean[], p_seal => $15::boolean[])`
 	publishOneCall = `._publish_one($1::text, $2::int, $3::text, $4::text, $5::bytea, $6::text, $7::text, $8::text,
 	p_key => $9::text, p_generated_key => $10::boolean, p_expected => $11::bigint, p_expected_epoch => $12::bigint,
 	p_ephemeral => $13::boolean, p_seal => $14::boolean)`
@@ -227,7 +228,7 @@ func (c *committer) publish(ctx context.Context, conn *pgxpool.Conn, mode string
 	var epoch, sequence []pgtype.Int8 // null for items without a position
 	err := c.commitPublish(ctx, conn, mode, timeouts, []any{&status, &epoch, &sequence}, c.publishSQL,
 		mode, c.rowLockTimeoutMillis(timeouts), p.channel, p.scope, p.payload, p.contentType, p.eventType, p.headers,
-		p.key, p.generatedKey, p.expected, p.expectedEpoch, p.ephemeral, p.seal)
+		p.keyHash, p.digest, p.generatedKey, p.expected, p.expectedEpoch, p.ephemeral, p.seal)
 	if err != nil {
 		return nil, err
 	}
@@ -292,9 +293,10 @@ func position(epoch, sequence int64) backlog.Position {
 // publishParams holds the array arguments of _publish, with one element per item.
 type publishParams struct {
 	channel, scope, contentType, eventType []string
-	payload                                [][]byte
+	payload, digest                        [][]byte
 	// These are nil if no item uses them.
-	headers, key                  []*string
+	headers                       []*string
+	keyHash                       []pgtype.UUID
 	expected, expectedEpoch       []*int64
 	ephemeral, generatedKey, seal []bool
 }
@@ -303,14 +305,14 @@ func newPublishParams(items []*item) publishParams {
 	n := len(items)
 	p := publishParams{
 		channel: make([]string, n), scope: make([]string, n), contentType: make([]string, n), eventType: make([]string, n),
-		payload: make([][]byte, n),
+		payload: make([][]byte, n), digest: make([][]byte, n),
 	}
 	for i, it := range items {
 		pub := &it.publication
 		p.channel[i], p.scope[i], p.contentType[i], p.eventType[i] = pub.Stream.Channel, pub.Stream.Scope, pub.ContentType, pub.EventType
-		p.payload[i] = it.payload()
+		p.payload[i], p.digest[i] = it.payload(), it.digest
 		setOptional(&p.headers, n, i, it.headers)
-		setOptional(&p.key, n, i, it.key())
+		setOptional(&p.keyHash, n, i, it.keyHash)
 		setOptional(&p.expected, n, i, it.expected)
 		setOptional(&p.expectedEpoch, n, i, it.expectedEpoch)
 		setOptional(&p.ephemeral, n, i, pub.Ephemeral)

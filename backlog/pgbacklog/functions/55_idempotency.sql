@@ -1,5 +1,7 @@
 -- Idempotency keys. Keys have no locks of their own: the lock on a stream's row in the
 -- streams table also protects that stream's keys.
+--
+-- idempotency.go repeats _key_hash and _digest, so that replicas can do the hashing.
 
 -- Returns the 16 bytes that are stored in place of a stream's name and an idempotency key, or
 -- null if the key is null. The first 2 bytes depend only on the stream, so that a stream's keys
@@ -11,6 +13,14 @@ language sql stable as $$
   select encode(substr(sha256(convert_to(p_channel || E'\n' || p_scope, 'UTF8')), 1, 2) ||
     substr(sha256(convert_to(p_channel || E'\n' || p_scope || E'\n' || p_key, 'UTF8')), 1, 14), 'hex')::uuid
 $$;
+
+-- Returns the _key_hash of each frame of a batch.
+create or replace function _key_hashes(p_channel text[], p_scope text[], p_key text[]) returns uuid[]
+language plpgsql stable as $$
+begin
+  return array(select _key_hash(f.channel, f.scope, f.key)
+                 from unnest(p_channel, p_scope, p_key) f(channel, scope, key));
+end $$;
 
 -- Returns a digest of a frame's content. When an idempotency key is used again, the digest
 -- shows whether the publish is a retry or a different frame. The W3C trace headers and the
@@ -37,19 +47,37 @@ language sql stable as $$
     + coalesce(case when p_generated then null else p_window end, interval '15 minutes'), timestamptz 'epoch')
 $$;
 
--- Looks up the idempotency keys of a batch. All arrays have one element per frame.
---
--- key_hash[i] is the _key_hash of frame i, and known[i] is its stored row, or null if there is
--- none. last_use[i] is the index of the last frame in the batch with the same hash as frame i.
-create or replace function _find_keys(p_channel text[], p_scope text[], p_key text[],
-  out key_hash uuid[], out known idempotency_keys[], out last_use int[])
+-- Finds the frames of a batch whose keys are already stored, or are repeated within the batch.
+-- For such a frame i, last_use[i] is the index of the last frame with the same key, and
+-- known[last_use[i]] is the key's stored row, if any. For other frames, last_use[i] is null.
+-- Most batches have no such frames, and cost only one index scan.
+create or replace function _find_keys(p_key_hash uuid[], out known idempotency_keys[], out last_use int[])
+language plpgsql volatile as $$
+declare
+  v_key    record;
+  v_frames int[];
+  v_frame  int;
+  v_last   int;
+begin
+  for v_key in
+    select k.key_hash, k as stored from idempotency_keys k where k.key_hash = any (p_key_hash)
+    union all
+    select f.key_hash, null from unnest(p_key_hash) f(key_hash) group by f.key_hash having count(f.key_hash) > 1
+  loop
+    v_frames := array_positions(p_key_hash, v_key.key_hash);
+    v_last := v_frames[cardinality(v_frames)];
+    known[v_last] := coalesce(known[v_last], v_key.stored);
+    foreach v_frame in array v_frames loop last_use[v_frame] := v_last; end loop;
+  end loop;
+end $$;
+
+-- Inserts the keys of a batch's stored frames. The arrays have one element per frame.
+create or replace function _store_keys(p_status publish_status[], p_key_hash uuid[], p_digest bytea[],
+  p_generated_key boolean[], p_epoch bigint[], p_sequence bigint[], p_now timestamptz) returns void
 language plpgsql volatile as $$
 begin
-  select array_agg(f.hash), array_agg((select k from idempotency_keys k where k.key_hash = f.hash)),
-         array_agg(f.last_use)
-    into key_hash, known, last_use
-    from (select h.hash, max(h.i) over (partition by h.hash) as last_use
-            from (select i, _key_hash(p_channel[i], p_scope[i], p_key[i]) as hash
-                    from generate_subscripts(p_key, 1) i) h
-           order by h.i) f;
+  insert into idempotency_keys (key_hash, digest, epoch, sequence, expires)
+  select p_key_hash[i], p_digest[i], p_epoch[i], p_sequence[i],
+         _key_expiry(p_generated_key[i], p_now, (select idempotency_window from settings where only_row))
+    from unnest(array_positions(p_status, 'stored')) i where p_key_hash[i] is not null;
 end $$;

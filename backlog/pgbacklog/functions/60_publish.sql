@@ -12,6 +12,10 @@
 -- Publishes frames that the caller has validated, and returns a publish_status and a position
 -- for each. Each array has one element per frame.
 --
+-- p_key_hash is the _key_hash of a frame's idempotency key, or null if it has none. p_digest is
+-- the _digest of such a frame, and is computed here if it is null. Pass p_key_hash by name,
+-- which tells this function from the one in 65_compat.sql.
+--
 -- Ephemeral frames have no idempotency key or expected position. They create or reopen a
 -- stream and are ordered like durable frames, but are not stored and do not advance the
 -- head. If p_by_pointer is true, a durable frame's announcement (its NOTIFY) carries a
@@ -32,7 +36,7 @@
 create or replace function _publish(
   p_mode text, p_lock_timeout_ms int,
   p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[],
-  p_key text[] default null, p_generated_key boolean[] default null,
+  p_key_hash uuid[], p_digest bytea[] default null, p_generated_key boolean[] default null,
   p_expected bigint[] default null, p_expected_epoch bigint[] default null,
   p_ephemeral boolean[] default null, p_seal boolean[] default null,
   p_by_pointer boolean[] default null, p_from_outbox boolean default false,
@@ -42,34 +46,33 @@ language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan as $$
 declare
   v_ignored  text := _begin_publish(p_mode, p_lock_timeout_ms);
+  v_has_keys boolean := array_remove(p_key_hash, null) <> '{}';
   v_origin   bigint := _lock_origin();
   v_locked   record := _lock_streams(p_channel, p_scope, p_mode <> 'batch', v_origin);
-  v_stream   int[] := v_locked.frame_stream;
-  v_now      timestamptz := clock_timestamp(); -- read after locking, so that timestamps follow sequence order
-  v_micros   bigint := _micros(v_now);
-  v_key_hash uuid[];
-  v_digest   bytea[];
+  v_now      timestamptz;
   v_known    idempotency_keys[];
   v_last_use int[];
+  v_stream   int[];
   v_rows     streams[];
   r          record;
 begin
   -- Before sealing a stream, publish its pending outbox frames. This is unnecessary if
   -- the batch itself comes from the outbox, which publishes its rows in order.
   if true = any (p_seal) and not p_from_outbox then
-    v_locked := _flush_before_seals(v_locked.rows, v_locked.tids, v_stream, p_seal, p_mode, p_lock_timeout_ms);
-    v_stream := v_locked.frame_stream;
-    v_now := clock_timestamp();
-    v_micros := _micros(v_now);
+    v_locked := _flush_before_seals(v_locked.rows, v_locked.tids, v_locked.frame_stream, p_seal, p_mode,
+                                    p_lock_timeout_ms);
   end if;
-  if array_remove(p_key, null) <> '{}' then
-    select k.key_hash, k.known, k.last_use,
-           array(select case when p_key[i] is not null
-                          then _digest(p_payload[i], p_content_type[i], p_event_type[i], p_headers[i], p_seal[i]) end
-                   from generate_subscripts(p_key, 1) i)
-      into v_key_hash, v_known, v_last_use, v_digest from _find_keys(p_channel, p_scope, p_key) k;
+  v_stream := v_locked.frame_stream;
+  v_now := clock_timestamp(); -- read after locking, so that timestamps follow sequence order
+
+  if v_has_keys then
+    select k.known, k.last_use into v_known, v_last_use from _find_keys(p_key_hash) k;
+    p_digest := array(
+      select case when p_key_hash[i] is not null then coalesce(
+               p_digest[i], _digest(p_payload[i], p_content_type[i], p_event_type[i], p_headers[i], p_seal[i])) end
+        from generate_subscripts(p_key_hash, 1) i);
   end if;
-  r := _number_frames(v_locked.rows, v_stream, p_payload, p_ephemeral, p_seal, p_expected, p_expected_epoch, v_digest,
+  r := _number_frames(v_locked.rows, v_stream, p_payload, p_ephemeral, p_seal, p_expected, p_expected_epoch, p_digest,
                       v_known, v_last_use, v_origin, v_now);
   status := r.status;
   epoch := r.epoch;
@@ -78,52 +81,25 @@ begin
 
   if not status <@ '{stored,announced}' then
     if p_mode = 'atomic' then
-      if (select bool_and(f.code = 'duplicate') from unnest(status, p_ephemeral) f(code, ephemeral)
-           where f.ephemeral is not true) then
-        -- Every durable frame is a duplicate, so this is a retry, and the first attempt
-        -- already announced the ephemeral frames. Report them as announced even if the
-        -- stream is now sealed.
-        status := array_replace(status, 'sealed', 'announced');
-      end if;
-      perform _raise_if_rejected(status, epoch, sequence);
+      status := _check_atomic_retry(status, epoch, sequence, p_ephemeral);
       perform _delete_unused_streams(v_locked.rows, v_locked.tids);
-      return; -- the batch is a duplicate
+      return;
     end if;
     perform _delete_unused_streams(v_rows, v_locked.tids);
   end if;
 
-  insert into channel_frames (stream_id, sequence, id, payload, size, content_type,
-                              event_type, headers, origin, created)
-  select v_rows[v_stream[i]].stream_id, sequence[i], _frame_id(v_rows[v_stream[i]].stream_id, sequence[i]),
-         p_payload[i], octet_length(p_payload[i]), p_content_type[i], p_event_type[i],
-         p_headers[i]::jsonb, v_origin, v_now
-    from generate_subscripts(status, 1) i where status[i] = 'stored';
-  if v_digest is not null then
-    insert into idempotency_keys (key_hash, digest, epoch, sequence, expires)
-    select v_key_hash[i], v_digest[i], epoch[i], sequence[i],
-           _key_expiry(p_generated_key[i], v_now, (select idempotency_window from settings where only_row))
-      from generate_subscripts(status, 1) i where status[i] = 'stored' and p_key[i] is not null;
+  v_ignored := _store_frames(status, v_rows, v_stream, sequence, p_payload, p_content_type, p_event_type, p_headers,
+                             v_origin, v_now);
+  if v_has_keys then
+    v_ignored := _store_keys(status, p_key_hash, p_digest, p_generated_key, epoch, sequence, v_now);
   end if;
   v_ignored := _save_streams(v_locked.rows, v_rows, v_locked.tids, r.changed, v_now);
   if exists (select from policies p where p.channel = any (p_channel) and p.feed_backlog is not null) then
     v_ignored := _copy_to_feeds(status, p_channel, p_scope, epoch, sequence, p_payload, p_content_type, p_event_type,
                                 p_headers, p_by_pointer, p_seal);
   end if;
-
-  -- A stored frame is announced with its content (_entry) if the content fits the size
-  -- limit, and otherwise with a reference to its row (_pointer). A limit of -1 forces a
-  -- reference.
-  perform _announce(array_agg(case status[i]
-      when 'stored' then coalesce(
-        _entry(p_channel[i], p_scope[i], epoch[i] # v_origin, sequence[i], v_micros, p_content_type[i],
-               p_event_type[i], p_headers[i], p_payload[i],
-               case when p_by_pointer[i] then -1
-                    else (select inline_bytes from announcement_config where only_row) end),
-        _pointer(p_channel[i], p_scope[i], epoch[i] # v_origin, v_rows[v_stream[i]].stream_id, sequence[i]))
-      else _ephemeral_entry(p_channel[i], p_scope[i], v_rows[v_stream[i]].epoch, sequence[i],
-        v_rows[v_stream[i]].epoch # epoch[i], v_micros, p_content_type[i], p_event_type[i], p_headers[i],
-        p_payload[i]) end), v_origin)
-     from generate_subscripts(status, 1) i where status[i] in ('stored', 'announced');
+  v_ignored := _announce_frames(status, v_rows, v_stream, p_channel, p_scope, epoch, sequence, p_payload,
+                                p_content_type, p_event_type, p_headers, p_by_pointer, v_origin, _micros(v_now));
   if true = any (p_seal) then
     perform _announce(array_agg(_seal_entry(v_rows[v_stream[i]])), v_origin) from generate_subscripts(status, 1) i
       where status[i] = 'stored' and p_seal[i];
@@ -133,8 +109,7 @@ end $$;
 -- Decides the status and position of each frame, in order, without accessing any table.
 -- "rows" holds the locked streams, and is returned in its new state. changed[n] is true
 -- if rows[n] must be saved. For frame i, p_stream[i] is the index of its stream in
--- "rows", p_known[i] is the stored row of its idempotency key, if any, and p_last_use[i]
--- is the index of the last frame in the batch with the same stream and key.
+-- "rows". p_known and p_last_use are the results of _find_keys.
 create or replace function _number_frames(inout rows streams[], p_stream int[], p_payload bytea[],
   p_ephemeral boolean[], p_seal boolean[], p_expected bigint[], p_expected_epoch bigint[], p_digest bytea[],
   p_known idempotency_keys[], p_last_use int[], p_origin bigint, p_now timestamptz, out changed boolean[],
@@ -202,6 +177,41 @@ begin
       p_known[p_last_use[i]] := k;
     end if;
   end loop;
+end $$;
+
+-- Inserts the frames whose status is 'stored'. Frame i belongs to the stream p_rows[p_stream[i]].
+create or replace function _store_frames(p_status publish_status[], p_rows streams[], p_stream int[],
+  p_sequence bigint[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[],
+  p_origin bigint, p_now timestamptz) returns void
+language plpgsql volatile as $$
+begin
+  insert into channel_frames (stream_id, sequence, id, payload, size, content_type,
+                              event_type, headers, origin, created)
+  select p_rows[p_stream[i]].stream_id, p_sequence[i], _frame_id(p_rows[p_stream[i]].stream_id, p_sequence[i]),
+         p_payload[i], octet_length(p_payload[i]), p_content_type[i], p_event_type[i],
+         p_headers[i]::jsonb, p_origin, p_now
+    from unnest(array_positions(p_status, 'stored')) i;
+end $$;
+
+-- Announces the stored and ephemeral frames of a batch, in order. A stored frame is announced
+-- with its content (_entry) if the content fits the size limit, and otherwise with a reference
+-- to its row (_pointer). A limit of -1 forces a reference.
+create or replace function _announce_frames(p_status publish_status[], p_rows streams[], p_stream int[],
+  p_channel text[], p_scope text[], p_epoch bigint[], p_sequence bigint[], p_payload bytea[], p_content_type text[],
+  p_event_type text[], p_headers text[], p_by_pointer boolean[], p_origin bigint, p_micros bigint) returns void
+language plpgsql volatile as $$
+begin
+  perform _announce(array_agg(case p_status[i]
+      when 'stored' then coalesce(
+        _entry(p_channel[i], p_scope[i], p_epoch[i] # p_origin, p_sequence[i], p_micros, p_content_type[i],
+               p_event_type[i], p_headers[i], p_payload[i],
+               case when p_by_pointer[i] then -1
+                    else (select inline_bytes from announcement_config where only_row) end),
+        _pointer(p_channel[i], p_scope[i], p_epoch[i] # p_origin, p_rows[p_stream[i]].stream_id, p_sequence[i]))
+      else _ephemeral_entry(p_channel[i], p_scope[i], p_rows[p_stream[i]].epoch, p_sequence[i],
+        p_rows[p_stream[i]].epoch # p_epoch[i], p_micros, p_content_type[i], p_event_type[i], p_headers[i],
+        p_payload[i]) end), p_origin)
+     from generate_subscripts(p_status, 1) i where p_status[i] in ('stored', 'announced');
 end $$;
 
 -- Like _publish for one frame, in 'batch' or 'lane' mode. The multi-row statements in
@@ -287,7 +297,7 @@ begin
   select r.status[1], r.epoch[1], r.sequence[1] into status, epoch, sequence
     from _publish(p_mode, p_lock_timeout_ms,
       array[p_channel], array[p_scope], array[p_payload], array[p_content_type], array[p_event_type], array[p_headers],
-      p_key => array[p_key], p_generated_key => array[p_generated_key],
+      p_key_hash => array[_key_hash(p_channel, p_scope, p_key)], p_generated_key => array[p_generated_key],
       p_expected => array[p_expected], p_expected_epoch => array[p_expected_epoch],
       p_ephemeral => array[p_ephemeral], p_seal => array[p_seal]) r;
 end $$;
@@ -335,6 +345,22 @@ begin
     when 'sealed' then raise exception using errcode = 'FN007', detail = v_detail,
       message = format('fanfare: stream is sealed at %s-%s and accepts no more frames', p_epoch, p_sequence);
   end case;
+end $$;
+
+-- Handles an atomic batch in which some frame was not published. It raises an error unless the
+-- batch is a retry, in which every durable frame is a duplicate. It returns the statuses to report.
+create or replace function _check_atomic_retry(p_status publish_status[], p_epoch bigint[], p_sequence bigint[],
+  p_ephemeral boolean[]) returns publish_status[]
+language plpgsql volatile as $$
+begin
+  if (select bool_and(f.status = 'duplicate') from unnest(p_status, p_ephemeral) f(status, ephemeral)
+       where f.ephemeral is not true) then
+    -- The first attempt already announced the ephemeral frames. Report them as announced even
+    -- if the stream is now sealed.
+    p_status := array_replace(p_status, 'sealed', 'announced');
+  end if;
+  perform _raise_if_rejected(p_status, p_epoch, p_sequence);
+  return p_status;
 end $$;
 
 -- Raises an error if a frame of an atomic batch was rejected, or if only some of its

@@ -205,8 +205,8 @@ begin
   select array_agg(nullif(h.h, '{}')::text order by h.n) into v_headers from unnest(headers) with ordinality h(h, n);
   select * into strict r
     from _publish('atomic', null, channels collate "C", scopes, payloads, content_types, event_types, v_headers,
-      p_key => idempotency_keys, p_expected => expected_sequences, p_expected_epoch => expected_epochs,
-      p_seal => seals);
+      p_key_hash => case when idempotency_keys is not null then _key_hashes(channels, scopes, idempotency_keys) end,
+      p_expected => expected_sequences, p_expected_epoch => expected_epochs, p_seal => seals);
   return query
     select format('%s-%s', u.epoch, u.sequence), u.epoch, u.sequence, u.status = 'duplicate'
       from unnest(r.epoch, r.sequence, r.status) u(epoch, sequence, status);

@@ -275,7 +275,7 @@ begin
       end if;
       v_status := (_publish(p_mode, p_lock_timeout_ms,
         b.channel, b.scope, b.payload, b.content_type, b.event_type, b.headers,
-        p_seal => b.seal, p_by_pointer => b.by_pointer, p_from_outbox => true)).status;
+        p_key_hash => null, p_seal => b.seal, p_by_pointer => b.by_pointer, p_from_outbox => true)).status;
       exit;
     exception when data_exception or integrity_constraint_violation or plpgsql_error
                 or cardinality_violation or with_check_option_violation or program_limit_exceeded then

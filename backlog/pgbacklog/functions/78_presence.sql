@@ -103,7 +103,8 @@ begin
   end loop;
   if n > 0 then
     perform _publish('atomic', p_lock_timeout_ms, v_channel, v_scope, v_payload,
-                     array_fill('application/json'::text, array[n]), array_fill('presence'::text, array[n]), null);
+                     array_fill('application/json'::text, array[n]), array_fill('presence'::text, array[n]), null,
+                     p_key_hash => null);
   end if;
   return array(select unnest(v_rejected) order by 1);
 end $$;

@@ -1,0 +1,1 @@
+-- Version 3 is the schema of release 0.3.0. It changes only functions.
