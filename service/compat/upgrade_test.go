@@ -92,6 +92,28 @@ func TestRollingUpgrade(t *testing.T) {
 	}
 }
 
+// A call that waits for a lock during the migration continues with the previous release's function
+// body, which looks up its helpers in the new schema.
+func TestPublishBlockedDuringUpgrade(t *testing.T) {
+	oldBinary, newBinary := upgradeBinaries(t)
+	url := pgtest.Start(t).NewDatabase(t)
+	commandOutput(t, fanfareCommand(oldBinary, "migrate", "--store", url))
+	blocker, publisher := pgtest.Dial(t, url), pgtest.Dial(t, url)
+	pgtest.Exec(t, blocker, "begin; select fanfare.publish('c', 's', 'x', idempotency_key => 'a')")
+	published := make(chan error, 1)
+	go func() {
+		_, err := publisher.Exec(t.Context(), "select fanfare.publish_batch('{c,c}', '{s,s}', '{y,z}', idempotency_keys => '{b,c}')")
+		published <- err
+	}()
+	testenv.Eventually(t, "the publish to block", func() bool {
+		return pgtest.Query[bool](t, blocker, "select exists (select from pg_locks where not granted)")
+	})
+
+	commandOutput(t, fanfareCommand(newBinary, "migrate", "--store", url))
+	pgtest.Exec(t, blocker, "commit")
+	require.NoError(t, <-published)
+}
+
 func TestSQLiteUpgrade(t *testing.T) {
 	oldBinary, newBinary := upgradeBinaries(t)
 	d := startDeployment(t, oldBinary, 1, "--store", "sqlite:"+filepath.Join(t.TempDir(), "fanfare.db"))
