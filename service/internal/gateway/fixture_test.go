@@ -46,6 +46,7 @@ type fixture struct {
 	url         string
 	logs        testenv.Logs
 	conn        *grpc.ClientConn
+	store       *countingStore
 	// drain drains the replica and the gateway, as SIGTERM does.
 	drain func() error
 	// stop shuts down the replica and the gateway. Call it after drain.
@@ -75,7 +76,8 @@ func newFixtureOn(t *testing.T, lis net.Listener, path string, config Config) *f
 
 	store, err := sqlitebacklog.Open(t.Context(), sqlitebacklog.Config{Path: path, Logger: logger})
 	require.NoError(t, err)
-	server := replica.Start(replica.NewEmbeddedStore(store, store.Bus()), replica.Config{
+	f.store = &countingStore{Store: store}
+	server := replica.Start(replica.NewEmbeddedStore(f.store, store.Bus()), replica.Config{
 		Logger: logger, Service: service.Config{DrainDelay: -1, Verifier: config.Verifier, Quotas: config.Quotas, MaxCallAge: config.MaxAge},
 	})
 	lifecycle.OnStop(server.Stop)
@@ -96,10 +98,13 @@ func newFixtureOn(t *testing.T, lis net.Listener, path string, config Config) *f
 // startEdge starts a second gateway that only relays event streams from the fixture's
 // replica, as "fanfare edge" does. It returns that gateway's URL.
 func (f *fixture) startEdge(t *testing.T, config Config) string {
+	return f.startEdgeOn(t, listen(t), config)
+}
+
+func (f *fixture) startEdgeOn(t *testing.T, lis net.Listener, config Config) string {
 	lifecycle := replica.NewLifecycle()
 	t.Cleanup(lifecycle.Stop)
 	config.Logger = f.logs.Logger()
-	lis := listen(t)
 	edge := New(lis, config)
 	lifecycle.Start("http", edge.Run)
 	client := clientlib.New(f.conn, clientlib.WithSession())

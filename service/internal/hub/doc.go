@@ -65,6 +65,12 @@
 // One load runs at a time. Subscriptions that arrive during a load share the next one,
 // which begins as soon as that load ends.
 //
+// A page can be reused for five seconds after its read, by any subscription whose cursor is
+// inside it. A replay that consists of many short subscriptions, as over SSE, therefore reads
+// each frame about once. A page is not reused if its frames are known to be trimmed, if the
+// stream has closed or reopened since the read, or if the listen session has ended. Unused
+// pages count against [Config.MaxPageBytes] and are evicted first.
+//
 // # Ephemeral frames
 //
 // An ephemeral frame is not stored and exists only in its announcement. The announcement

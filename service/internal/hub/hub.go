@@ -56,7 +56,8 @@ type Config struct {
 	// PageFrames and PageBytes limit each page. A page is a batch of frames that are too old
 	// to be in the tail and are read from the store. Defaults: 2048 and 1 MiB.
 	PageFrames, PageBytes int
-	// MaxPageBytes limits the total size of all cached pages. Default: 64 MiB.
+	// MaxPageBytes limits the total size of all cached pages, including those that are kept
+	// briefly for reuse. Default: 64 MiB.
 	MaxPageBytes int
 	// PageReaders is the number of concurrent page reads. Default: 4.
 	PageReaders int

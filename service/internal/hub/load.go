@@ -210,7 +210,7 @@ func (s *stream) loadRequestLocked(starts []*pendingStart, maxBytes int) backlog
 	if t := s.current; t == nil {
 		r.After, r.MaxFrames = initialRange(starts, s.hub.cfg.TailFrames)
 	} else {
-		r.After, r.MaxFrames = s.loadStartSequenceLocked(starts), s.hub.cfg.TailFrames
+		r.After, r.MaxFrames = s.loadStartSequenceLocked(starts, r.MaxBytes), s.hub.cfg.TailFrames
 		r.LookupSequences = append(r.LookupSequences, t.head.Sequence)
 		if announcedSeq := t.maxAnnouncedSequence(); s.hasEphemerals && announcedSeq > t.head.Sequence {
 			r.LookupSequences = append(r.LookupSequences, announcedSeq)
@@ -249,9 +249,20 @@ func initialRange(starts []*pendingStart, tailFrames int) (after uint64, frames 
 // the head, or an earlier sequence if the pending subscriptions need older frames and those
 // frames fit in the tail. If they do not fit, the subscriptions read them from the store
 // later, one page at a time.
-func (s *stream) loadStartSequenceLocked(starts []*pendingStart) uint64 {
+//
+// A load returns the newest frames, so extending the window rereads all of it. The size of
+// the older frames is unknown until a load has tried, but a failed attempt is not repeated.
+func (s *stream) loadStartSequenceLocked(starts []*pendingStart, maxBytes int) uint64 {
+	if s.closedTail != nil && len(starts) > 0 && s.held.isEmpty() {
+		// Nothing suggests that the stream has reopened, so do not reread the closed tail. If
+		// it has, pages supply the frames that this load skips.
+		return s.closedTail.head.Sequence
+	}
 	t := s.current
 	after := t.head.Sequence
+	if maxBytes <= t.exhaustedLoadBytes {
+		return after
+	}
 	freeSlots := uint64(max(0, s.hub.cfg.TailFrames-len(t.entries)))
 	replayBase := t.replayBase(s.state.Backlog, time.Time{})
 	for _, p := range starts {
@@ -271,6 +282,14 @@ func (s *stream) loadStartSequenceLocked(starts []*pendingStart) uint64 {
 		}
 	}
 	return after
+}
+
+// recordExhaustedLoad sets exhaustedLoadBytes if an applied load left the window shorter than
+// requested, although the request allowed more frames.
+func (t *tail) recordExhaustedLoad(request backlog.LoadRequest, loaded backlog.Loaded) {
+	if t.base.Sequence > request.After && len(loaded.Frames) < request.MaxFrames {
+		t.exhaustedLoadBytes = max(t.exhaustedLoadBytes, request.MaxBytes)
+	}
 }
 
 // finishLoad applies a load and sets the cursors of the subscriptions waiting for it. It
@@ -296,6 +315,9 @@ func (s *stream) finishLoad(load *streamLoad, session backlog.ListenSession, loa
 		// Commits announced in the previous session may have been lost in a failover, so forget
 		// the sequences that were announced.
 		t.maxHeldSequence = t.head.Sequence
+	}
+	if s.current == load.snapshot.tail || load.snapshot.tail == nil {
+		s.current.recordExhaustedLoad(load.request, loaded)
 	}
 	s.lastReadSessionID, s.origin = session.ID, session.Origin
 	s.lastUsed = time.Now()

@@ -2,6 +2,7 @@ package hub
 
 import (
 	"context"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -205,6 +206,53 @@ func TestLoad_PrunesClosedSubscriptions(t *testing.T) {
 		s.mu.Unlock()
 		require.LessOrEqual(t, pendingCount, 100)
 	})
+}
+
+// The tail has free slots, but TailBytes leaves no room for the frames that the subscriptions need.
+func TestLoad_DoesNotRereadFullTail(t *testing.T) {
+	for _, closed := range []bool{false, true} {
+		withHub(t, Config{TailBytes: 10_000}, func(t *testing.T, fx *fixture) {
+			first := fx.bus.publish(ordersStream, "first")
+			for range 100 {
+				fx.bus.publish(ordersStream, strings.Repeat("x", 1000))
+			}
+			if closed {
+				fx.bus.close(ordersStream)
+			}
+			for range 5 {
+				fx.subscribe(ordersStream, After(first)).readDurables(100)
+			}
+			require.Equal(t, 10, fx.store.loadedFrames)
+		})
+	}
+}
+
+func TestLoad_RefillsEvictedTail(t *testing.T) {
+	withHub(t, Config{TailBytes: 10_000}, func(t *testing.T, fx *fixture) {
+		for range 100 {
+			fx.bus.publish(ordersStream, strings.Repeat("x", 1000))
+		}
+		fx.subscribe(ordersStream, Oldest())
+		fx.hub.lookupStream(ordersStream).evictAllFrames()
+		fx.subscribe(ordersStream, Last(5)).readDurables(5)
+		require.Zero(t, fx.store.pageCount())
+	})
+}
+
+// A load of a closed stream skips the sequences of the closed tail, which a new epoch reuses.
+func TestLoad_FindsUnannouncedReopen(t *testing.T) {
+	for _, frames := range []int{5, 20} {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			fx.publishDurables(ordersStream, 0, 10)
+			fx.bus.close(ordersStream)
+			waiting := fx.subscribe(ordersStream, Oldest())
+			fx.withoutAnnouncements(func() { fx.publishDurables(ordersStream, 100, frames) })
+			for _, s := range []*subscriber{fx.subscribe(ordersStream, Oldest()), waiting} {
+				expectPayloads(t, s.readDurables(frames), durablePayloads(100, frames))
+				require.Zero(t, s.gapCount())
+			}
+		})
+	}
 }
 
 func TestRefresh_RetriesUntilStoreRecovers(t *testing.T) {

@@ -1,12 +1,15 @@
 package hub
 
 import (
+	"cmp"
 	"container/list"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
 )
@@ -38,6 +41,8 @@ type page struct {
 	validity     pageValidity // recorded when the read starts
 	// err is nil, backlog.ErrTrimmed (possibly a *backlog.Hole), backlog.ErrEpochGone or errPageNotContiguous.
 	err error
+	// expiry is set while the page is in tail.recentPages.
+	expiry *time.Timer
 
 	// content is nil before the page has been read and after it was evicted.
 	content atomic.Pointer[[]*entry]
@@ -45,15 +50,29 @@ type page struct {
 	// Guarded by pageCache.mu.
 	element *list.Element
 	bytes   int
+	unused  bool // element is in pageCache.unused
 }
+
+const (
+	// pageLinger is how long after its read a page can be reused. An SSE replay is a series of
+	// short subscriptions, and each continues inside a page that was read for an earlier one.
+	// Reuse does not extend the time, so it also bounds how old a reused page can be.
+	pageLinger = 5 * time.Second
+	// maxRecentPages limits tail.recentPages, which is searched linearly.
+	maxRecentPages = 64
+)
 
 // errPageNotContiguous means that the store did not return the expected frames. The
 // subscriptions that wanted the page must then check their positions against the store again.
 var errPageNotContiguous = errors.New("page is not contiguous with the requested position")
 
-// acquirePageLocked returns the page after a position and queues a read if necessary.
-// Release it with releasePageLocked.
+// acquirePageLocked returns a page with the frame after a position, and queues a read if
+// necessary. Release it with releasePageLocked.
 func (h *Hub) acquirePageLocked(s *stream, t *tail, after backlog.Position) *page {
+	if p := s.findRecentPageLocked(t, after); p != nil {
+		p.readers++
+		return p
+	}
 	p := t.pages[after.Sequence]
 	switch {
 	case p == nil, p.done && p.content.Load() == nil, p.readers == 0 && p.started && p.validity != s.pageValidityLocked(p):
@@ -77,7 +96,7 @@ func (s *stream) addPageLocked(t *tail, after backlog.Position) *page {
 }
 
 // releasePageLocked removes a reader. After the last reader is removed, the page and its
-// prefetched successor are freed, unless something else still refers to them.
+// prefetched successor are freed, unless they are recent or something else refers to them.
 func (h *Hub) releasePageLocked(p *page) {
 	p.readers--
 	if p.readers > 0 {
@@ -92,9 +111,85 @@ func (h *Hub) releasePageLocked(p *page) {
 }
 
 func (h *Hub) freePageIfUnusedLocked(p *page) {
-	if !p.inUse() {
+	switch {
+	case p.inUse():
+	case p.started && !p.done:
+		// The next subscription can still join the read. finishPage frees the page.
+	case p.expiry != nil:
+		p.unlinkLocked()
+		h.pages.markUnused(p)
+	default:
 		p.unlinkLocked()
 		h.pages.remove(p)
+	}
+}
+
+// findRecentPageLocked returns a recent page of t that has the frame after a position and is
+// still valid, or nil.
+func (s *stream) findRecentPageLocked(t *tail, after backlog.Position) *page {
+	if !s.canReusePagesLocked(t) || after.Sequence < s.state.Floor {
+		return nil
+	}
+	for _, p := range slices.Backward(t.recentPages) {
+		if p.hasFrameAfter(after) && p.validity == s.pageValidityLocked(p) {
+			return p
+		}
+	}
+	return nil
+}
+
+// canReusePagesLocked reports whether the hub would learn that t's pages have become stale.
+// That takes a listen session, and a tail that stream.state describes.
+func (s *stream) canReusePagesLocked(t *tail) bool {
+	return !s.removed && !s.hub.disconnected.Load() && t == cmp.Or(s.closedTail, s.current)
+}
+
+// hasFrameAfter reports whether the page is cached and has the frame after a position. Like
+// the store, it also compares the position's epoch.
+func (p *page) hasFrameAfter(after backlog.Position) bool {
+	entries := p.content.Load()
+	if entries == nil || after.Sequence < p.after.Sequence {
+		return false
+	}
+	i := after.Sequence - p.after.Sequence
+	if i == 0 {
+		return after == p.after
+	}
+	return i < uint64(len(*entries)) && (*entries)[i-1].position == after
+}
+
+// addRecentPageLocked makes a page that was just read available for reuse.
+func (h *Hub) addRecentPageLocked(p *page) {
+	t := p.tail
+	if len(t.recentPages) == maxRecentPages {
+		h.expirePageLocked(t.recentPages[0])
+	}
+	t.recentPages = append(t.recentPages, p)
+	p.expiry = time.AfterFunc(pageLinger, func() {
+		p.stream.mu.Lock()
+		defer p.stream.mu.Unlock()
+		h.expirePageLocked(p)
+	})
+}
+
+// expirePageLocked removes a page from the recent pages, and frees it unless it is in use.
+func (h *Hub) expirePageLocked(p *page) {
+	t := p.tail
+	i := slices.Index(t.recentPages, p)
+	if i < 0 {
+		return // the timer fired while the page was being expired
+	}
+	if t.recentPages = slices.Delete(t.recentPages, i, i+1); len(t.recentPages) == 0 {
+		t.recentPages = nil
+	}
+	p.expiry.Stop()
+	p.expiry = nil
+	h.freePageIfUnusedLocked(p)
+}
+
+func (h *Hub) expireRecentPagesLocked(t *tail) {
+	for len(t.recentPages) > 0 {
+		h.expirePageLocked(t.recentPages[0])
 	}
 }
 
@@ -244,11 +339,16 @@ func (h *Hub) finishPage(p *page, entries []*entry, err error) {
 		return
 	}
 	p.done, p.err = true, err
-	if err != nil || !p.inUse() {
+	reusable := s.canReusePagesLocked(p.tail)
+	if err != nil || !p.inUse() && !reusable {
 		p.unlinkLocked()
 	} else {
 		p.content.Store(&entries)
 		h.pages.add(p, entries, p.readers == 0)
+		if reusable {
+			h.addRecentPageLocked(p)
+		}
+		h.freePageIfUnusedLocked(p)
 	}
 	p.waiters.wake(&hooks)
 }
@@ -318,21 +418,25 @@ func (q *pageQueue) poll() *page {
 	return p
 }
 
-// pageCache limits the total size of pages by LRU eviction. Even pages in use can be
-// evicted, so that a stalled subscription cannot hold on to memory. Such a subscription
-// rereads its page when it continues.
+// pageCache limits the total size of pages by LRU eviction. Unused pages are evicted first.
+// Even pages in use can be evicted, so that a stalled subscription cannot hold on to memory.
+// Such a subscription rereads its page when it continues.
 type pageCache struct {
 	mu    sync.Mutex
 	limit int
 	bytes int
-	// order has the least recently used page at the front.
-	order *list.List
+	// order holds the pages in use, and unused holds those that are kept only for reuse. Both
+	// have the least recently used page at the front.
+	order, unused *list.List
+	// unusedBytes is the part of bytes that is in unused.
+	unusedBytes int
 }
 
-func newPageCache(limit int) *pageCache { return &pageCache{limit: limit, order: list.New()} }
+func newPageCache(limit int) *pageCache {
+	return &pageCache{limit: limit, order: list.New(), unused: list.New()}
+}
 
-// add caches a page. Prefetched pages are evicted first. The last remaining page is kept
-// even if it exceeds the limit.
+// add caches a page. Prefetched pages are evicted before pages that are being read.
 func (c *pageCache) add(p *page, entries []*entry, prefetched bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -344,6 +448,14 @@ func (c *pageCache) add(p *page, entries []*entry, prefetched bool) {
 		p.element = c.order.PushFront(p)
 	} else {
 		p.element = c.order.PushBack(p)
+	}
+	c.evictLocked()
+}
+
+// evictLocked enforces the limit. The last page in use is kept even if it exceeds the limit.
+func (c *pageCache) evictLocked() {
+	for c.bytes > c.limit && c.unused.Len() > 0 {
+		c.removeLocked(c.unused.Front().Value.(*page))
 	}
 	for c.bytes > c.limit && c.order.Len() > 1 {
 		c.removeLocked(c.order.Front().Value.(*page))
@@ -357,8 +469,37 @@ func (c *pageCache) get(p *page) []*entry {
 	if p.element == nil {
 		return nil
 	}
-	c.order.MoveToBack(p.element)
+	if p.unused {
+		c.unlistLocked(p)
+		p.element = c.order.PushBack(p)
+	} else {
+		c.order.MoveToBack(p.element)
+	}
 	return *p.content.Load()
+}
+
+// markUnused makes p one of the first pages to be evicted, until the next get.
+func (c *pageCache) markUnused(p *page) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if p.element == nil {
+		return
+	}
+	c.unlistLocked(p)
+	p.element, p.unused = c.unused.PushBack(p), true
+	c.unusedBytes += p.bytes
+	c.evictLocked()
+}
+
+// unlistLocked removes a cached page from the list that holds it.
+func (c *pageCache) unlistLocked(p *page) {
+	if p.unused {
+		c.unused.Remove(p.element)
+		c.unusedBytes -= p.bytes
+	} else {
+		c.order.Remove(p.element)
+	}
+	p.element, p.unused = nil, false
 }
 
 func (c *pageCache) remove(p *page) {
@@ -371,8 +512,7 @@ func (c *pageCache) removeLocked(p *page) {
 	if p.element == nil {
 		return
 	}
-	c.order.Remove(p.element)
-	p.element = nil
+	c.unlistLocked(p)
 	c.bytes -= p.bytes
 	p.content.Store(nil)
 }
@@ -384,7 +524,7 @@ func (c *pageCache) totalBytes() int {
 }
 
 // pageValidity is a snapshot of the hub and stream state, taken when a page read starts. A
-// prefetched page is used only if the snapshot still matches the current state.
+// prefetched or recent page is used only if the snapshot still matches the current state.
 type pageValidity struct {
 	// sessionID and disconnected describe the hub's LISTEN connection. The page is stale
 	// once that connection ends, because the database may have failed over to a server that
@@ -419,7 +559,7 @@ func (h *Hub) prefetchLocked(p *page, lastPos backlog.Position) {
 	}
 	next := t.pages[lastPos.Sequence]
 	if next == nil {
-		if !h.pages.hasCapacity(h.cfg.PageBytes) {
+		if p.stream.findRecentPageLocked(t, lastPos) != nil || !h.pages.hasCapacity(h.cfg.PageBytes) {
 			return
 		}
 		next = &page{stream: p.stream, tail: t, after: lastPos}
@@ -461,8 +601,9 @@ func (q *pageQueue) pollPrefetchLocked() *page {
 	return p
 }
 
+// hasCapacity reports whether bytes fit without evicting a page that is in use.
 func (c *pageCache) hasCapacity(bytes int) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.bytes+bytes <= c.limit
+	return c.bytes-c.unusedBytes+bytes <= c.limit
 }

@@ -1,6 +1,7 @@
 package hub
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -28,6 +29,36 @@ var pagingConfig = Config{TailFrames: 10, PageFrames: 100}
 func (fx *fixture) expectPageReads(n int) {
 	fx.t.Helper()
 	require.Equal(fx.t, n, fx.store.pageCount(), "page reads")
+}
+
+// expectPagesFreed requires that no page is cached or indexed once recent pages have expired.
+func (fx *fixture) expectPagesFreed() {
+	fx.t.Helper()
+	synctest.Wait()
+	time.Sleep(pageLinger)
+	synctest.Wait()
+	require.Zero(fx.t, fx.hub.Stats().PageBytes)
+	require.Zero(fx.t, fx.hub.pages.unusedBytes)
+	for _, s := range fx.hub.residentStreams() {
+		require.Zero(fx.t, indexedPages(s))
+	}
+}
+
+// indexedPages returns the number of entries in the page indexes of the stream's newest tail.
+func indexedPages(s *stream) int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	t := cmp.Or(s.closedTail, s.current)
+	return len(t.pages) + len(t.recentPages)
+}
+
+// readAndClose reads n frames through a new subscription, and returns the last position.
+func (fx *fixture) readAndClose(start Start, n int) backlog.Position {
+	fx.t.Helper()
+	s := fx.subscribe(ordersStream, start)
+	s.readOneByOne(n)
+	s.sub.Close()
+	return s.position
 }
 
 func TestPage_SharedBetweenSubscriptions(t *testing.T) {
@@ -67,7 +98,7 @@ func TestPage_SharedBetweenSubscriptions(t *testing.T) {
 		// subscriptions with the same start share every page, and 2,800 if they share none.
 		require.LessOrEqual(t, fx.store.pageCount(), 100)
 		require.Equal(t, 2, maxActiveReads)
-		require.Zero(t, fx.hub.Stats().PageBytes)
+		fx.expectPagesFreed()
 	})
 }
 
@@ -85,7 +116,7 @@ func TestPage_FreedOnClose(t *testing.T) {
 		close(readsUnblocked)
 		synctest.Wait()
 		require.Equal(t, 1, fx.store.pageCount())
-		require.Zero(t, fx.hub.Stats().PageBytes)
+		fx.expectPagesFreed()
 	})
 }
 
@@ -261,7 +292,7 @@ func TestPageCache_EvictsPagesOfStalledSubscribers(t *testing.T) {
 		for i, s := range subscribers {
 			s.readDurables(100 + 40*i)
 		}
-		require.Zero(t, fx.hub.Stats().PageBytes)
+		fx.expectPagesFreed()
 	})
 }
 
@@ -325,7 +356,7 @@ func TestPrefetch_OnePageAhead(t *testing.T) {
 		expectPayloads(t, s.readDurables(1000), durablePayloads(0, 1000))
 		fx.expectPageReads(10)
 		s.sub.Close()
-		require.Zero(t, fx.hub.Stats().PageBytes)
+		fx.expectPagesFreed()
 	})
 }
 
@@ -345,7 +376,7 @@ func TestPrefetch_SharedBetweenSubscriptions(t *testing.T) {
 			expectPayloads(t, s.readDurables(1000), durablePayloads(0, 1000))
 		}
 		fx.expectPageReads(10)
-		require.Zero(t, fx.hub.Stats().PageBytes)
+		fx.expectPagesFreed()
 	})
 }
 
@@ -477,7 +508,158 @@ func TestPrefetch_FreedOnClose(t *testing.T) {
 		close(readsUnblocked)
 		synctest.Wait()
 		fx.expectPageReads(4)
+		fx.expectPagesFreed()
+	})
+}
+
+func TestRecentPage_ReusedByLaterSubscriptions(t *testing.T) {
+	for _, closed := range []bool{false, true} {
+		withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
+			position := fx.bus.publish(ordersStream, "first")
+			fx.publishDurables(ordersStream, 0, 990)
+			if closed {
+				fx.bus.close(ordersStream)
+			}
+			for range 33 {
+				position = fx.readAndClose(After(position), 30)
+			}
+			fx.expectPageReads(10)
+			fx.expectPagesFreed()
+		})
+	}
+}
+
+func TestRecentPage_ReadInProgressIsJoined(t *testing.T) {
+	withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 1000)
+		fx.store.setBeforeRead(func(op string) {
+			if op == "page" {
+				time.Sleep(time.Second)
+			}
+		})
+		first := fx.subscribe(ordersStream, Oldest())
+		first.expectIdle()
+		synctest.Wait()
+		first.sub.Close()
+		fx.subscribe(ordersStream, Oldest()).readDurables(1)
+		synctest.Wait()
+		fx.expectPageReads(1)
+	})
+}
+
+func TestRecentPage_ReuseDoesNotDelayExpiry(t *testing.T) {
+	withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 1000)
+		for _, pageReads := range []int{1, 1, 2} {
+			fx.readAndClose(Oldest(), 1)
+			fx.expectPageReads(pageReads)
+			time.Sleep(pageLinger * 2 / 3)
+		}
+	})
+}
+
+func TestRecentPage_NotReusedAfterStreamChange(t *testing.T) {
+	for name, change := range map[string]func(fx *fixture){
+		"trimmed": func(fx *fixture) {
+			fx.store.trim(ordersStream, 20)
+			fx.hub.Resync()
+		},
+		"closed": func(fx *fixture) { fx.bus.close(ordersStream) },
+		"closed and reopened": func(fx *fixture) {
+			fx.bus.close(ordersStream)
+			fx.publishDurables(ordersStream, 0, 1)
+		},
+		"disconnected": func(fx *fixture) { fx.bus.disconnect() },
+		"reconnected": func(fx *fixture) {
+			fx.bus.disconnect()
+			fx.bus.listen()
+		},
+		"commits were lost": func(fx *fixture) {
+			fx.bus.disconnect()
+			fx.store.loseCommits(ordersStream, 950)
+			fx.bus.listen()
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
+				fx.publishDurables(ordersStream, 0, 1000)
+				s := fx.subscribe(ordersStream, Last(990))
+				fx.readAndClose(Oldest(), 1)
+				change(fx)
+				synctest.Wait()
+				s.expectIdle()
+				synctest.Wait()
+				fx.expectPageReads(2)
+			})
+		})
+	}
+}
+
+// The page's validity matches in these cases, because the page is read after the first change.
+func TestRecentPage_NotReusedAfterSecondChange(t *testing.T) {
+	for name, tt := range map[string]struct{ before, after func(fx *fixture) }{
+		"trimmed while disconnected": {
+			before: func(fx *fixture) { fx.bus.disconnect() },
+			after:  func(fx *fixture) { fx.store.trim(ordersStream, 20) },
+		},
+		"trimmed while closed": {
+			before: func(fx *fixture) { fx.bus.close(ordersStream) },
+			after: func(fx *fixture) {
+				fx.store.trim(ordersStream, 20)
+				fx.hub.Resync()
+			},
+		},
+		"reopened while closed": {
+			before: func(fx *fixture) { fx.bus.close(ordersStream) },
+			after:  func(fx *fixture) { fx.publishDurables(ordersStream, 0, 1) },
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
+				fx.publishDurables(ordersStream, 0, 1000)
+				first, second := fx.subscribe(ordersStream, Oldest()), fx.subscribe(ordersStream, Last(990))
+				tt.before(fx)
+				first.readOneByOne(1)
+				first.sub.Close()
+				tt.after(fx)
+				synctest.Wait()
+				second.expectIdle()
+				synctest.Wait()
+				fx.expectPageReads(2)
+			})
+		})
+	}
+}
+
+func TestRecentPage_EvictedBeforePagesInUse(t *testing.T) {
+	const limit = 100 << 10 // two pages of 32 frames fit, three do not
+	withHub(t, Config{TailFrames: 10, PageBytes: 32 << 10, MaxPageBytes: limit}, func(t *testing.T, fx *fixture) {
+		payload := strings.Repeat("x", 1000)
+		for range 900 {
+			fx.bus.publish(ordersStream, payload)
+		}
+		stalled := fx.subscribe(ordersStream, Oldest())
+		stalled.readOneByOne(1)
+		for i := range uint64(5) {
+			fx.readAndClose(Last(100+100*i), 1)
+			require.LessOrEqual(t, fx.hub.Stats().PageBytes, int64(limit))
+		}
+		stalled.readOneByOne(1)
+		fx.expectPageReads(6)
+		stalled.readOneByOne(20)
+		fx.expectPageReads(7) // an unused page does not prevent a prefetch
+	})
+}
+
+func TestRecentPage_LimitedPerStreamAndFreedWithIt(t *testing.T) {
+	withHub(t, Config{TailFrames: 10, PageFrames: 1, Linger: pageLinger / 10}, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 4*maxRecentPages)
+		fx.readAndClose(Oldest(), 2*maxRecentPages)
+		s := fx.hub.lookupStream(ordersStream)
+		require.Equal(t, maxRecentPages, indexedPages(s))
+		time.Sleep(pageLinger / 5)
 		require.Zero(t, fx.hub.Stats().PageBytes)
+		require.Zero(t, indexedPages(s))
 	})
 }
 

@@ -304,6 +304,7 @@ func (s *stream) freeIfUnusedLocked(t *tail) {
 	t.clearWindow()
 	t.clearEphemerals()
 	s.updateTailBytesLocked(t)
+	s.hub.expireRecentPagesLocked(t)
 	if i := slices.Index(s.formerTails, t); i >= 0 {
 		s.formerTails = slices.Delete(s.formerTails, i, i+1)
 	}
@@ -355,6 +356,11 @@ func (s *stream) remove() {
 	s.removed = true
 	s.held = heldQueue{accountedBytes: s.held.accountedBytes}
 	s.evictAllFramesLocked(&wakeHooks{}) // there are no subscriptions to wake
+	for _, t := range []*tail{s.current, s.closedTail} {
+		if t != nil {
+			s.hub.expireRecentPagesLocked(t)
+		}
+	}
 }
 
 func (s *stream) queueLoadLocked() {

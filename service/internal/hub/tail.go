@@ -62,6 +62,9 @@ type tail struct {
 	bytes int
 	// accountedBytes is how much of that size has been added to the total in Hub.tailBytes.
 	accountedBytes int
+	// exhaustedLoadBytes is the largest LoadRequest.MaxBytes that failed to extend the window
+	// as far back as requested, or 0. A load with no more than that would fail too.
+	exhaustedLoadBytes int
 
 	// start is the position at which subscriptions enter this tail after their previous
 	// tail has diverged.
@@ -119,6 +122,9 @@ type tail struct {
 	// pages holds the batches of older frames that subscriptions are reading from the
 	// store. The key is the sequence just before the page's first frame.
 	pages map[uint64]*page
+	// recentPages holds the pages that were read within pageLinger, oldest first, whether or
+	// not they are in use.
+	recentPages []*page
 }
 
 // newTail creates an active tail from the result of a store read. newEntries holds that
@@ -237,7 +243,10 @@ func (t *tail) drop(n int) {
 }
 
 // clearWindow evicts all entries. Lagging subscriptions then read from the store.
-func (t *tail) clearWindow() { t.drop(len(t.entries)) }
+func (t *tail) clearWindow() {
+	t.drop(len(t.entries))
+	t.exhaustedLoadBytes = 0
+}
 
 // positionAt returns the position at a sequence; ok is false if it is outside the
 // window or not known.
