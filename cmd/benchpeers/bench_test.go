@@ -5,6 +5,7 @@ package benchpeers
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"flag"
 	"fmt"
 	"os"
@@ -25,7 +26,7 @@ var (
 	rounds      = flag.Int("rounds", 3, "number of times that each server is measured")
 	duration    = flag.Duration("time", time.Second, "length of a publish measurement, and half that of a latency measurement")
 	subscribers = flag.Int("subscribers", 4000, "number of subscribers, at least 5")
-	baseline    = flag.String("baseline", "", "absolute path of another fanfare binary to measure")
+	baseline    = flag.String("baseline", "", "absolute path of another fanfare binary to compare with, instead of the peers")
 
 	// "make bench-peers" sets these paths.
 	binDir         = flag.String("bin", "", "directory that holds fanfare and receives the report")
@@ -35,9 +36,13 @@ var (
 )
 
 const (
-	payloadBytes = 200
+	smallPayload  = 200
+	largePayload  = 16 << 10
+	replayPayload = 10_000
+	// callers is the number of concurrent publishers.
+	callers = 512
 	// streams is the number of streams that concurrent callers share.
-	streams = 100
+	streams = 1000
 	// history is the number of messages that each stream keeps, as in Fanfare by default.
 	history = 1000
 	// broadcasts is the number of messages over which the CPU time per delivery is averaged.
@@ -51,67 +56,102 @@ func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
 // BenchmarkPeers measures each system once per round, so that a slow period of the machine
 // affects all of them. Servers start afresh, because a used heap would hide their growth.
 func BenchmarkPeers(b *testing.B) {
+	if *baseline != "" {
+		b.Skip("-baseline selects BenchmarkBaseline")
+	}
 	require.NotEmpty(b, *binDir, `run this benchmark with "make bench-peers"`)
 	require.GreaterOrEqual(b, *subscribers, 5, "-subscribers")
 	systems := allSystems()
 	for range *rounds {
 		for _, s := range systems {
 			run := func(name string, start func(*testing.B) server, measure func(*testing.B, server) figures) {
-				ok := b.Run(s.name+"/"+name, func(b *testing.B) {
-					for m, value := range measure(b, start(b)) {
-						s.samples[m] = append(s.samples[m], value)
-						b.ReportMetric(value, metrics[m].unit)
-					}
-					b.ReportMetric(0, "ns/op")
-				})
-				if !ok {
-					b.FailNow()
+				if start != nil {
+					s.run(b, name, func(b *testing.B) figures { return measure(b, start(b)) })
 				}
 			}
-			if s.forPublishers != nil {
-				run("publish", s.forPublishers, measurePublishers)
-			}
+			run("publish", s.forPublishers, measurePublishers)
+			run("deliver", s.forDelivery, measureDelivery)
 			run("subscribe", s.forSubscribers, measureSubscribers)
 		}
 	}
 	var rows []row
 	for _, s := range systems {
-		// The -bench pattern may have excluded the system.
-		if len(s.samples) > 0 {
-			rows = append(rows, s.row)
-		}
+		rows = append(rows, s.row)
 	}
 	writeReport(b, *binDir, rows, describeRun(b))
 }
 
 type figures map[metric]float64
 
-func measurePublishers(b *testing.B, s server) figures {
-	publishRate(b, s, 512, *duration/2) // creates the streams and fills the connection pools
-	return figures{
-		oneCaller:   publishRate(b, s, 1, *duration),
-		manyCallers: publishRate(b, s, 512, *duration),
+// run calls measure in a sub-benchmark, and adds the figures to r.
+func (r row) run(b *testing.B, name string, measure func(*testing.B) figures) {
+	ok := b.Run(r.name+"/"+name, func(b *testing.B) {
+		for m, value := range measure(b) {
+			r.samples[m] = append(r.samples[m], value)
+			b.ReportMetric(value, metrics[m].unit)
+		}
+		b.ReportMetric(0, "ns/op")
+	})
+	if !ok {
+		b.FailNow()
 	}
 }
 
-// publishRate returns the number of acknowledged publishes per second. Each caller has one
-// request in flight.
-func publishRate(b *testing.B, s server, callers int, d time.Duration) float64 {
+func measurePublishers(b *testing.B, s server) figures {
+	warmUp(b, s.publish)
+	return figures{
+		oneCaller:   publishRate(b, s.publish, singleCaller, *duration),
+		manyCallers: publishRate(b, s.publish, smallMessages, *duration),
+		manyLarge:   publishRate(b, s.publish, largeMessages, *duration),
+	}
+}
+
+// workload describes callers that each have one publish in flight, and that together cycle
+// through the streams.
+type workload struct{ callers, streams, payloadBytes int }
+
+var (
+	singleCaller  = workload{1, 1, smallPayload}
+	smallMessages = workload{callers, streams, smallPayload}
+	largeMessages = workload{callers, streams, largePayload}
+)
+
+// warmUp creates the streams and fills the connection pools.
+func warmUp(b *testing.B, publish publishFunc) {
+	concurrently(b, streams, func(ctx context.Context, i int) error {
+		return publish(ctx, streamName(i), payload(0, smallPayload))
+	})
+	publishRate(b, publish, smallMessages, *duration/2)
+}
+
+// concurrently calls fn for each i in [0, n), with a limit on the calls in flight.
+func concurrently(b *testing.B, n int, fn func(ctx context.Context, i int) error) {
+	ctx, cancel := context.WithTimeout(b.Context(), timeout)
+	defer cancel()
+	var group errgroup.Group
+	group.SetLimit(64)
+	for i := range n {
+		group.Go(func() error { return fn(ctx, i) })
+	}
+	require.NoError(b, group.Wait())
+}
+
+// publishRate returns the number of acknowledged publishes per second.
+func publishRate(b *testing.B, publish publishFunc, w workload, d time.Duration) float64 {
 	ctx, cancel := context.WithTimeout(b.Context(), d+timeout)
 	defer cancel()
 	var (
 		group   errgroup.Group
 		count   atomic.Int64
-		message = payload(0)
+		message = payload(0, w.payloadBytes)
 		start   = time.Now()
 	)
-	for caller := range callers {
+	for range w.callers {
 		group.Go(func() error {
 			for time.Since(start) < d {
-				if err := s.publish(ctx, streamName(caller%streams), message); err != nil {
+				if err := publish(ctx, streamName(int(count.Add(1))%w.streams), message); err != nil {
 					return err
 				}
-				count.Add(1)
 			}
 			return nil
 		})
@@ -120,9 +160,15 @@ func publishRate(b *testing.B, s server, callers int, d time.Duration) float64 {
 	return float64(count.Load()) / time.Since(start).Seconds()
 }
 
-func measureSubscribers(b *testing.B, s server) figures {
-	result := figures{}
+func measureDelivery(b *testing.B, s server) figures {
+	result := measureLatency(b, s)
+	replayMillis(b, s, streamName(1), history/10, replayPayload) // warms up the server's read path
+	result[replaySmall] = replayMillis(b, s, streamName(2), history, smallPayload)
+	result[replayLarge] = replayMillis(b, s, streamName(3), history, replayPayload)
+	return result
+}
 
+func measureLatency(b *testing.B, s server) figures {
 	single := newAudience(b, s, streamName(0))
 	single.grow(1)
 	var latencies []float64
@@ -130,10 +176,40 @@ func measureSubscribers(b *testing.B, s server) figures {
 		time.Sleep(2 * time.Millisecond) // lets the server become idle
 		latencies = append(latencies, single.broadcast().Seconds()*1000)
 	}
-	result[latencyP50], result[latencyP99] = quantile(latencies, 0.5), quantile(latencies, 0.99)
+	return figures{latencyP50: quantile(latencies, 0.5), latencyP99: quantile(latencies, 0.99)}
+}
+
+// replayMillis fills an unused stream with n messages, and returns the time that its first
+// subscriber takes to connect and receive them all.
+func replayMillis(b *testing.B, s server, stream string, n, payloadBytes int) float64 {
+	concurrently(b, n, func(ctx context.Context, i int) error {
+		return s.publish(ctx, stream, payload(i, payloadBytes))
+	})
+	time.Sleep(200 * time.Millisecond) // lets the server become idle
+
+	ctx, cancel := context.WithTimeout(b.Context(), timeout)
+	defer cancel()
+	start := time.Now()
+	next, err := s.subscribe(ctx, stream, fromOldest)
+	require.NoError(b, err, "subscribe")
+	// Concurrent publishes are stored in any order.
+	received := map[int]bool{}
+	for len(received) < n {
+		data, err := next()
+		require.NoError(b, err, "replayed %d of %d messages", len(received), n)
+		for _, sequence := range sequences(data) {
+			require.False(b, received[sequence], "message %d was replayed twice", sequence)
+			received[sequence] = true
+		}
+	}
+	return time.Since(start).Seconds() * 1000
+}
+
+func measureSubscribers(b *testing.B, s server) figures {
+	result := figures{}
 
 	// The first fifth of the subscribers absorbs fixed costs, such as database connections.
-	crowd := newAudience(b, s, streamName(1))
+	crowd := newAudience(b, s, streamName(0))
 	first := *subscribers / 5
 	crowd.grow(first)
 	before := memoryKiB(b, s.pids)
@@ -178,7 +254,7 @@ func (a *audience) grow(n int) {
 	for range n {
 		sequence := a.sequence
 		group.Go(func() error {
-			next, err := a.server.subscribe(a.ctx, a.stream)
+			next, err := a.server.subscribe(a.ctx, a.stream, fromLive)
 			if err == nil {
 				a.running.Go(func() { a.fail(a.follow(next, sequence)) })
 			}
@@ -199,17 +275,13 @@ func (a *audience) follow(next func() ([]byte, error), sequence int) error {
 		if err != nil {
 			return err
 		}
-		// Ignore the framing, heartbeats and notices of each protocol.
-		_, rest, ok := bytes.Cut(data, []byte(`"seq=`))
-		if !ok {
-			continue
+		for _, got := range sequences(data) {
+			if got != sequence {
+				return fmt.Errorf("expected message %d, received %s", sequence, data)
+			}
+			sequence++
+			a.received <- time.Now()
 		}
-		digits, _, _ := bytes.Cut(rest, []byte("x"))
-		if got, err := strconv.Atoi(string(digits)); err != nil || got != sequence {
-			return fmt.Errorf("expected message %d, received %s", sequence, data)
-		}
-		sequence++
-		a.received <- time.Now()
 	}
 }
 
@@ -219,7 +291,7 @@ func (a *audience) broadcast() time.Duration {
 	ctx, cancel := context.WithTimeout(a.ctx, timeout)
 	defer cancel()
 	start := time.Now()
-	require.NoError(a.b, a.server.publish(ctx, a.stream, payload(a.sequence)), "publish")
+	require.NoError(a.b, a.server.publish(ctx, a.stream, payload(a.sequence, smallPayload)), "publish")
 	var last time.Time
 	for i := range a.size {
 		select {
@@ -232,10 +304,33 @@ func (a *audience) broadcast() time.Duration {
 	return last.Sub(start)
 }
 
-// payload returns a JSON string, which every protocol carries without further encoding.
-func payload(sequence int) []byte {
-	prefix := fmt.Appendf(nil, `"seq=%d`, sequence)
-	return slices.Concat(prefix, bytes.Repeat([]byte("x"), payloadBytes-len(prefix)-1), []byte(`"`))
+const sequencePrefix = `"seq=`
+
+// filler is random, so that no server gains by compressing it.
+var filler = func() (text []byte) {
+	for len(text) < largePayload {
+		text = append(text, rand.Text()...)
+	}
+	return text
+}()
+
+// payload returns a JSON string of size bytes, which every protocol carries without further
+// encoding.
+func payload(sequence, size int) []byte {
+	prefix := fmt.Appendf(nil, "%s%dx", sequencePrefix, sequence)
+	return slices.Concat(prefix, filler[:size-len(prefix)-1], []byte(`"`))
+}
+
+// sequences returns the numbers of the payloads in data. It ignores the framing, heartbeats and
+// notices of each protocol.
+func sequences(data []byte) (list []int) {
+	for _, rest := range bytes.Split(data, []byte(sequencePrefix))[1:] {
+		digits, _, _ := bytes.Cut(rest, []byte("x"))
+		if sequence, err := strconv.Atoi(string(digits)); err == nil {
+			list = append(list, sequence)
+		}
+	}
+	return list
 }
 
 func streamName(i int) string { return "s" + strconv.Itoa(i) }

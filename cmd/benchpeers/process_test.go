@@ -123,16 +123,12 @@ func describeRun(b *testing.B) string {
 		require.NoError(b, err)
 		return strings.TrimPrefix(info.Main.Version, "v")
 	}
-	fanfare := "`" + find(`fanfare (\S+)`, filepath.Join(*binDir, "fanfare"), "--version") + "`"
-	if *baseline != "" {
-		fanfare += " (baseline `" + find(`fanfare (\S+)`, *baseline, "--version") + "`)"
-	}
 	_, address := startNchan(b)
 	nchanVersion, err := post(b.Context(), "http://"+address+"/version", nil)
 	require.NoError(b, err)
-	return fmt.Sprintf("Fanfare %s, PostgreSQL %s, Centrifugo %s, NATS %s and Nchan %s on nginx %s. "+
+	return fmt.Sprintf("Fanfare `%s`, PostgreSQL %s, Centrifugo %s, NATS %s and Nchan %s on nginx %s. "+
 		"Linux with %d cores (%s). Medians; rounds: %d, subscribers: %s.",
-		fanfare,
+		find(`fanfare (\S+)`, fanfarePath(), "--version"),
 		find(`\) (\S+)`, filepath.Join(pgtest.Start(b).BinDir(), "postgres"), "--version"),
 		moduleVersion(*centrifugoPath), moduleVersion(*natsPath),
 		nchanVersion,

@@ -22,19 +22,56 @@ type metric int
 const (
 	oneCaller metric = iota
 	manyCallers
+	manyLarge
 	latencyP50
 	latencyP99
+	replaySmall
+	replayLarge
 	cpu
 	memory
+
+	// Only BenchmarkBaseline measures these.
+	manyShared
+	sustained
+	trimmed
+	expired
 )
 
 var metrics = [...]struct{ title, suffix, unit string }{
 	oneCaller:   {"1 caller", "/s", "publishes/s@1"},
 	manyCallers: {"512 callers", "/s", "publishes/s@512"},
+	manyLarge:   {"512 callers, 16 KiB", "/s", "publishes/s@16KiB"},
 	latencyP50:  {"Latency p50", " ms", "p50-ms"},
 	latencyP99:  {"Latency p99", " ms", "p99-ms"},
+	replaySmall: {"Replay, 200 B", " ms", "replay-ms@200B"},
+	replayLarge: {"Replay, 10 KB", " ms", "replay-ms@10KB"},
 	cpu:         {"CPU per delivery", " µs", "CPU-µs/delivery"},
 	memory:      {"Memory per subscriber", " KiB", "KiB/subscriber"},
+	manyShared:  {suffix: "/s", unit: "publishes/s@shared"},
+	sustained:   {suffix: "/s", unit: "publishes/s@sustained"},
+	trimmed:     {unit: "trimmed-frames/publish"},
+	expired:     {unit: "expired-keys/publish"},
+}
+
+// section is a table of the report and a band of the chart.
+type section struct {
+	title   string
+	metrics []metric
+}
+
+var sections = []section{
+	{"Publishing (more is better)", []metric{oneCaller, manyCallers, manyLarge}},
+	{"Delivery (less is better)", []metric{latencyP50, latencyP99, replaySmall, replayLarge, cpu, memory}},
+}
+
+// measured returns the rows that have a result in s.
+func (s section) measured(rows []row) (list []row) {
+	for _, r := range rows {
+		if slices.ContainsFunc(s.metrics, func(m metric) bool { return len(r.samples[m]) > 0 }) {
+			list = append(list, r)
+		}
+	}
+	return list
 }
 
 // row holds one system's results, with one sample per round.
@@ -44,6 +81,8 @@ type row struct {
 	flushes bool
 	samples map[metric][]float64
 }
+
+func newRow(name string, flushes bool) row { return row{name, flushes, map[metric][]float64{}} }
 
 // median returns the median and its label, or 0 and a dash if m was not measured.
 func (r row) median(m metric) (float64, string) {
@@ -75,23 +114,27 @@ func withCommas(n int) string {
 }
 
 func writeReport(b *testing.B, dir string, rows []row, description string) {
-	markdown := table(rows) + "\n" + description + "\n"
+	var markdown string
+	for _, s := range sections {
+		markdown += table(s, s.measured(rows)) + "\n"
+	}
+	markdown += description + "\n"
 	require.NoError(b, os.WriteFile(filepath.Join(dir, "peers.md"), []byte(markdown), 0o644))
 	require.NoError(b, os.WriteFile(filepath.Join(dir, "peers.svg"), []byte(chart(rows)), 0o644))
 	fmt.Printf("\n%s\nWrote peers.md and peers.svg to %s\n", markdown, dir)
 }
 
-func table(rows []row) string {
+func table(sec section, rows []row) string {
 	var s strings.Builder
-	s.WriteString("| Server | Flushes before acknowledging |")
-	for _, m := range metrics {
-		fmt.Fprintf(&s, " %s |", m.title)
+	fmt.Fprintf(&s, "| %s | Flushes before acknowledging |", sec.title)
+	for _, m := range sec.metrics {
+		fmt.Fprintf(&s, " %s |", metrics[m].title)
 	}
-	fmt.Fprintf(&s, "\n|---|---|%s\n", strings.Repeat("--:|", len(metrics)))
+	fmt.Fprintf(&s, "\n|---|---|%s\n", strings.Repeat("--:|", len(sec.metrics)))
 	for _, r := range rows {
 		fmt.Fprintf(&s, "| %s | %s |", r.name, map[bool]string{true: "Yes", false: "No"}[r.flushes])
-		for m := range metrics {
-			_, label := r.median(metric(m))
+		for _, m := range sec.metrics {
+			_, label := r.median(m)
 			fmt.Fprintf(&s, " %s |", label)
 		}
 		s.WriteString("\n")
@@ -99,64 +142,80 @@ func table(rows []row) string {
 	return s.String()
 }
 
-// chart draws a panel of bars for each metric but p99. Each panel has a linear scale from
-// zero. The background is opaque, so that the chart is readable on light and dark pages.
-func chart(rows []row) string {
-	const (
-		left, top             = 180, 66
-		panelWidth, rowHeight = 144, 26
-		longestBar            = 72
-		fanfareColor          = "#0969da"
-		flushColor            = "#59636e"
-		noFlushColor          = "#c4ccd4"
-	)
-	panels := []metric{oneCaller, manyCallers, latencyP50, cpu, memory}
-	width, bottom := left+len(panels)*panelWidth+40, top+len(rows)*rowHeight
+// The chart's dimensions are in pixels.
+const (
+	chartWidth   = 1100
+	panelsLeft   = 242
+	panelsWidth  = 810
+	labelWidth   = 80 // room for the value after a panel's longest bar
+	rowHeight    = 22
+	fanfareColor = "#0969da"
+	flushColor   = "#59636e"
+	noFlushColor = "#c4ccd4"
+)
 
-	var s strings.Builder
-	text := func(x, y, weight int, content string) {
-		fmt.Fprintf(&s, `<text x="%d" y="%d" font-weight="%d">%s</text>`+"\n", x, y, weight, html.EscapeString(content))
-	}
-	bar := func(x, y int, length float64, color string) {
-		fmt.Fprintf(&s, `<rect x="%d" y="%d" width="%.1f" height="14" fill="%s"/>`+"\n", x, y-12, length, color)
-	}
-	fmt.Fprintf(&s, `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" width="%[1]d" height="%[2]d" `+
-		`font-family="Helvetica, Arial, sans-serif" font-size="13" fill="#1f2328">`+"\n", width, bottom+44)
-	s.WriteString(`<rect width="100%" height="100%" rx="6" fill="#fff"/>` + "\n")
-	text(left, 26, 400, "Publishing (more is better)")
-	text(left+2*panelWidth, 26, 400, "Delivery (less is better)")
-	for i, r := range rows {
-		text(16, top+i*rowHeight+12, 400, r.name)
-	}
-	for p, m := range panels {
-		x := left + p*panelWidth
-		text(x, 48, 700, metrics[m].title)
-		var largest float64
-		for _, r := range rows {
-			value, _ := r.median(m)
-			largest = max(largest, value)
+// chart draws a panel of bars for each metric of the tables. The background is opaque, so that
+// the chart is readable on light and dark pages.
+func chart(rows []row) string {
+	var c canvas
+	y := 28
+	for _, s := range sections {
+		measured := s.measured(rows)
+		c.text(16, y, 700, s.title)
+		for i, r := range measured {
+			c.text(16, y+(i+1)*rowHeight, 400, r.name)
 		}
-		for i, r := range rows {
-			color := noFlushColor
-			if strings.HasPrefix(r.name, "Fanfare") {
-				color = fanfareColor
-			} else if r.flushes {
-				color = flushColor
-			}
-			value, label := r.median(m)
-			y, length := top+i*rowHeight+12, 0.0
-			if value > 0 {
-				length = max(1, longestBar*value/largest)
-				bar(x, y, length, color)
-			}
-			text(x+int(length)+5, y, 400, label)
+		width := panelsWidth / len(s.metrics)
+		for i, m := range s.metrics {
+			c.panel(panelsLeft+i*width, y, width, m, measured)
 		}
+		y += (len(measured) + 2) * rowHeight
 	}
-	bar(left, bottom+24, 14, fanfareColor)
-	bar(left+18, bottom+24, 14, flushColor)
-	text(left+38, bottom+24, 400, "Flushes to disk before acknowledging")
-	bar(left+2*panelWidth, bottom+24, 14, noFlushColor)
-	text(left+2*panelWidth+20, bottom+24, 400, "Does not flush first")
-	s.WriteString("</svg>\n")
-	return s.String()
+	c.bar(panelsLeft, y, 14, fanfareColor)
+	c.bar(panelsLeft+18, y, 14, flushColor)
+	c.text(panelsLeft+38, y, 400, "Flushes to disk before acknowledging")
+	c.bar(panelsLeft+panelsWidth/2, y, 14, noFlushColor)
+	c.text(panelsLeft+panelsWidth/2+20, y, 400, "Does not flush first")
+	return fmt.Sprintf(`<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" width="%[1]d" height="%[2]d" `+
+		`font-family="Helvetica, Arial, sans-serif" font-size="13" fill="#1f2328">
+<rect width="100%%" height="100%%" rx="6" fill="#fff"/>
+%s</svg>
+`, chartWidth, y+20, c.String())
+}
+
+// canvas collects SVG elements. In its methods, y is the baseline of a line of text.
+type canvas struct{ strings.Builder }
+
+func (c *canvas) text(x, y, weight int, content string) {
+	fmt.Fprintf(c, `<text x="%d" y="%d" font-weight="%d">%s</text>`+"\n", x, y, weight, html.EscapeString(content))
+}
+
+func (c *canvas) bar(x, y int, length float64, color string) {
+	fmt.Fprintf(c, `<rect x="%d" y="%d" width="%.1f" height="14" fill="%s"/>`+"\n", x, y-12, length, color)
+}
+
+// panel draws the title of m and a bar for each row, on a linear scale from zero.
+func (c *canvas) panel(x, y, width int, m metric, rows []row) {
+	c.text(x, y, 700, metrics[m].title)
+	var largest float64
+	for _, r := range rows {
+		value, _ := r.median(m)
+		largest = max(largest, value)
+	}
+	for _, r := range rows {
+		y += rowHeight
+		color := noFlushColor
+		if strings.HasPrefix(r.name, "Fanfare") {
+			color = fanfareColor
+		} else if r.flushes {
+			color = flushColor
+		}
+		value, label := r.median(m)
+		var length float64
+		if value > 0 {
+			length = max(1, float64(width-labelWidth)*value/largest)
+			c.bar(x, y, length, color)
+		}
+		c.text(x+int(length)+5, y, 400, label)
+	}
 }

@@ -15,6 +15,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/nats-io/nats.go"
 	"github.com/stretchr/testify/require"
@@ -22,46 +23,58 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // server is a running system under test.
 type server struct {
 	// pids lists the processes whose costs count, together with those of their children.
-	pids []int
-	// publish returns when the server has acknowledged the message.
-	publish func(ctx context.Context, stream string, payload []byte) error
-	// subscribe opens a connection that lasts until ctx is done, and returns when the server
-	// has confirmed the subscription. The function next blocks until more data arrives.
-	subscribe func(ctx context.Context, stream string) (next func() ([]byte, error), err error)
+	pids    []int
+	publish publishFunc
+	// subscribe opens a connection that lasts until ctx is done. With fromLive, it returns when
+	// the server has confirmed the subscription. The function next blocks until more data arrives.
+	subscribe func(ctx context.Context, stream string, from startPoint) (next func() ([]byte, error), err error)
 }
 
-// system is a row of the report and the servers that produce it. A system that differs from
-// the previous one only in its subscribers' protocol has no forPublishers.
+// publishFunc returns when the server has acknowledged the message.
+type publishFunc func(ctx context.Context, stream string, payload []byte) error
+
+// startPoint says where a subscription starts. The values are those of Fanfare's SSE route.
+type startPoint string
+
+const (
+	fromLive   startPoint = "live"
+	fromOldest startPoint = "oldest"
+)
+
+// system is a row of the report and the servers that produce it. A nil function leaves out
+// that measurement.
 type system struct {
 	row
-	forPublishers, forSubscribers func(*testing.B) server
+	forPublishers, forDelivery, forSubscribers func(*testing.B) server
 }
 
-func allSystems() (list []system) {
-	add := func(name string, flushes bool, forPublishers, forSubscribers func(*testing.B) server) {
-		list = append(list, system{row{name, flushes, map[metric][]float64{}}, forPublishers, forSubscribers})
+func allSystems() []system {
+	grpc := func(b *testing.B) server { return startFanfare(b, fanfarePath()).overGRPC() }
+	shared := func(b *testing.B) server { return startFanfare(b, fanfarePath()).withSharedPublisher(b) }
+	sse := func(b *testing.B) server { return startFanfare(b, fanfarePath()).overSSE() }
+	// Measurements of delivery use four streams.
+	natsAlways, natsDefault := jetStream("always", 4, 4), jetStream("2m", 4, 4)
+	return []system{
+		{newRow("Fanfare, gRPC", true), grpc, grpc, grpc},
+		{newRow("Fanfare, shared Publisher", true), shared, nil, nil},
+		{newRow("Fanfare, SSE", true), nil, sse, sse},
+		// Centrifugo's default of eight shards lets publishes overlap. But a notification wakes
+		// only one shard's reader, so delivery waits for the next poll unless there is one shard.
+		{newRow("Centrifugo, WebSocket", true), centrifugo(8, false), centrifugo(1, false), centrifugo(1, false)},
+		{newRow("Centrifugo, SSE", true), nil, centrifugo(1, true), centrifugo(1, true)},
+		// Separate JetStream streams flush in parallel, which makes "sync always" several times
+		// as fast. They also cost more CPU per message, so the default setting uses only one.
+		{newRow("JetStream, sync always", true), jetStream("always", streams, 100), natsAlways, natsAlways},
+		{newRow("JetStream, 3 nodes, sync always", true), jetStreamCluster, jetStreamCluster, nil},
+		{newRow("JetStream, default sync", false), jetStream("2m", streams, 1), natsDefault, natsDefault},
+		{newRow("Nchan, SSE", false), nchan, nchan, nchan},
 	}
-	addFanfare := func(name, path string) {
-		add(name+", gRPC", true, fanfare(path, false), fanfare(path, false))
-		add(name+", SSE", true, nil, fanfare(path, true))
-	}
-	addFanfare("Fanfare", filepath.Join(*binDir, "fanfare"))
-	if *baseline != "" {
-		addFanfare("Fanfare baseline", *baseline)
-	}
-	// Centrifugo's default of eight shards lets publishes overlap. But a notification wakes
-	// only one shard's reader, so delivery waits for the next poll unless there is one shard.
-	add("Centrifugo, WebSocket", true, centrifugo(8, false), centrifugo(1, false))
-	add("Centrifugo, SSE", true, nil, centrifugo(1, true))
-	add("JetStream, sync always", true, jetStream("always"), jetStream("always"))
-	add("JetStream, default sync", false, jetStream("2m"), jetStream("2m"))
-	add("Nchan, SSE", false, nchan, nchan)
-	return list
 }
 
 // startPostgreSQL starts a server that flushes every commit and takes no checkpoint during
@@ -70,40 +83,79 @@ func startPostgreSQL(b *testing.B) *pgtest.Server {
 	return pgtest.Start(b, "fsync=on", "shared_buffers=512MB", "max_wal_size=8GB", "checkpoint_timeout=1h")
 }
 
-// fanfare runs with default settings and is called through the Go client, which adds an
-// idempotency key to each publish.
-func fanfare(path string, sse bool) func(*testing.B) server {
-	return func(b *testing.B) server {
-		db, grpcAddr, httpAddr := startPostgreSQL(b), pgtest.FreeAddress(b), pgtest.FreeAddress(b)
-		process := launch(b, httpAddr, path, "serve", "--store", db.URL("postgres"), "--grpc", grpcAddr, "--http", httpAddr, "--drain-delay", "0")
-		_, err := process.AwaitReady(b.Context())
-		require.NoError(b, err)
-		client, err := clientlib.Dial(grpcAddr)
-		require.NoError(b, err)
-		b.Cleanup(func() { client.Close() })
-		return server{
-			pids: []int{process.PID(), db.PID()},
-			publish: func(ctx context.Context, stream string, payload []byte) error {
-				_, err := client.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "bench", Scope: stream}, Payload: payload})
-				return err
-			},
-			subscribe: func(ctx context.Context, stream string) (func() ([]byte, error), error) {
-				if sse {
-					return subscribeSSE(ctx, "http://"+httpAddr+"/v1/events?channel=bench&from=live&scope="+stream, "fanfare.subscribed")
-				}
-				return subscribeGRPC(ctx, grpcAddr, stream)
-			},
-		}
+func fanfarePath() string { return filepath.Join(*binDir, "fanfare") }
+
+// replica is a Fanfare server with default settings. It is called through the Go client, which
+// adds an idempotency key to each publish.
+type replica struct {
+	db                 *pgtest.Server
+	pids               []int
+	grpcAddr, httpAddr string
+	client             *clientlib.Client
+}
+
+func startFanfare(b *testing.B, path string) replica {
+	db, grpcAddr, httpAddr := startPostgreSQL(b), pgtest.FreeAddress(b), pgtest.FreeAddress(b)
+	process := launch(b, httpAddr, path, "serve", "--store", db.URL("postgres"), "--grpc", grpcAddr, "--http", httpAddr, "--drain-delay", "0")
+	_, err := process.AwaitReady(b.Context())
+	require.NoError(b, err)
+	client, err := clientlib.Dial(grpcAddr)
+	require.NoError(b, err)
+	b.Cleanup(func() { client.Close() })
+	return replica{db: db, pids: []int{process.PID(), db.PID()}, grpcAddr: grpcAddr, httpAddr: httpAddr, client: client}
+}
+
+// overGRPC makes one Publish RPC for each message.
+func (r replica) overGRPC() server {
+	return server{
+		pids: r.pids,
+		publish: func(ctx context.Context, stream string, payload []byte) error {
+			_, err := r.client.Publish(ctx, frameInput(stream, payload))
+			return err
+		},
+		subscribe: func(ctx context.Context, stream string, from startPoint) (func() ([]byte, error), error) {
+			return subscribeGRPC(ctx, r.grpcAddr, stream, from)
+		},
 	}
 }
 
-func subscribeGRPC(ctx context.Context, address, stream string) (func() ([]byte, error), error) {
+// withSharedPublisher sends the messages of all callers through one Publisher.
+func (r replica) withSharedPublisher(b *testing.B) server {
+	s, publisher := r.overGRPC(), r.client.NewPublisher(b.Context())
+	s.publish = func(ctx context.Context, stream string, payload []byte) error {
+		pending, err := publisher.Publish(ctx, frameInput(stream, payload))
+		if err != nil {
+			return err
+		}
+		_, err = pending.Wait(ctx)
+		return err
+	}
+	return s
+}
+
+func (r replica) overSSE() server {
+	s := r.overGRPC()
+	s.subscribe = func(ctx context.Context, stream string, from startPoint) (func() ([]byte, error), error) {
+		return subscribeSSE(ctx, fmt.Sprintf("http://%s/v1/events?channel=bench&scope=%s&from=%s", r.httpAddr, stream, from), from, "fanfare.subscribed")
+	}
+	return s
+}
+
+func frameInput(stream string, payload []byte) clientlib.FrameInput {
+	return clientlib.FrameInput{Stream: clientlib.Stream{Channel: "bench", Scope: stream}, Payload: payload}
+}
+
+func subscribeGRPC(ctx context.Context, address, stream string, from startPoint) (func() ([]byte, error), error) {
 	client, err := clientlib.Dial(address)
 	if err != nil {
 		return nil, err
 	}
 	context.AfterFunc(ctx, func() { client.Close() })
-	subscription := client.Subscribe(ctx, clientlib.Stream{Channel: "bench", Scope: stream}, clientlib.Live())
+	start := clientlib.Live()
+	if from == fromOldest {
+		start = clientlib.Oldest()
+	}
+	subscription := client.Subscribe(ctx, clientlib.Stream{Channel: "bench", Scope: stream}, start)
 	next := func() ([]byte, error) {
 		event, err := subscription.Next(ctx)
 		switch event := event.(type) {
@@ -119,7 +171,8 @@ func subscribeGRPC(ctx context.Context, address, stream string) (func() ([]byte,
 }
 
 // centrifugo uses the PostgreSQL broker with LISTEN/NOTIFY, and history with recovery, which
-// lets subscribers resume. BYTEA columns are cheaper than the default JSONB.
+// lets subscribers resume. BYTEA columns are cheaper than the default JSONB. Centrifugo
+// replays a backlog as one message, so its limits are raised to fit a whole backlog.
 func centrifugo(shards int, sse bool) func(*testing.B) server {
 	return func(b *testing.B) server {
 		db, address := startPostgreSQL(b), pgtest.FreeAddress(b)
@@ -129,12 +182,12 @@ func centrifugo(shards int, sse bool) func(*testing.B) server {
 			"broker": {"enabled": true, "type": "postgres", "postgres":
 				{"dsn": %q, "num_shards": %d, "use_notify": true, "binary_data": true}},
 			"channel": {"without_namespace": {"history_size": %d, "history_ttl": "1h", "force_recovery": true}},
-			"client": {"insecure": true, "allowed_origins": ["*"]},
+			"client": {"insecure": true, "allowed_origins": ["*"], "recovery_max_publication_limit": %d, "queue_max_size": 67108864},
 			"http_api": {"insecure": true},
 			"uni_sse": {"enabled": true},
 			"uni_websocket": {"enabled": true, "use_write_buffer_pool": true},
 			"usage_stats": {"disabled": true}
-		}`, host, port, db.URL("postgres"), shards, history)
+		}`, host, port, db.URL("postgres"), shards, history, history)
 		pid := launch(b, address, *centrifugoPath, "--config", config).PID()
 		return server{
 			pids: []int{pid, db.PID()},
@@ -146,10 +199,10 @@ func centrifugo(shards int, sse bool) func(*testing.B) server {
 				}
 				return err
 			},
-			subscribe: func(ctx context.Context, stream string) (func() ([]byte, error), error) {
-				connect := fmt.Sprintf(`{"subs":{%q:{}}}`, stream)
+			subscribe: func(ctx context.Context, stream string, from startPoint) (func() ([]byte, error), error) {
+				connect := fmt.Sprintf(`{"subs":{%q:{"recover":%t}}}`, stream, from == fromOldest)
 				if sse {
-					return subscribeSSE(ctx, "http://"+address+"/connection/uni_sse?cf_connect="+url.QueryEscape(connect), `"subs"`)
+					return subscribeSSE(ctx, "http://"+address+"/connection/uni_sse?cf_connect="+url.QueryEscape(connect), from, `"subs"`)
 				}
 				dialer, err := websocket.NewConfig("ws://"+address+"/connection/uni_websocket", "http://"+address)
 				if err != nil {
@@ -167,59 +220,113 @@ func centrifugo(shards int, sse bool) func(*testing.B) server {
 				if err := websocket.Message.Send(conn, connect); err != nil {
 					return nil, err
 				}
-				return next, skipTo(next, `"subs"`)
+				return next, awaitConfirmation(next, from, `"subs"`)
 			},
 		}
 	}
 }
 
-// jetStream uses file storage without replication. Each subscriber has an ordered push
-// consumer, which can resume and needs no acknowledgments.
-func jetStream(syncInterval string) func(*testing.B) server {
+// jetStream uses file storage without replication. Each of the benchmark's first streams is a
+// subject, and the subjects are spread over natsStreams JetStream streams.
+func jetStream(syncInterval string, subjects, natsStreams int) func(*testing.B) server {
 	return func(b *testing.B) server {
-		address := pgtest.FreeAddress(b)
-		config := writeConfig(b, "nats.conf", "listen: %q\njetstream { store_dir: %q, sync_interval: %q }\n", address, b.TempDir(), syncInterval)
-		pid := launch(b, address, *natsPath, "--config", config).PID()
-		connect := func(ctx context.Context) (nats.JetStreamContext, error) {
-			conn, err := nats.Connect(address, nats.NoReconnect(), nats.Timeout(timeout))
+		address, pid := startNATS(b, syncInterval, "")
+		js, err := connectNATS(b.Context(), address)
+		require.NoError(b, err)
+		concurrently(b, natsStreams, func(ctx context.Context, i int) error {
+			config := &nats.StreamConfig{Name: streamName(i), Storage: nats.FileStorage, MaxMsgsPerSubject: history, MaxConsumers: *subscribers}
+			for j := i; j < subjects; j += natsStreams {
+				config.Subjects = append(config.Subjects, subject(streamName(j)))
+			}
+			_, err := js.AddStream(config, nats.Context(ctx))
+			return err
+		})
+		return jetStreamServer(b, address, pid)
+	}
+}
+
+// jetStreamCluster replicates one stream with many subjects to three nodes, each of which flushes
+// before it acknowledges. A replicated stream flushes waiting messages together, so one stream
+// is faster than many. Clients connect to the stream's leader, which saves a hop.
+func jetStreamCluster(b *testing.B) server {
+	routes := []string{pgtest.FreeAddress(b), pgtest.FreeAddress(b), pgtest.FreeAddress(b)}
+	addresses := map[string]string{} // by node name
+	var pids []int
+	for i, route := range routes {
+		name := fmt.Sprint("node", i)
+		address, pid := startNATS(b, "always", fmt.Sprintf(`
+			server_name: %s
+			cluster { name: bench, listen: %q, routes: ["nats://%s", "nats://%s"] }`,
+			name, route, routes[(i+1)%3], routes[(i+2)%3]))
+		addresses[name], pids = address, append(pids, pid)
+	}
+	js, err := connectNATS(b.Context(), addresses["node0"])
+	require.NoError(b, err)
+	var leader string
+	testenv.Eventually(b, "the replicated stream has a leader", func() bool {
+		// A request gets no reply until the cluster has formed.
+		info, err := js.AddStream(&nats.StreamConfig{
+			Name: "bench", Subjects: []string{subject("*")},
+			Storage: nats.FileStorage, Replicas: len(routes), MaxMsgsPerSubject: history,
+		}, nats.MaxWait(500*time.Millisecond))
+		if err == nil {
+			leader = info.Cluster.Leader
+		}
+		return leader != ""
+	})
+	return jetStreamServer(b, addresses[leader], pids...)
+}
+
+func startNATS(b *testing.B, syncInterval, moreConfig string) (address string, pid int) {
+	address = pgtest.FreeAddress(b)
+	config := writeConfig(b, "nats.conf", "listen: %q\njetstream { store_dir: %q, sync_interval: %q }\n%s\n", address, b.TempDir(), syncInterval, moreConfig)
+	return address, launch(b, address, *natsPath, "--config", config).PID()
+}
+
+// connectNATS opens a connection that lasts until ctx is done.
+func connectNATS(ctx context.Context, address string) (nats.JetStreamContext, error) {
+	conn, err := nats.Connect(address, nats.NoReconnect(), nats.Timeout(timeout))
+	if err != nil {
+		return nil, err
+	}
+	context.AfterFunc(ctx, conn.Close)
+	return conn.JetStream(nats.MaxWait(timeout))
+}
+
+func subject(stream string) string { return "bench." + stream }
+
+// jetStreamServer gives each subscriber an ordered push consumer, which can resume and needs no
+// acknowledgments.
+func jetStreamServer(b *testing.B, address string, pids ...int) server {
+	js, err := connectNATS(b.Context(), address)
+	require.NoError(b, err)
+	return server{
+		pids: pids,
+		publish: func(ctx context.Context, stream string, payload []byte) error {
+			_, err := js.Publish(subject(stream), payload, nats.Context(ctx))
+			return err
+		},
+		subscribe: func(ctx context.Context, stream string, from startPoint) (func() ([]byte, error), error) {
+			js, err := connectNATS(ctx, address)
 			if err != nil {
 				return nil, err
 			}
-			context.AfterFunc(ctx, conn.Close)
-			return conn.JetStream(nats.MaxWait(timeout))
-		}
-		js, err := connect(b.Context())
-		require.NoError(b, err)
-		// Separate streams flush in parallel. With "sync always", they are several times as
-		// fast as one stream with many subjects.
-		for i := range streams {
-			_, err := js.AddStream(&nats.StreamConfig{Name: streamName(i), Storage: nats.FileStorage, MaxMsgs: history, MaxConsumers: *subscribers})
-			require.NoError(b, err)
-		}
-		return server{
-			pids: []int{pid},
-			publish: func(ctx context.Context, stream string, payload []byte) error {
-				_, err := js.Publish(stream, payload, nats.Context(ctx))
-				return err
-			},
-			subscribe: func(ctx context.Context, stream string) (func() ([]byte, error), error) {
-				js, err := connect(ctx)
-				if err != nil {
-					return nil, err
+			start := nats.DeliverNew()
+			if from == fromOldest {
+				start = nats.DeliverAll()
+			}
+			// A synchronous subscription would allocate a channel for 65,536 messages.
+			messages := make(chan []byte, 1)
+			_, err = js.Subscribe(subject(stream), func(m *nats.Msg) { messages <- m.Data }, nats.OrderedConsumer(), start)
+			return func() ([]byte, error) {
+				select {
+				case data := <-messages:
+					return data, nil
+				case <-ctx.Done():
+					return nil, ctx.Err()
 				}
-				// A synchronous subscription would allocate a channel for 65,536 messages.
-				messages := make(chan []byte, 1)
-				_, err = js.Subscribe(stream, func(m *nats.Msg) { messages <- m.Data }, nats.OrderedConsumer(), nats.DeliverNew())
-				return func() ([]byte, error) {
-					select {
-					case data := <-messages:
-						return data, nil
-					case <-ctx.Done():
-						return nil, ctx.Err()
-					}
-				}, err
-			},
-		}
+			}, err
+		},
 	}
 }
 
@@ -231,8 +338,8 @@ func nchan(b *testing.B) server {
 			_, err := post(ctx, "http://"+address+"/publish?stream="+stream, payload)
 			return err
 		},
-		subscribe: func(ctx context.Context, stream string) (func() ([]byte, error), error) {
-			return subscribeSSE(ctx, "http://"+address+"/subscribe?stream="+stream, ": hi")
+		subscribe: func(ctx context.Context, stream string, from startPoint) (func() ([]byte, error), error) {
+			return subscribeSSE(ctx, fmt.Sprintf("http://%s/%s?stream=%s", address, from, stream), from, ": hi")
 		},
 	}
 }
@@ -251,6 +358,8 @@ func startNchan(b *testing.B) (pid int, address string) {
 		http {
 			access_log off;
 			request_pool_size 1k; # saves 3 KiB per subscriber
+			client_body_buffer_size 32k; # keeps large messages out of temporary files
+			nchan_shared_memory_size 4096m;
 			keepalive_requests 1000000;
 			client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
 			server {
@@ -258,7 +367,8 @@ func startNchan(b *testing.B) (pid int, address string) {
 				nchan_channel_id $arg_stream;
 				location = /version { return 200 $nchan_version; }
 				location = /publish { nchan_publisher; nchan_message_buffer_length %d; }
-				location = /subscribe { nchan_subscriber eventsource; nchan_subscriber_first_message newest; }
+				location = /live { nchan_subscriber eventsource; nchan_subscriber_first_message newest; }
+				location = /oldest { nchan_subscriber eventsource; nchan_subscriber_first_message oldest; }
 			}
 		}`, nchanFile("usr/lib/nginx/modules/ngx_nchan_module.so"), *subscribers+2000, address, history)
 	pid = launch(b, address, filepath.Join(*nchanDir, "run"), nchanFile("usr/sbin/nginx"), "-e", "stderr", "-p", filepath.Dir(config), "-c", config).PID()
@@ -282,7 +392,7 @@ func writeConfig(b *testing.B, name, format string, args ...any) (path string) {
 }
 
 // publishClient keeps a connection open for each caller.
-var publishClient = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 512}}
+var publishClient = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: callers}}
 
 func post(ctx context.Context, url string, body []byte) ([]byte, error) {
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(body))
@@ -304,8 +414,8 @@ func post(ctx context.Context, url string, body []byte) ([]byte, error) {
 // subscribeClient has its own pool, so that subscribers never reuse a publisher's connection.
 var subscribeClient = &http.Client{Transport: &http.Transport{DisableCompression: true}}
 
-// subscribeSSE returns after the first line that contains confirmation.
-func subscribeSSE(ctx context.Context, url, confirmation string) (func() ([]byte, error), error) {
+// subscribeSSE returns a function that reads one line.
+func subscribeSSE(ctx context.Context, url string, from startPoint, confirmation string) (func() ([]byte, error), error) {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
 		return nil, err
@@ -319,12 +429,17 @@ func subscribeSSE(ctx context.Context, url, confirmation string) (func() ([]byte
 	if response.StatusCode != http.StatusOK {
 		return nil, fmt.Errorf("GET %s: %s", url, response.Status)
 	}
-	lines := bufio.NewReader(response.Body)
-	next := func() ([]byte, error) { return lines.ReadSlice('\n') }
-	return next, skipTo(next, confirmation)
+	lines := bufio.NewReaderSize(response.Body, 32<<10)
+	next := func() ([]byte, error) { return lines.ReadBytes('\n') }
+	return next, awaitConfirmation(next, from, confirmation)
 }
 
-func skipTo(next func() ([]byte, error), text string) error {
+// awaitConfirmation skips to the data that contains text. A replay does not wait, because it
+// cannot miss a message, and because Centrifugo's confirmation contains the backlog.
+func awaitConfirmation(next func() ([]byte, error), from startPoint, text string) error {
+	if from == fromOldest {
+		return nil
+	}
 	for {
 		if data, err := next(); err != nil || strings.Contains(string(data), text) {
 			return err
