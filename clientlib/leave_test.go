@@ -264,3 +264,24 @@ func TestLeave_NeverLeavesTheOnlyAddress(t *testing.T) {
 		require.Zero(t, healthOf(server).checks.Load())
 	})
 }
+
+// Leaving would make the outcome of frame 2 unknown, and frame 1 could then not be retried.
+func TestLeave_PublisherWaitsForFramesBehindARejectedOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newLeaveFixture(t)
+		p := f.client.NewPublisher(t.Context())
+		pending := enqueue(t, p, "s", "1", "2")
+		pending = append(pending, enqueue(t, p, "other", "3")...)
+		call := f.findCall().acceptPublishPipeline()
+		f.setOthersStable()
+		call.expect("1", "2", "3")
+		call.reject("1", queueFull)
+		time.Sleep(10 * time.Second)
+		require.NoError(t, call.ctx.Err())
+
+		call.reject("2", queueFull)
+		require.Error(t, call.ctx.Err())
+		f.others[0].acceptPublishPipeline().expectAndAck("1", "2", "3")
+		requirePublished(t, pending...)
+	})
+}

@@ -271,7 +271,7 @@ func (p *Publisher) runCall(ctx context.Context, r *retryPolicy) *Error {
 	if err != nil {
 		return unsentError(err)
 	}
-	ctx, movable := p.client.newMovableCall(ctx, cancel, "")
+	ctx, movable := p.client.newMovableCall(ctx, func(cause error) { p.leaveWhenSafe(ctx, cancel, cause) }, "")
 	defer movable.close()
 	server := &peer.Peer{}
 	call, err := openCall(ctx, cancel, p.client, func() (fanfarev1.FanfareService_PublishPipelineClient, error) {
@@ -307,6 +307,33 @@ func (p *Publisher) runCall(ctx context.Context, r *retryPolicy) *Error {
 	}
 }
 
+// leaveWhenSafe cancels the RPC that has the context ctx, so that the publisher continues on
+// another replica. Canceling makes the outcome of the frames in flight unknown, which would fail
+// the rejected frames before them. In that case, handleAcks cancels the RPC later.
+func (p *Publisher) leaveWhenSafe(ctx context.Context, cancel context.CancelCauseFunc, cause error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if ctx.Err() != nil {
+		return // the next RPC may have begun
+	}
+	p.leave = func() { cancel(cause) }
+	p.leaveIfSafeLocked()
+}
+
+func (p *Publisher) leaveIfSafeLocked() {
+	if p.leave == nil {
+		return
+	}
+	for _, f := range p.inFlight {
+		rejected := p.streams[f.input.Stream].rejected
+		if slices.ContainsFunc(rejected, func(r *Pending) bool { return r.id < f.id }) {
+			return
+		}
+	}
+	p.leave()
+	p.left = true
+}
+
 // errReplicaChanged ends the current RPC so that the publisher can reconnect to the
 // client's new preferred replica.
 var errReplicaChanged = &Error{Code: codes.Canceled, Message: "the preferred replica has changed"}
@@ -331,6 +358,7 @@ func (p *Publisher) beginCall(onSlow, onIdle func()) ackTimers {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.serverCombines = false
+	p.leave, p.left = nil, false
 	p.cancelCallAsIdle = onIdle
 	p.ackTimers = ackTimers{slow: newWatchdog(slowResponse, onSlow), idle: newWatchdog(p.client.idleTimeout, onIdle)}
 	p.ackTimers.stop()
@@ -466,6 +494,10 @@ type pipeline struct {
 	ackTimers    ackTimers
 	// cancelCallAsIdle cancels the current RPC as if the idle timer had fired.
 	cancelCallAsIdle func()
+	// leave, if not nil, cancels the current RPC, whose replica is not ready. left is true once it
+	// has been called.
+	leave func()
+	left  bool
 	// callError is the error that ended the previous RPC. It is cleared when the server
 	// responds again.
 	callError *Error
@@ -652,6 +684,10 @@ func (p *Publisher) finished() bool {
 func (p *Publisher) handleAcks(acks []*fanfarev1.PublishPipelineResponse, serverCombines bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if p.left {
+		return // a rejection that raced with the cancellation would undo leaveIfSafeLocked's check
+	}
+	defer p.leaveIfSafeLocked()
 	p.serverCombines = serverCombines
 	before := len(p.inFlight)
 	for _, ack := range acks {
@@ -773,10 +809,8 @@ func (p *Publisher) handleCallError(e *Error) {
 			}
 			return !f.idempotent()
 		})
-		for _, state := range p.streams {
-			if state.inFlight > 0 {
-				p.failOvertakenLocked(state, p.lastID)
-			}
+		for _, f := range p.inFlight {
+			p.failOvertakenLocked(p.streams[f.input.Stream], f.id)
 		}
 	}
 	for _, state := range p.streams {

@@ -177,6 +177,23 @@ func TestPublisher_RetriesRejectedFramesUnlessOvertaken(t *testing.T) {
 	}
 }
 
+// When an RPC breaks, the frames in flight may have been stored. Only a later one can have
+// overtaken a rejected frame.
+func TestPublisher_RetriesRejectedFrameBehindUnansweredOnes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, p := newFakePublisher(t)
+		pending := enqueue(t, p, "s", "1", "2", "3", "4")
+		call := server.acceptPublishPipeline()
+		call.expect("1", "2", "3", "4")
+		call.reject("2", queueFull)
+		call.reject("4", queueFull)
+		call.end(plainError(codes.Unavailable))
+		server.acceptPublishPipeline().expectAndAck("1", "3", "4")
+		requireClientError(t, waitErr(t, pending[1]), codes.ResourceExhausted)
+		requirePublished(t, pending[0], pending[2], pending[3])
+	})
+}
+
 func TestPublisher_RejectionBlocksOnlyItsStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, p := newFakePublisher(t)

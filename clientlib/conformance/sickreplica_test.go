@@ -194,24 +194,38 @@ func (d *busyDeployment) startPublishers() (publishers []*requester) {
 				ctx, cancel := context.WithTimeout(d.ctx, 2*testenv.Timeout)
 				defer cancel()
 				answer, err := a.await(ctx, id)
-				if err == nil && answer.text("event") != "published" {
-					err = fmt.Errorf("%v", answer)
+				switch {
+				case err != nil, answer.text("event") == "published":
+					return err
+				case op == "publish_pipelined" && strings.HasSuffix(agentName, "via HAProxy") && answer.text("reason") == "STORE_UNAVAILABLE":
+					return errMaybeOvertaken
+				default:
+					return fmt.Errorf("%v", answer)
 				}
-				return err
 			}))
 		}
 	}
 	return publishers
 }
 
+// errMaybeOvertaken is the one failure that a publisher may report. If HAProxy closes a call in
+// which a frame was rejected and a later one is unanswered, a retry could reorder the two.
+var errMaybeOvertaken = errors.New("a rejected frame was not retried")
+
 // checkPublisher checks that each frame of a stopped publisher was acknowledged and stored once.
 func checkPublisher(t *testing.T, p *requester, healthy *node) {
+	acknowledged := 0
 	for _, r := range p.results {
+		if errors.Is(r.err, errMaybeOvertaken) {
+			t.Logf("%s: %v", p.name, r.err)
+			continue
+		}
 		assert.NoError(t, r.err, p.name)
+		acknowledged++
 	}
 	response, err := fanfarev1.NewFanfareServiceClient(healthy.conn).GetStream(t.Context(), &fanfarev1.GetStreamRequest{Channel: "published", Scope: p.name})
 	require.NoError(t, err)
-	assert.EqualValues(t, len(p.results), response.GetStream().GetHead().GetSequence(), p.name)
+	assert.EqualValues(t, acknowledged, response.GetStream().GetHead().GetSequence(), p.name)
 }
 
 // startProbes sends new requests of each kind through HAProxy, without retries.
