@@ -11,7 +11,7 @@ import (
 
 const (
 	// pageBytes is the size at which a page is full; its last frame may exceed it.
-	pageBytes = 64 << 10
+	pageBytes = 128 << 10
 	// pageFillTimeout limits how long a non-empty page waits for more frames from a slow
 	// server.
 	pageFillTimeout = 100 * time.Millisecond
