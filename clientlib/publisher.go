@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"maps"
 	"slices"
@@ -45,8 +46,8 @@ const maxCombinedBytes = 64 << 10
 //
 // A failed frame does not stop later frames. However, once a durable frame has failed,
 // later frames that would seal its stream fail with [ErrStreamIncomplete]. The publisher
-// remembers failures for up to 10,000 streams. Beyond that, it treats every stream as
-// incomplete and rejects all sealing frames.
+// remembers failures for up to 10,000 streams, and then forgets those that are over an hour
+// old. If there are none, it treats every stream as incomplete for an hour.
 //
 // A frame above the server's gRPC message limit fails without affecting other frames.
 // Avoid client-side limits such as grpc.MaxCallSendMsgSize or a rejecting interceptor:
@@ -457,8 +458,21 @@ func (p *Publisher) receive(call grpc.BidiStreamingClient[fanfarev1.PublishPipel
 // frame. Five attempts take several seconds with the default backoff.
 const maxPoisonAttempts = 5
 
-// maxIncompleteStreams limits the memory that a publisher uses to remember failures.
-const maxIncompleteStreams = 10_000
+const (
+	// maxIncompleteStreams limits the memory that a publisher uses to remember failures.
+	maxIncompleteStreams = 10_000
+	// minFailureMemory is how long a failure prevents a seal, even at that limit.
+	minFailureMemory = time.Hour
+)
+
+var errTooManyIncompleteStreams = fmt.Errorf("%w, possibly in another stream: frames of over %d streams failed within an hour",
+	ErrStreamIncomplete, maxIncompleteStreams)
+
+// streamFailures describes the failed frames of a stream.
+type streamFailures struct {
+	firstID uint64
+	lastAt  time.Time
+}
 
 // pipeline tracks a Publisher's unresolved frames.
 //
@@ -473,9 +487,10 @@ type pipeline struct {
 	// inFlight holds the current RPC's unacknowledged frames by request ID.
 	inFlight map[uint64]*Pending
 	streams  map[Stream]*streamState
-	// firstFailedID maps a stream to the request ID of its earliest failed frame. Such a
-	// stream is incomplete and must not be sealed.
-	firstFailedID map[Stream]uint64
+	// incomplete holds the streams that have a failed frame, and so must not be sealed.
+	incomplete map[Stream]streamFailures
+	// overflowedAt is when a failure last did not fit in incomplete.
+	overflowedAt time.Time
 	// unresolved counts queued, in-flight and held frames.
 	unresolved int
 	lastID     uint64
@@ -540,7 +555,7 @@ func newPipeline(c *Client) pipeline {
 		failureCtx: failureCtx,
 		fail:       fail,
 
-		firstFailedID: map[Stream]uint64{},
+		incomplete: map[Stream]streamFailures{},
 	}
 }
 
@@ -620,23 +635,42 @@ func (p *Publisher) rejectSealIfIncompleteLocked(f *Pending) bool {
 	if !f.input.Seal {
 		return false
 	}
-	id, failed := p.firstFailedID[f.input.Stream]
-	incomplete := failed && id < f.id || len(p.firstFailedID) > maxIncompleteStreams
-	if incomplete {
+	switch failures, failed := p.incomplete[f.input.Stream]; {
+	case failed && failures.firstID < f.id:
 		p.resolveLocked(f, Published{}, f.abortError(ErrStreamIncomplete))
+	case time.Since(p.overflowedAt) < minFailureMemory:
+		p.resolveLocked(f, Published{}, f.abortError(errTooManyIncompleteStreams))
+	default:
+		return false
 	}
-	return incomplete
+	return true
 }
 
 // recordFailureLocked marks f's stream as incomplete. The failure of a sealing frame is not
 // recorded, so that the caller can retry the seal.
 func (p *Publisher) recordFailureLocked(f *Pending) {
-	if f.input.Ephemeral || f.input.Seal || errors.Is(f.err, ErrStreamSealed) || len(p.firstFailedID) > maxIncompleteStreams {
+	if f.input.Ephemeral || f.input.Seal || errors.Is(f.err, ErrStreamSealed) {
 		return
 	}
-	if id, failed := p.firstFailedID[f.input.Stream]; !failed || f.id < id {
-		p.firstFailedID[f.input.Stream] = f.id
+	now := time.Now()
+	switch failures, failed := p.incomplete[f.input.Stream]; {
+	case failed:
+		p.incomplete[f.input.Stream] = streamFailures{min(failures.firstID, f.id), now}
+	case p.makeRoomForFailureLocked(now):
+		p.incomplete[f.input.Stream] = streamFailures{f.id, now}
+	default:
+		p.overflowedAt = now
 	}
+}
+
+// makeRoomForFailureLocked forgets old failures if incomplete is full, and reports whether it
+// has room.
+func (p *Publisher) makeRoomForFailureLocked(now time.Time) bool {
+	// In an outage, do not scan the map for every failed frame.
+	if len(p.incomplete) == maxIncompleteStreams && now.Sub(p.overflowedAt) > time.Second {
+		maps.DeleteFunc(p.incomplete, func(_ Stream, f streamFailures) bool { return now.Sub(f.lastAt) >= minFailureMemory })
+	}
+	return len(p.incomplete) < maxIncompleteStreams
 }
 
 // expiryInterval is how often a publisher looks for frames whose generated keys expired.

@@ -638,3 +638,35 @@ func TestPublisher_DoesNotSealIncompleteStream(t *testing.T) {
 		})
 	}
 }
+
+func TestPublisher_ForgetsOldFailuresAtItsLimit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := &fakeServer{}
+		p := server.client(t).NewPublisher(t.Context())
+		failStreams := func(first, last int) {
+			for _, scope := range numbers(first, last) {
+				invalid := frame(scope, "")
+				invalid.ContentType = "\xff"
+				require.Error(t, waitErr(t, enqueueFrame(t, p, invalid)))
+			}
+		}
+		seal := func(scope string) *clientlib.Pending { return enqueueFrame(t, p, sealingFrame(scope, scope)) }
+
+		failStreams(1, 9_999)
+		time.Sleep(2 * time.Hour)
+		require.ErrorIs(t, waitErr(t, seal("1")), clientlib.ErrStreamIncomplete, "below the limit, failures are kept")
+		failStreams(10_000, 10_010)
+		require.ErrorIs(t, waitErr(t, seal("10010")), clientlib.ErrStreamIncomplete)
+		first := seal("first")
+		call := server.acceptPublishPipeline()
+		call.expectAndAck("first")
+		requirePublished(t, first)
+
+		failStreams(10_011, 20_010)
+		require.ErrorIs(t, waitErr(t, seal("unrelated")), clientlib.ErrStreamIncomplete, "too many recent failures")
+		time.Sleep(time.Hour)
+		second := seal("second")
+		call.expectAndAck("second")
+		requirePublished(t, second)
+	})
+}
