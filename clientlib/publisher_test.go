@@ -189,7 +189,7 @@ func TestPublisher_RetriesRejectedFrameBehindUnansweredOnes(t *testing.T) {
 		call.reject("4", queueFull)
 		call.end(plainError(codes.Unavailable))
 		server.acceptPublishPipeline().expectAndAck("1", "3", "4")
-		requireClientError(t, waitErr(t, pending[1]), codes.ResourceExhausted)
+		_ = requireClientError(t, waitErr(t, pending[1]), codes.ResourceExhausted)
 		requirePublished(t, pending[0], pending[2], pending[3])
 	})
 }
