@@ -417,6 +417,56 @@ func TestSubscribe_ResumesAfterFreeze(t *testing.T) {
 	require.Equal(t, []string{"connecting", "open", "paused", "connecting", "open"}, subscriptionStates(page))
 }
 
+// The response to a fetch arrives while the page is frozen, or never. With FANFARE_LONG, the
+// freeze outlasts the timeout of the fetch.
+func TestLiveQuery_CatchesUpAfterFreezeDuringFetch(t *testing.T) {
+	t.Parallel()
+	for name, answered := range map[string]bool{"Answered": true, "Lost": false} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			f := newFixture(t, nil)
+			var fetches atomic.Int32
+			answer := make(chan struct{})
+			f.mux.HandleFunc("/api/value", func(w http.ResponseWriter, r *http.Request) {
+				w.Header().Set("Cache-Control", "no-store")
+				if fetches.Add(1) > 1 {
+					fmt.Fprint(w, `"new"`)
+					return
+				}
+				select {
+				case <-answer:
+					fmt.Fprint(w, `"old"`)
+				case <-r.Context().Done():
+				}
+			})
+			page := openPage(t, f.url)
+			page.Run(`errors = [];
+				document.addEventListener("resume", () => (window.resumedAt = performance.now()));
+				query = new fanfare.Client().liveQuery(` + lobbyJS + `, ({signal}) => fetch("/api/value", {signal, cache: "no-store"}), {
+					onchange({data, error, status}) {
+						if (error) errors.push(error.message);
+						if (data === "new" && status === "open") window.currentAt ??= performance.now();
+					},
+				})`)
+			page.Wait("the subscription", `query.state.status === "open"`, "query.state")
+			testenv.Eventually(t, "the first fetch", func() bool { return fetches.Load() > 0 })
+
+			page.Freeze()
+			f.awaitConnections(0)
+			f.publish("change")
+			if answered {
+				close(answer)
+			}
+			time.Sleep(testenv.Scale(0, 97*time.Second))
+			page.Thaw()
+			page.Show()
+			page.Wait("the new value", "window.currentAt", "query.state", "errors")
+			require.Empty(t, browsertest.Eval[[]string](page, "errors"))
+			t.Logf("current %.0f ms after the page resumed", browsertest.Eval[float64](page, "currentAt - resumedAt"))
+		})
+	}
+}
+
 func TestSubscribe_SkipsBackoffWhenNetworkReturns(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, func(o *options) { o.sseConfig.Retry = time.Hour })
@@ -754,6 +804,7 @@ func TestREADME_ExamplesRun(t *testing.T) {
 	}
 	serve("/api/fanfare-token", "text/plain", token)
 	serve("/api/issues", "application/json", `[{"id": 2}]`)
+	serve("/issues.html", "text/html", `<li>Issue 2</li>`)
 	serve("/api/orders", "application/json", `{"rows": [{"id": 1}], "position": "0-0"}`)
 
 	examples := codeBlocks.FindAllStringSubmatch(string(readme), -1)
@@ -773,6 +824,8 @@ func TestREADME_ExamplesRun(t *testing.T) {
 			want = "rows?.[0]?.id === 1"
 		case strings.Contains(code, "client.liveQuery("):
 			want = "rows?.[0]?.id === 2"
+		case strings.Contains(code, "client.watch("):
+			want = `list.innerText === "Issue 2"`
 		case strings.Contains(code, "client.presence("):
 			want = `names?.includes("ann")`
 		case strings.Contains(code, "client.publish("):
@@ -784,7 +837,7 @@ func TestREADME_ExamplesRun(t *testing.T) {
 
 // examplePage defines the names that the README examples assume, and publishes a frame for
 // them to show. An example runs in a block, so that it can declare its own client.
-const examplePage = `<!doctype html><link rel="icon" href="data:,"><body>
+const examplePage = `<!doctype html><link rel="icon" href="data:,"><body><ul id="list"></ul>
 <script>var shown, rows, names</script>
 <script type="module">
 	import { Client } from '/fanfare.js';

@@ -62,7 +62,8 @@ export interface ClientOptions {
    * The idle timeout: reconnects after this many milliseconds without a frame or
    * heartbeat. Must be positive; `Infinity` disables it. Default: three heartbeat
    * intervals, normally 45,000. The effective minimum is two intervals, and 30,000 while
-   * waiting for the response.
+   * waiting for the response. When a page is shown again or the device wakes, one overdue
+   * heartbeat is enough, unless the timeout is disabled.
    */
   maxSilence?: number;
   /** Called when the connection's state changes or a connection attempt fails. */
@@ -106,8 +107,13 @@ export class Client {
    * the subscriptions. Calls do not overlap, and are throttled as {@link WatchOptions} describes.
    *
    * A Response must have status 200, and its body is parsed with {@link parseJSON}. A call that
-   * fails or takes over 45 seconds is retried with backoff. The query must read the primary
-   * database and bypass HTTP caches, or it can miss the change that caused the call.
+   * fails or takes over 45 seconds is retried with backoff. After a Response whose error is
+   * {@link FanfareError.final}, such as 403 or 404, the query instead waits for the next frame or
+   * `refetch`. A call that was running while the page was frozen or asleep is aborted and repeated,
+   * unless it finishes within 500 ms of the return.
+   *
+   * The query must read the primary database and bypass HTTP caches, or it can miss the change
+   * that caused the call.
    *
    * @throws TypeError if an argument has the wrong type or an option is out of range.
    */
@@ -119,6 +125,9 @@ export class Client {
   /**
    * Like {@link Client.liveQuery}, for a function that stores the result itself, such as in a
    * query cache. The promise that `refresh` returns must not resolve before the fetch has finished.
+   *
+   * To report a failure, throw or return the Response. Any 2xx status is a success, whatever the
+   * body is and whether or not `refresh` has read it. Other return values are ignored.
    */
   watch(streams: Streams, refresh: QueryFunction<unknown>, options?: WatchOptions): Watch;
   /** Loads a snapshot of rows and keeps it current from a `fanfare.send_row` stream. */
@@ -277,8 +286,14 @@ export interface QueryState<Data> extends LiveState {
 
 /** Made by {@link Client.watch}. */
 export interface Watch<State = LiveState> extends Live<State> {
-  /** Fetches now, without throttling. A fetch in progress is aborted and its result discarded. */
-  refetch(): void;
+  /**
+   * Fetches now, without throttling. A fetch in progress is aborted and its result discarded.
+   *
+   * The promise never rejects. It resolves once a fetch that started after this call has put its
+   * result or error in `state`, or when the query is closed. After a write, await it before you
+   * remove an optimistic update.
+   */
+  refetch(): Promise<void>;
 }
 
 /** Made by {@link Client.liveQuery}. */
@@ -450,7 +465,7 @@ export class FanfareError extends Error {
   readonly field: string;
   /** The retry delay suggested by the server, in milliseconds. */
   readonly retryIn: number | undefined;
-  /** True if retrying the same request cannot succeed. */
+  /** True if retrying the same request cannot succeed, as with a 4xx status other than 408, 425 and 429. */
   readonly final: boolean;
 }
 
@@ -485,7 +500,7 @@ export interface FrameInput {
 
 /** Options for {@link Client.publish}. */
 export interface PublishOptions {
-  /** Milliseconds allowed, including retries. Default: 30,000. */
+  /** Milliseconds allowed, including retries and time spent frozen or asleep. Default: 30,000. */
   timeout?: number;
   /** Cancels the publish. */
   signal?: AbortSignal;

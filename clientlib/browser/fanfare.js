@@ -7,6 +7,122 @@
 const moduleURL = undefined;
 
 
+// src/clock.js
+var maxTimerMs = 2 ** 31 - 1;
+var pollMs = 1e3;
+var maxPollGapMs = 3e3;
+var maxSkewMs = 1e3;
+var clocks = /* @__PURE__ */ new WeakMap();
+var Clock = class _Clock {
+  #env;
+  /** @type {{ monotonic: number, wall: number } | undefined} */
+  #lastReading;
+  #sleptMs = 0;
+  #wakes = 0;
+  /**
+   * Maps each listener to the number of wakes that it has seen.
+   * @type {Map<() => void, number>}
+   */
+  #listeners = /* @__PURE__ */ new Map();
+  /** @type {Set<Timeout>} */
+  #timeouts = /* @__PURE__ */ new Set();
+  /** @type {number | undefined} */
+  #pollId;
+  /**
+   * Returns the clock that all users of an environment share.
+   * @param {Env} env
+   */
+  static of(env) {
+    const clock = clocks.get(env) ?? new _Clock(env);
+    clocks.set(env, clock);
+    return clock;
+  }
+  /** @param {Env} env */
+  constructor(env) {
+    this.#env = env;
+  }
+  /** Returns the milliseconds since an arbitrary start. */
+  now() {
+    const [monotonic, wall] = [this.#env.now(), this.#env.date()];
+    const last = this.#lastReading ?? { monotonic, wall };
+    this.#lastReading = { monotonic, wall };
+    let elapsed = monotonic - last.monotonic;
+    const skew = wall - last.wall - elapsed;
+    if (skew > maxSkewMs) {
+      this.#sleptMs += skew;
+      elapsed += skew;
+    }
+    if (this.#pollId !== void 0 && elapsed > maxPollGapMs) {
+      this.#wakes++;
+    }
+    return monotonic + this.#sleptMs;
+  }
+  /** Returns the number of wakes so far. Sleep counts only if a timeout was pending. */
+  countWakes() {
+    this.now();
+    return this.#wakes;
+  }
+  /**
+   * Calls the listener after each later wake, before any timeout that has become due.
+   * Returns a function that stops listening.
+   * @param {() => void} listener
+   */
+  onWake(listener) {
+    this.#listeners.set(listener, this.countWakes());
+    return () => void this.#listeners.delete(listener);
+  }
+  /** Records a wake that the browser has announced. */
+  wake() {
+    this.#wakes++;
+    this.#reportWakes();
+  }
+  /**
+   * @param {() => void} callback
+   * @param {number} milliseconds
+   */
+  setTimeout(callback, milliseconds) {
+    const delay = Math.max(0, Math.min(milliseconds, maxTimerMs));
+    const id = this.#env.setTimeout(() => this.#fire(timeout), delay);
+    const timeout = { id, deadline: this.now() + delay, callback };
+    this.#timeouts.add(timeout);
+    this.#pollId ??= this.#env.setTimeout(() => this.#poll(), pollMs);
+    return timeout;
+  }
+  /** @param {Timeout} timeout */
+  clearTimeout(timeout) {
+    this.#env.clearTimeout(timeout.id);
+    this.#timeouts.delete(timeout);
+    if (this.#timeouts.size === 0) {
+      this.now();
+      this.#env.clearTimeout(this.#pollId);
+      this.#pollId = void 0;
+    }
+  }
+  #poll() {
+    this.#pollId = this.#env.setTimeout(() => this.#poll(), pollMs);
+    this.#reportWakes();
+    const now = this.now();
+    [...this.#timeouts].filter(({ deadline }) => deadline <= now).forEach((timeout) => this.#fire(timeout));
+  }
+  /** @param {Timeout} timeout */
+  #fire(timeout) {
+    this.#reportWakes();
+    if (this.#timeouts.has(timeout)) {
+      this.clearTimeout(timeout);
+      timeout.callback();
+    }
+  }
+  #reportWakes() {
+    const wakes = this.countWakes();
+    for (const [listener, seen] of this.#listeners) {
+      if (seen < wakes) {
+        this.#listeners.set(listener, wakes);
+        listener();
+      }
+    }
+  }
+};
+
 // src/json.js
 function parseJSON(text) {
   const value = JSON.parse(text);
@@ -93,7 +209,15 @@ async function readJSON(response) {
   return parseJSON(await response.text());
 }
 async function readResult(result) {
-  return typeof result?.text === "function" ? readJSON(result) : result;
+  return isResponse(result) ? readJSON(result) : result;
+}
+async function checkResult(result) {
+  if (isResponse(result) && !result.ok) {
+    throw await errorFromResponse(result);
+  }
+}
+function isResponse(value) {
+  return typeof value?.text === "function" && typeof value.status === "number";
 }
 function withSetupHint(cause, url, origin) {
   const error = FanfareError.from(cause);
@@ -105,8 +229,9 @@ function withSetupHint(cause, url, origin) {
 }
 
 // src/async.js
-var maxTimerMs = 2 ** 31 - 1;
 var callbackTimeoutMs = 45e3;
+var wakeGraceMs = 500;
+var maxRestarts = 3;
 var Backoff = class {
   #env;
   #minMs;
@@ -127,15 +252,15 @@ var Backoff = class {
   }
 };
 var Timer = class {
-  #env;
-  /** @type {number | undefined} */
-  #id;
+  #clock;
+  /** @type {Timeout | undefined} */
+  #timeout;
   /** @param {Env} env */
   constructor(env) {
-    this.#env = env;
+    this.#clock = Clock.of(env);
   }
   get pending() {
-    return this.#id !== void 0;
+    return this.#timeout !== void 0;
   }
   /**
    * @param {number} milliseconds
@@ -144,19 +269,22 @@ var Timer = class {
   set(milliseconds, f) {
     this.clear();
     const fire = () => {
-      this.#id = void 0;
+      this.#timeout = void 0;
       f();
     };
-    this.#id = this.#env.setTimeout(fire, Math.max(0, Math.min(milliseconds, maxTimerMs)));
+    this.#timeout = this.#clock.setTimeout(fire, milliseconds);
   }
   clear() {
-    this.#env.clearTimeout(this.#id);
-    this.#id = void 0;
+    if (this.#timeout) {
+      this.#clock.clearTimeout(this.#timeout);
+      this.#timeout = void 0;
+    }
   }
 };
 function stopwatch(env) {
-  const [monotonicStart, wallStart] = [env.now(), env.date()];
-  return () => Math.max(env.now() - monotonicStart, env.date() - wallStart);
+  const clock = Clock.of(env);
+  const start = clock.now();
+  return () => clock.now() - start;
 }
 function onAbort(signals, f) {
   signals.forEach((signal) => signal?.addEventListener("abort", f));
@@ -176,7 +304,7 @@ function abortable(signal, promise) {
   const aborted = new Promise((_, reject) => stopListening = onAbort([signal], () => reject(signal.reason)));
   return Promise.race([aborted, promise]).finally(stopListening);
 }
-async function withTimeout(env, name, parent, f) {
+async function withTimeout(env, name, parent, f, restarts = 0) {
   parent.throwIfAborted();
   const [controller, timer] = [new AbortController(), new Timer(env)];
   const stopListening = onAbort([parent], () => controller.abort(parent.reason));
@@ -184,12 +312,27 @@ async function withTimeout(env, name, parent, f) {
     callbackTimeoutMs,
     () => controller.abort(new FanfareError(`${name} timed out after ${callbackTimeoutMs} ms`))
   );
+  let restart = false;
+  const stopListeningForWakes = Clock.of(env).onWake(() => {
+    if (restarts < maxRestarts) {
+      timer.set(wakeGraceMs, () => {
+        restart = true;
+        controller.abort();
+      });
+    }
+  });
   try {
     return await abortable(controller.signal, f(controller.signal));
+  } catch (error) {
+    if (!restart) {
+      throw error;
+    }
   } finally {
     timer.clear();
     stopListening();
+    stopListeningForWakes();
   }
+  return withTimeout(env, name, parent, f, restarts + 1);
 }
 function notify(env, callback, ...args) {
   try {
@@ -293,7 +436,7 @@ var EventStreamParser = class {
 // src/connection.js
 var defaultHeartbeatMs = 15e3;
 var [defaultIdleHeartbeats, minIdleHeartbeats] = [3, 2];
-var idleGraceMs = 500;
+var heartbeatMarginMs = 1e3;
 var minRenewalMs = 500;
 var streamEvents = [
   "message",
@@ -327,6 +470,9 @@ var Connection = class {
   #held = [];
   #heartbeatMs = defaultHeartbeatMs;
   #responded = false;
+  #receivedEvent = false;
+  // True from a call of expectHeartbeat until data arrives.
+  #heartbeatExpected = false;
   /**
    * Returns the milliseconds since the request was sent or data last arrived.
    * @type {(() => number) | undefined}
@@ -334,7 +480,8 @@ var Connection = class {
   #idleTime;
   #idleTimer;
   /** @type {((error: FanfareError) => void) | undefined} */
-  #onIdle;
+  #fail;
+  #abandonTimer;
   #renewalTimer;
   #renewalScheduled = false;
   /**
@@ -348,14 +495,19 @@ var Connection = class {
     this.#on = on;
     this.closeTimer = new Timer(env);
     this.#idleTimer = new Timer(env);
+    this.#abandonTimer = new Timer(env);
     this.#renewalTimer = new Timer(env);
   }
   get signal() {
     return this.#controller.signal;
   }
+  /** True if there is a sign that the connection has died without an error. */
+  get suspect() {
+    return this.#abandonTimer.pending || (this.#idleTime?.() ?? 0) >= this.#heartbeatMs + heartbeatMarginMs;
+  }
   close() {
     this.#controller.abort();
-    [this.closeTimer, this.#idleTimer, this.#renewalTimer].forEach((timer) => timer.clear());
+    [this.closeTimer, this.#idleTimer, this.#abandonTimer, this.#renewalTimer].forEach((timer) => timer.clear());
   }
   /**
    * Sends the request and delivers its events. Always rejects, with the reason for the end.
@@ -368,9 +520,9 @@ var Connection = class {
     this.signal.throwIfAborted();
     Object.assign(this, { credential, entries });
     return new Promise((_, reject) => {
-      this.#onIdle = reject;
+      this.#fail = reject;
       this.#idleTime = stopwatch(this.#env);
-      this.checkIdle();
+      this.#checkIdle();
       this.#readResponse(url, init).catch(reject);
     });
   }
@@ -408,6 +560,7 @@ var Connection = class {
     );
     for (; ; ) {
       this.#idleTime = stopwatch(this.#env);
+      this.#heartbeatExpected = false;
       const { done, value } = await reader.read();
       if (done) {
         throw new FanfareError("the server closed the connection");
@@ -418,6 +571,7 @@ var Connection = class {
   /** @param {{ type: string, data: string }} event */
   #handleEvent({ type, data }) {
     this.signal.throwIfAborted();
+    this.#receivedEvent = true;
     if (type === "fanfare.heartbeat") {
       this.#handleHeartbeat(JSON.parse(data));
     } else if (type === "fanfare.reconnect") {
@@ -434,10 +588,10 @@ var Connection = class {
   #handleHeartbeat({ interval_ms: interval, expires_in_ms: expiresIn }) {
     this.#heartbeatMs = interval > 0 ? interval : defaultHeartbeatMs;
     this.#idleTime = stopwatch(this.#env);
-    this.checkIdle();
+    this.#checkIdle();
     if (expiresIn >= 0 && this.credential && !this.#renewalScheduled) {
       this.#renewalScheduled = true;
-      const now = this.#env.now();
+      const now = Clock.of(this.#env).now();
       const delay = Math.max(minRenewalMs, expiresIn * (0.5 + 0.2 * this.#env.random()));
       this.credential.renewAt = Math.min(this.credential.renewAt, now + delay);
       this.#renewalTimer.set(this.credential.renewAt - now, this.#on.expiring);
@@ -474,29 +628,46 @@ var Connection = class {
       held.forEach((event) => this.#on.event(...event));
     }
   }
-  /** Detects a silently dropped connection. */
-  checkIdle(afterGrace = false) {
-    if (!this.#idleTime) {
-      return;
+  /**
+   * Fails the request after a delay, if it has been sent. It may be bound to a network that is gone.
+   * @param {number} milliseconds
+   */
+  abandon(milliseconds) {
+    if (this.#fail) {
+      this.#abandonTimer.set(milliseconds, () => this.#fail?.(new FanfareError("the network changed", { retryIn: 0 })));
     }
-    const idleTime = this.#idleTime();
+  }
+  /** Shortens the idle timeout to one overdue heartbeat, until data arrives. */
+  expectHeartbeat() {
+    if (this.#idleTime && !this.#heartbeatExpected) {
+      this.#heartbeatExpected = true;
+      this.#checkIdle();
+    }
+  }
+  get #idleTimeout() {
     const timeout = Math.max(
       this.#maxSilence ?? defaultIdleHeartbeats * this.#heartbeatMs,
       minIdleHeartbeats * this.#heartbeatMs
     );
-    const remaining = timeout - idleTime;
+    return this.#heartbeatExpected && timeout < Infinity ? Math.min(timeout, this.#heartbeatMs + heartbeatMarginMs) : timeout;
+  }
+  /** Detects a silently dropped connection. */
+  #checkIdle(afterGrace = false) {
+    const idleTime = this.#idleTime?.() ?? 0;
+    const remaining = this.#idleTimeout - idleTime;
     if (remaining <= 0 && afterGrace) {
-      this.#onIdle?.(
-        new FanfareError(
-          `no data received for ${Math.round(idleTime)} ms${this.#responded ? "" : `; ${requestLimitHint}`}`
-        )
-      );
+      this.#fail?.(this.#idleError(idleTime));
     } else if (remaining < Infinity) {
-      this.#idleTimer.set(
-        remaining > 0 ? Math.min(remaining, defaultHeartbeatMs) : idleGraceMs,
-        () => this.checkIdle(remaining <= 0)
-      );
+      this.#idleTimer.set(remaining > 0 ? remaining : wakeGraceMs, () => this.#checkIdle(remaining <= 0));
     }
+  }
+  /** @param {number} idleTime */
+  #idleError(idleTime) {
+    let message = `no data received for ${Math.round(idleTime)} ms`;
+    if (!this.#receivedEvent) {
+      message += `; a proxy may be buffering the response${this.#responded ? "" : `, ${requestLimitHint}`}`;
+    }
+    return new FanfareError(message, { retryIn: this.#heartbeatExpected ? 0 : void 0 });
   }
 };
 
@@ -659,6 +830,7 @@ var Credentials = class {
   /** The number of credentials requested so far. */
   requests = 0;
   #env;
+  #clock;
   #options;
   #signal;
   #stop;
@@ -680,6 +852,7 @@ var Credentials = class {
    */
   constructor(env, options, signal, stop) {
     this.#env = env;
+    this.#clock = Clock.of(env);
     this.#options = options;
     this.#signal = signal;
     this.#stop = stop;
@@ -705,7 +878,7 @@ var Credentials = class {
   reject(credential, retryIn = 0) {
     if (credential === this.#cached) {
       this.#cached = void 0;
-      this.#notBefore = this.#env.now() + retryIn;
+      this.#notBefore = this.#clock.now() + retryIn;
     }
   }
   /**
@@ -729,7 +902,7 @@ var Credentials = class {
    * @param {Stream} stream
    */
   discardForPublish(credential, requests, { channel, scope }) {
-    const [key, now] = [JSON.stringify([channel, scope]), this.#env.now()];
+    const [key, now] = [JSON.stringify([channel, scope]), this.#clock.now()];
     this.#denials.forEach((time, denied) => now - time >= denialMs && this.#denials.delete(denied));
     if (this.#denials.has(key)) {
       return false;
@@ -829,7 +1002,7 @@ var Credentials = class {
     return this.#pending ??= this.#request().finally(() => this.#pending = void 0);
   }
   async #request() {
-    const [refresh, delay] = [this.#refresh, this.#notBefore - this.#env.now()];
+    const [refresh, delay] = [this.#refresh, this.#notBefore - this.#clock.now()];
     if (delay > 0) {
       await sleep(this.#env, delay, this.#signal);
     }
@@ -843,7 +1016,7 @@ var Credentials = class {
       this.#refresh = true;
       return this.#cached = { token, refresh, number, renewAt: Infinity };
     } catch (error) {
-      this.#notBefore = this.#env.now() + this.#backoff.next();
+      this.#notBefore = this.#clock.now() + this.#backoff.next();
       throw error;
     }
   }
@@ -924,15 +1097,17 @@ var PageMonitor = class {
    * @param {ClientOptions} options
    * @param {AbortSignal} signal
    * @param {() => void} onChange
+   * @param {() => void} onOnline
    */
-  constructor(env, { pauseWhenHidden = true }, signal, onChange) {
+  constructor(env, { pauseWhenHidden = true }, signal, onChange, onOnline) {
     const { document, window } = env;
     this.#env = env;
     this.#pauseWhenHidden = pauseWhenHidden;
     this.#onChange = onChange;
     this.#rank = env.random();
     const on = (target, type, f) => target?.addEventListener?.(type, f, { signal });
-    on(window, "online", onChange);
+    on(window, "online", onOnline);
+    onAbort([signal], Clock.of(env).onWake(onChange));
     if (!document) {
       this.#entitled = true;
       return;
@@ -953,7 +1128,7 @@ var PageMonitor = class {
   }
   /** @param {boolean} frozen */
   #update(frozen) {
-    const wasPaused = this.paused;
+    const [wasPaused, wasFrozen] = [this.paused, this.#frozen];
     if (this.#entitled) {
       this.#rank = this.#env.date() + this.#env.random();
     }
@@ -965,6 +1140,9 @@ var PageMonitor = class {
     }
     this.#entitled = !frozen && (this.#visible || this.#entitled && Boolean(this.#channel));
     this.#channel?.postMessage(this.#visible ? "visible" : "hidden");
+    if (wasFrozen && !frozen) {
+      Clock.of(this.#env).wake();
+    }
     if (this.#visible || this.paused !== wasPaused) {
       this.#onChange();
     }
@@ -1015,8 +1193,9 @@ async function publish(env, credentials, frame, { signal, timeout = 3e4 }, clien
   const controller = new AbortController();
   const abort = () => controller.abort();
   const timer = new Timer(env);
-  timer.set(timeout, abort);
-  const keyExpiry = body.frame.generated_key ? watchKeyExpiry(env, abort) : void 0;
+  const keyLifetime = body.frame.generated_key ? generatedKeyLifetimeMs : Infinity;
+  const elapsed = stopwatch(env);
+  timer.set(Math.min(timeout, keyLifetime), abort);
   const stopListening = onAbort([signal, clientSignal], abort);
   const backoff = new Backoff(env);
   let maybePublished = false;
@@ -1030,7 +1209,9 @@ async function publish(env, credentials, frame, { signal, timeout = 3e4 }, clien
       try {
         controller.signal.throwIfAborted();
         credential = await abortable(controller.signal, credentials.get());
-        keyExpiry?.check();
+        if (elapsed() >= keyLifetime) {
+          abort();
+        }
         controller.signal.throwIfAborted();
         sent = true;
         return await post(credentials, credential, body, controller.signal);
@@ -1055,15 +1236,8 @@ async function publish(env, credentials, frame, { signal, timeout = 3e4 }, clien
     }
   } finally {
     timer.clear();
-    keyExpiry?.stop();
     stopListening();
   }
-}
-function watchKeyExpiry(env, abort) {
-  const [elapsed, timer] = [stopwatch(env), new Timer(env)];
-  const check = () => elapsed() >= generatedKeyLifetimeMs ? abort() : timer.set(1e3, check);
-  check();
-  return { check, stop: () => timer.clear() };
 }
 function finalError(failure, maybePublished, timedOut) {
   const aborted = (
@@ -1197,6 +1371,7 @@ var Query = class {
   /** @type {LiveQuery<any>} */
   handle;
   #env;
+  #clock;
   #fetch;
   #options;
   #subscribe;
@@ -1213,6 +1388,12 @@ var Query = class {
   #timer;
   // The earliest time for the next fetch, unless refetch() asks for it.
   #notBefore = 0;
+  /**
+   * Resolves the promises of refetch(). Each call aborts the running fetch, so the next fetch
+   * to finish has started after all of them.
+   * @type {(() => void)[]}
+   */
+  #waiters = [];
   #backoff;
   /** @type {{ data: unknown } | undefined} */
   #result;
@@ -1231,6 +1412,7 @@ var Query = class {
   constructor(env, streams, fetch2, options, clientSignal, subscribe) {
     const names = [streams].flat().map(toStream);
     this.#env = env;
+    this.#clock = Clock.of(env);
     this.#fetch = fetch2;
     this.#options = checkQueryOptions(fetch2, options);
     this.#subscribe = subscribe;
@@ -1244,13 +1426,16 @@ var Query = class {
       get state() {
         return query.#state;
       },
-      refetch: () => this.#refetch(),
+      refetch: () => this.#refetchAndWait(),
       close: () => this.#controller.abort()
     };
     const { signal } = this.#controller;
     this.#timer.set(names.length > 0 ? firstFetchMs : 0, () => this.#run());
     names.forEach((stream, i) => this.#follow(stream, this.#trackers[i]));
-    onAbort([signal], () => this.#cancel());
+    onAbort([signal], () => {
+      this.#cancel();
+      this.#resolveWaiters();
+    });
     onAbort([signal], onAbort([options.signal], this.handle.close));
     queueMicrotask(() => {
       const stopListening = onAbort([clientSignal], () => this.#handleClientEnd(clientSignal.reason));
@@ -1328,7 +1513,7 @@ var Query = class {
   }
   #schedule() {
     if (this.#dirty && !this.#running && !this.#timer.pending && !this.#controller.signal.aborted) {
-      const delay = Math.max(this.#env.random() * this.#options.jitter, this.#notBefore - this.#env.now());
+      const delay = Math.max(this.#env.random() * this.#options.jitter, this.#notBefore - this.#clock.now());
       this.#timer.set(delay, () => this.#run());
     }
   }
@@ -1337,6 +1522,19 @@ var Query = class {
     this.#cancel();
     const request = this.#running = new AbortController();
     queueMicrotask(() => request.signal.aborted || this.#controller.signal.aborted || this.#run(request));
+  }
+  /** @returns {Promise<void>} */
+  #refetchAndWait() {
+    if (this.#controller.signal.aborted) {
+      return Promise.resolve();
+    }
+    return new Promise((resolve) => {
+      this.#waiters.push(resolve);
+      this.#refetch();
+    });
+  }
+  #resolveWaiters() {
+    this.#waiters.splice(0).forEach((resolve) => resolve());
   }
   #cancel() {
     this.#timer.clear();
@@ -1347,7 +1545,7 @@ var Query = class {
     this.#running = request;
     this.#unanswered = void 0;
     this.#dirty = false;
-    const start = this.#env.now();
+    const [start, wakes] = [this.#clock.now(), this.#clock.countWakes()];
     let data, error;
     try {
       data = await withTimeout(
@@ -1362,19 +1560,25 @@ var Query = class {
     if (request.signal.aborted) {
       return;
     }
-    const end = this.#env.now();
-    this.#notBefore = Math.max(start + this.#options.interval, end + (end - start));
+    const end = this.#clock.now();
+    const rest = this.#clock.countWakes() === wakes ? end - start : 0;
+    this.#notBefore = Math.max(start + this.#options.interval, end + rest);
     this.#running = void 0;
     this.#error = error;
     if (error) {
-      this.#dirty = true;
-      const { retryIn = 0 } = FanfareError.from(error);
+      const { final, retryIn = 0 } = FanfareError.from(error);
+      if (final) {
+        this.#result ??= { data: void 0 };
+      } else {
+        this.#dirty = true;
+      }
       this.#notBefore = Math.max(this.#notBefore, end + retryIn + this.#backoff.next());
     } else {
       this.#result = { data };
       this.#backoff.reset();
     }
     this.#schedule();
+    this.#resolveWaiters();
     this.#report();
   }
   /** @returns {QueryState<any>} */
@@ -1868,7 +2072,7 @@ var LiveView = class {
       const { items, position } = await withTimeout(this.#env, "snapshot", this.signal, this.#source.load);
       this.#follow(Position.parse(position).text);
       [this.#items, this.#itemsChanged, this.#error] = [items, true, void 0];
-      [this.#loading, this.#loadedAt] = [false, this.#env.now()];
+      [this.#loading, this.#loadedAt] = [false, Clock.of(this.#env).now()];
       if (this.#streamError) {
         this.#streamErrorTimer.set(stableViewMs, () => this.#setStreamError(void 0));
       }
@@ -1918,7 +2122,7 @@ var LiveView = class {
     this.#reload();
   }
   get #stable() {
-    return this.#env.now() - this.#loadedAt >= stableViewMs;
+    return Clock.of(this.#env).now() - this.#loadedAt >= stableViewMs;
   }
   /** @param {Error | undefined} error */
   #setStreamError(error) {
@@ -2092,6 +2296,7 @@ function memberSource(env, credentials, stream) {
 
 // src/client.js
 var [overlapMs, maxDrainMs] = [250, 5e3];
+var onlineJitterMs = 1e3;
 var Client = class {
   #env;
   #options;
@@ -2163,7 +2368,7 @@ var Client = class {
    */
   watch(streams, refresh, options = {}) {
     checkQueryOptions(refresh, options);
-    return this.liveQuery(streams, async (request) => void await readResult(await refresh(request)), options);
+    return this.liveQuery(streams, async (request) => checkResult(await refresh(request)), options);
   }
   /**
    * @param {Streams} streams
@@ -2252,7 +2457,13 @@ var Client = class {
       this.#suspend(statuses.idle);
       return;
     }
-    this.#page ??= new PageMonitor(this.#env, this.#options, this.#lifetime.signal, () => this.#handlePageChange());
+    this.#page ??= new PageMonitor(
+      this.#env,
+      this.#options,
+      this.#lifetime.signal,
+      () => this.#handlePageChange(),
+      () => this.#handleOnline()
+    );
     if (this.#page.paused) {
       this.#suspend(statuses.paused);
       return;
@@ -2295,8 +2506,13 @@ var Client = class {
   // connections may have died unnoticed.
   #handlePageChange() {
     this.#retryTimer.clear();
-    [this.#current, this.#next].forEach((connection) => connection?.checkIdle());
+    [this.#current, this.#next].forEach((connection) => connection?.expectHeartbeat());
     this.#queueReconcile();
+  }
+  #handleOnline() {
+    const delay = this.#env.random() * onlineJitterMs;
+    [this.#current, this.#next].forEach((connection) => connection?.abandon(delay));
+    this.#handlePageChange();
   }
   async #connect() {
     const connection = new Connection(this.#env, this.#options.maxSilence, {
@@ -2398,7 +2614,8 @@ var Client = class {
   /** @param {boolean} complete */
   #endDrain(complete) {
     if (this.#draining) {
-      this.#moved.forEach((subscriber) => subscriber.ephemeralGapDue ||= !complete);
+      const missed = !complete || this.#draining.suspect;
+      this.#moved.forEach((subscriber) => subscriber.ephemeralGapDue ||= missed);
       this.#draining.close();
       this.#draining = void 0;
       this.#queueReconcile();

@@ -100,8 +100,12 @@ export function useLiveQuery<Data = any>(
   dependencies?: readonly unknown[],
   options?: Pick<WatchOptions, 'jitter' | 'interval'>,
 ): QueryState<Parsed<Data>> & {
-  /** Fetches now, and discards older results. Its identity changes only with the streams or options. */
-  readonly refetch: () => void;
+  /**
+   * Fetches now, and discards older results. The promise never rejects. It resolves once the hook
+   * has the new result or error, or has stopped following these streams. The function's identity
+   * changes only with the streams or options.
+   */
+  readonly refetch: () => Promise<void>;
 };
 
 /**

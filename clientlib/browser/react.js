@@ -28,8 +28,8 @@ import { createContext, createElement, useCallback, useContext, useEffect, useMe
  */
 
 const defaultLimit = 1000;
-// The longest delay that setTimeout accepts, in milliseconds.
-const maxTimerMs = 2 ** 31 - 1;
+// The longest time between two checks for expired frames, because timers stop during system sleep.
+const expiryCheckMs = 1000;
 /** @type {readonly never[]} */
 const empty = Object.freeze([]);
 
@@ -76,7 +76,7 @@ export function useLiveQuery(streams, fetch, dependencies = empty, { jitter, int
       store.query?.refetch();
     }
   });
-  const refetch = useCallback(() => store.query?.refetch(), [store]);
+  const refetch = useCallback(async () => store.query?.refetch(), [store]);
   return useMemo(() => ({ ...state, refetch }), [state, refetch]);
 }
 
@@ -180,7 +180,7 @@ function followStream(store, update) {
     if (maxAge !== Infinity) {
       frames = frames.filter((frame) => remaining(frame) > 0);
       if (frames.length > 0)
-        timer = setTimeout(() => retain(store.state.frames), Math.min(remaining(frames[0]), maxTimerMs));
+        timer = setTimeout(() => retain(store.state.frames), Math.min(remaining(frames[0]), expiryCheckMs));
     }
     const previous = store.state.frames;
     if (frames.length !== previous.length || frames.at(-1) !== previous.at(-1)) set({ frames });

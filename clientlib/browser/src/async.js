@@ -1,14 +1,19 @@
 // Timers, cancellation and calls to application callbacks.
 
+import { Clock } from './clock.js';
 import { FanfareError } from './errors.js';
 
+/** @import { Timeout } from './clock.js' */
 /** @import { Env } from './types.js' */
 
-// The longest delay that setTimeout supports. With a longer delay, it fires immediately.
-const maxTimerMs = 2 ** 31 - 1;
-
-// The time allowed for a token, signUrl or snapshot callback.
+// The time allowed for a token, signUrl, query or snapshot callback.
 const callbackTimeoutMs = 45_000;
+
+// The time that a page gets after a wake to process the data that arrived in the meantime.
+export const wakeGraceMs = 500;
+
+// How often wakes can restart one call. A callback that blocks the page looks like a wake itself.
+const maxRestarts = 3;
 
 /** Exponential backoff with full jitter, so that clients do not retry in lockstep. */
 export class Backoff {
@@ -34,19 +39,19 @@ export class Backoff {
   }
 }
 
-/** A timer with at most one pending callback. */
+/** A timer with at most one pending callback. Time spent frozen or asleep counts toward its delay. */
 export class Timer {
-  #env;
-  /** @type {number | undefined} */
-  #id;
+  #clock;
+  /** @type {Timeout | undefined} */
+  #timeout;
 
   /** @param {Env} env */
   constructor(env) {
-    this.#env = env;
+    this.#clock = Clock.of(env);
   }
 
   get pending() {
-    return this.#id !== undefined;
+    return this.#timeout !== undefined;
   }
 
   /**
@@ -56,26 +61,28 @@ export class Timer {
   set(milliseconds, f) {
     this.clear();
     const fire = () => {
-      this.#id = undefined;
+      this.#timeout = undefined;
       f();
     };
-    this.#id = this.#env.setTimeout(fire, Math.max(0, Math.min(milliseconds, maxTimerMs)));
+    this.#timeout = this.#clock.setTimeout(fire, milliseconds);
   }
 
   clear() {
-    this.#env.clearTimeout(this.#id);
-    this.#id = undefined;
+    if (this.#timeout) {
+      this.#clock.clearTimeout(this.#timeout);
+      this.#timeout = undefined;
+    }
   }
 }
 
 /**
- * Returns a function that gives the milliseconds since this call. It reads two clocks, because
- * the monotonic clock may stop during system sleep, and the wall clock may be set back.
+ * Returns a function that gives the milliseconds since this call, including system sleep.
  * @param {Env} env
  */
 export function stopwatch(env) {
-  const [monotonicStart, wallStart] = [env.now(), env.date()];
-  return () => Math.max(env.now() - monotonicStart, env.date() - wallStart);
+  const clock = Clock.of(env);
+  const start = clock.now();
+  return () => clock.now() - start;
 }
 
 /**
@@ -120,25 +127,43 @@ export function abortable(signal, promise) {
 
 /**
  * Awaits f(signal) for at most callbackTimeoutMs, and only until the parent signal is aborted.
+ * A call that does not finish soon after a wake is aborted and repeated, because its connection
+ * may have died.
  * @template T
  * @param {Env} env
  * @param {string} name
  * @param {AbortSignal} parent
  * @param {(signal: AbortSignal) => T} f
+ * @returns {Promise<Awaited<T>>}
  */
-export async function withTimeout(env, name, parent, f) {
+export async function withTimeout(env, name, parent, f, restarts = 0) {
   parent.throwIfAborted();
   const [controller, timer] = [new AbortController(), new Timer(env)];
   const stopListening = onAbort([parent], () => controller.abort(parent.reason));
   timer.set(callbackTimeoutMs, () =>
     controller.abort(new FanfareError(`${name} timed out after ${callbackTimeoutMs} ms`)),
   );
+  let restart = false;
+  const stopListeningForWakes = Clock.of(env).onWake(() => {
+    if (restarts < maxRestarts) {
+      timer.set(wakeGraceMs, () => {
+        restart = true;
+        controller.abort();
+      });
+    }
+  });
   try {
     return await abortable(controller.signal, f(controller.signal));
+  } catch (error) {
+    if (!restart) {
+      throw error;
+    }
   } finally {
     timer.clear();
     stopListening();
+    stopListeningForWakes();
   }
+  return withTimeout(env, name, parent, f, restarts + 1);
 }
 
 /**

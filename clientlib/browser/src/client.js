@@ -2,7 +2,7 @@ import { Backoff, notify, Timer } from './async.js';
 import { Connection } from './connection.js';
 import { Credentials } from './credentials.js';
 import { browser } from './env.js';
-import { FanfareError, readResult } from './errors.js';
+import { checkResult, FanfareError } from './errors.js';
 import { checkClientOptions, checkQueryOptions, checkSubscribeOptions, presencePrefix, toStream } from './options.js';
 import { PageMonitor } from './page.js';
 import { publish } from './publish.js';
@@ -20,6 +20,9 @@ import { LiveView, memberSource, rowSource } from './view.js';
 // A replaced connection may still have ephemeral frames in flight. It is read for overlapMs
 // after its replacement has caught up, or for maxDrainMs if the replacement does not.
 const [overlapMs, maxDrainMs] = [250, 5_000];
+
+// The longest random wait before a reconnect when the network returns, which it may do for many pages at once.
+const onlineJitterMs = 1_000;
 
 /**
  * Carries all subscriptions over one connection.
@@ -106,7 +109,7 @@ export class Client {
    */
   watch(streams, refresh, options = {}) {
     checkQueryOptions(refresh, options);
-    return this.liveQuery(streams, async (request) => void (await readResult(await refresh(request))), options);
+    return this.liveQuery(streams, async (request) => checkResult(await refresh(request)), options);
   }
 
   /**
@@ -201,7 +204,13 @@ export class Client {
       this.#suspend(statuses.idle);
       return;
     }
-    this.#page ??= new PageMonitor(this.#env, this.#options, this.#lifetime.signal, () => this.#handlePageChange());
+    this.#page ??= new PageMonitor(
+      this.#env,
+      this.#options,
+      this.#lifetime.signal,
+      () => this.#handlePageChange(),
+      () => this.#handleOnline(),
+    );
     if (this.#page.paused) {
       this.#suspend(statuses.paused);
       return;
@@ -254,8 +263,14 @@ export class Client {
   // connections may have died unnoticed.
   #handlePageChange() {
     this.#retryTimer.clear();
-    [this.#current, this.#next].forEach((connection) => connection?.checkIdle());
+    [this.#current, this.#next].forEach((connection) => connection?.expectHeartbeat());
     this.#queueReconcile();
+  }
+
+  #handleOnline() {
+    const delay = this.#env.random() * onlineJitterMs;
+    [this.#current, this.#next].forEach((connection) => connection?.abandon(delay));
+    this.#handlePageChange();
   }
 
   async #connect() {
@@ -370,7 +385,8 @@ export class Client {
   /** @param {boolean} complete */
   #endDrain(complete) {
     if (this.#draining) {
-      this.#moved.forEach((subscriber) => (subscriber.ephemeralGapDue ||= !complete));
+      const missed = !complete || this.#draining.suspect;
+      this.#moved.forEach((subscriber) => (subscriber.ephemeralGapDue ||= missed));
       this.#draining.close();
       this.#draining = undefined;
       this.#queueReconcile();

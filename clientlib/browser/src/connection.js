@@ -1,4 +1,5 @@
-import { stopwatch, Timer } from './async.js';
+import { stopwatch, Timer, wakeGraceMs } from './async.js';
+import { Clock } from './clock.js';
 import { errorFromResponse, FanfareError, requestLimitHint, withSetupHint } from './errors.js';
 import { EventStreamParser } from './parser.js';
 
@@ -11,9 +12,8 @@ const defaultHeartbeatMs = 15_000;
 // maxSilence from causing a reconnect loop.
 const [defaultIdleHeartbeats, minIdleHeartbeats] = [3, 2];
 
-// The extra time to wait after the idle timeout before a connection is considered dead. It
-// lets a page that was suspended process the data that arrived in the meantime.
-const idleGraceMs = 500;
+// A heartbeat is overdue once it is this late.
+const heartbeatMarginMs = 1_000;
 
 // The minimum time between renewals, in case they keep yielding the same expiry.
 const minRenewalMs = 500;
@@ -53,6 +53,9 @@ export class Connection {
   #held = [];
   #heartbeatMs = defaultHeartbeatMs;
   #responded = false;
+  #receivedEvent = false;
+  // True from a call of expectHeartbeat until data arrives.
+  #heartbeatExpected = false;
   /**
    * Returns the milliseconds since the request was sent or data last arrived.
    * @type {(() => number) | undefined}
@@ -60,7 +63,8 @@ export class Connection {
   #idleTime;
   #idleTimer;
   /** @type {((error: FanfareError) => void) | undefined} */
-  #onIdle;
+  #fail;
+  #abandonTimer;
   #renewalTimer;
   #renewalScheduled = false;
 
@@ -75,6 +79,7 @@ export class Connection {
     this.#on = on;
     this.closeTimer = new Timer(env);
     this.#idleTimer = new Timer(env);
+    this.#abandonTimer = new Timer(env);
     this.#renewalTimer = new Timer(env);
   }
 
@@ -82,9 +87,14 @@ export class Connection {
     return this.#controller.signal;
   }
 
+  /** True if there is a sign that the connection has died without an error. */
+  get suspect() {
+    return this.#abandonTimer.pending || (this.#idleTime?.() ?? 0) >= this.#heartbeatMs + heartbeatMarginMs;
+  }
+
   close() {
     this.#controller.abort();
-    [this.closeTimer, this.#idleTimer, this.#renewalTimer].forEach((timer) => timer.clear());
+    [this.closeTimer, this.#idleTimer, this.#abandonTimer, this.#renewalTimer].forEach((timer) => timer.clear());
   }
 
   /**
@@ -98,9 +108,9 @@ export class Connection {
     this.signal.throwIfAborted();
     Object.assign(this, { credential, entries });
     return new Promise((_, reject) => {
-      this.#onIdle = reject;
+      this.#fail = reject;
       this.#idleTime = stopwatch(this.#env);
-      this.checkIdle();
+      this.#checkIdle();
       this.#readResponse(url, init).catch(reject);
     });
   }
@@ -137,6 +147,7 @@ export class Connection {
     const reader = /** @type {ReadableStream<Uint8Array>} */ (response.body).getReader();
     for (;;) {
       this.#idleTime = stopwatch(this.#env);
+      this.#heartbeatExpected = false;
       const { done, value } = await reader.read();
       if (done) {
         throw new FanfareError('the server closed the connection');
@@ -148,6 +159,7 @@ export class Connection {
   /** @param {{ type: string, data: string }} event */
   #handleEvent({ type, data }) {
     this.signal.throwIfAborted();
+    this.#receivedEvent = true;
     if (type === 'fanfare.heartbeat') {
       this.#handleHeartbeat(JSON.parse(data));
     } else if (type === 'fanfare.reconnect') {
@@ -165,12 +177,12 @@ export class Connection {
   #handleHeartbeat({ interval_ms: interval, expires_in_ms: expiresIn }) {
     this.#heartbeatMs = interval > 0 ? interval : defaultHeartbeatMs;
     this.#idleTime = stopwatch(this.#env);
-    this.checkIdle();
+    this.#checkIdle();
     if (expiresIn >= 0 && this.credential && !this.#renewalScheduled) {
       this.#renewalScheduled = true;
       // Renew after 50-70% of the remaining lifetime. The credential keeps the earliest such
       // time, or else frequent replacements would postpone it until the expiry.
-      const now = this.#env.now();
+      const now = Clock.of(this.#env).now();
       const delay = Math.max(minRenewalMs, expiresIn * (0.5 + 0.2 * this.#env.random()));
       this.credential.renewAt = Math.min(this.credential.renewAt, now + delay);
       this.#renewalTimer.set(this.credential.renewAt - now, this.#on.expiring);
@@ -209,28 +221,53 @@ export class Connection {
     }
   }
 
-  /** Detects a silently dropped connection. */
-  checkIdle(afterGrace = false) {
-    if (!this.#idleTime) {
-      return; // the request has not been sent
+  /**
+   * Fails the request after a delay, if it has been sent. It may be bound to a network that is gone.
+   * @param {number} milliseconds
+   */
+  abandon(milliseconds) {
+    if (this.#fail) {
+      this.#abandonTimer.set(milliseconds, () => this.#fail?.(new FanfareError('the network changed', { retryIn: 0 })));
     }
-    const idleTime = this.#idleTime();
+  }
+
+  /** Shortens the idle timeout to one overdue heartbeat, until data arrives. */
+  expectHeartbeat() {
+    if (this.#idleTime && !this.#heartbeatExpected) {
+      this.#heartbeatExpected = true;
+      this.#checkIdle();
+    }
+  }
+
+  get #idleTimeout() {
     const timeout = Math.max(
       this.#maxSilence ?? defaultIdleHeartbeats * this.#heartbeatMs,
       minIdleHeartbeats * this.#heartbeatMs,
     );
-    const remaining = timeout - idleTime;
+    return this.#heartbeatExpected && timeout < Infinity
+      ? Math.min(timeout, this.#heartbeatMs + heartbeatMarginMs)
+      : timeout;
+  }
+
+  /** Detects a silently dropped connection. */
+  #checkIdle(afterGrace = false) {
+    const idleTime = this.#idleTime?.() ?? 0;
+    const remaining = this.#idleTimeout - idleTime;
     if (remaining <= 0 && afterGrace) {
-      this.#onIdle?.(
-        new FanfareError(
-          `no data received for ${Math.round(idleTime)} ms${this.#responded ? '' : `; ${requestLimitHint}`}`,
-        ),
-      );
+      this.#fail?.(this.#idleError(idleTime));
     } else if (remaining < Infinity) {
-      // Timers stop during system sleep, so cap the interval between checks.
-      this.#idleTimer.set(remaining > 0 ? Math.min(remaining, defaultHeartbeatMs) : idleGraceMs, () =>
-        this.checkIdle(remaining <= 0),
-      );
+      this.#idleTimer.set(remaining > 0 ? remaining : wakeGraceMs, () => this.#checkIdle(remaining <= 0));
     }
+  }
+
+  /** @param {number} idleTime */
+  #idleError(idleTime) {
+    let message = `no data received for ${Math.round(idleTime)} ms`;
+    if (!this.#receivedEvent) {
+      // Such a proxy may hold back the headers too.
+      message += `; a proxy may be buffering the response${this.#responded ? '' : `, ${requestLimitHint}`}`;
+    }
+    // The server's retry delay spreads the clients of a failed server. A returning page is alone.
+    return new FanfareError(message, { retryIn: this.#heartbeatExpected ? 0 : undefined });
   }
 }

@@ -1,4 +1,5 @@
 import { Backoff, sleep, withTimeout } from './async.js';
+import { Clock } from './clock.js';
 import { FanfareError, readJSON } from './errors.js';
 import { presencePrefix } from './options.js';
 import { entryQuery } from './request.js';
@@ -17,6 +18,7 @@ export class Credentials {
   /** The number of credentials requested so far. */
   requests = 0;
   #env;
+  #clock;
   #options;
   #signal;
   #stop;
@@ -39,6 +41,7 @@ export class Credentials {
    */
   constructor(env, options, signal, stop) {
     this.#env = env;
+    this.#clock = Clock.of(env);
     this.#options = options;
     this.#signal = signal;
     this.#stop = stop;
@@ -68,7 +71,7 @@ export class Credentials {
   reject(credential, retryIn = 0) {
     if (credential === this.#cached) {
       this.#cached = undefined;
-      this.#notBefore = this.#env.now() + retryIn;
+      this.#notBefore = this.#clock.now() + retryIn;
     }
   }
 
@@ -94,7 +97,7 @@ export class Credentials {
    * @param {Stream} stream
    */
   discardForPublish(credential, requests, { channel, scope }) {
-    const [key, now] = [JSON.stringify([channel, scope]), this.#env.now()];
+    const [key, now] = [JSON.stringify([channel, scope]), this.#clock.now()];
     this.#denials.forEach((time, denied) => now - time >= denialMs && this.#denials.delete(denied));
     if (this.#denials.has(key)) {
       return false;
@@ -206,7 +209,7 @@ export class Credentials {
   }
 
   async #request() {
-    const [refresh, delay] = [this.#refresh, this.#notBefore - this.#env.now()];
+    const [refresh, delay] = [this.#refresh, this.#notBefore - this.#clock.now()];
     if (delay > 0) {
       await sleep(this.#env, delay, this.#signal);
     }
@@ -221,7 +224,7 @@ export class Credentials {
       this.#refresh = true;
       return (this.#cached = { token, refresh, number, renewAt: Infinity });
     } catch (error) {
-      this.#notBefore = this.#env.now() + this.#backoff.next();
+      this.#notBefore = this.#clock.now() + this.#backoff.next();
       throw error;
     }
   }

@@ -87,7 +87,26 @@ export async function readJSON(response) {
  * @param {any} result
  */
 export async function readResult(result) {
-  return typeof result?.text === 'function' ? readJSON(result) : result;
+  return isResponse(result) ? readJSON(result) : result;
+}
+
+/**
+ * Throws if an application's callback returned a Response with a status other than 2xx. The body
+ * of a successful response is left to the application.
+ * @param {any} result
+ */
+export async function checkResult(result) {
+  if (isResponse(result) && !result.ok) {
+    throw await errorFromResponse(result);
+  }
+}
+
+/**
+ * `instanceof` would miss the responses of other frames and of fetch libraries.
+ * @param {any} value
+ */
+function isResponse(value) {
+  return typeof value?.text === 'function' && typeof value.status === 'number';
 }
 
 /**

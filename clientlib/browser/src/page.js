@@ -1,4 +1,5 @@
 import { onAbort } from './async.js';
+import { Clock } from './clock.js';
 
 /** @import { ClientOptions } from '../fanfare.js' */
 /** @import { Env } from './types.js' */
@@ -31,8 +32,9 @@ export class PageMonitor {
    * @param {ClientOptions} options
    * @param {AbortSignal} signal
    * @param {() => void} onChange
+   * @param {() => void} onOnline
    */
-  constructor(env, { pauseWhenHidden = true }, signal, onChange) {
+  constructor(env, { pauseWhenHidden = true }, signal, onChange, onOnline) {
     const { document, window } = env;
     this.#env = env;
     this.#pauseWhenHidden = pauseWhenHidden;
@@ -40,7 +42,8 @@ export class PageMonitor {
     this.#rank = env.random();
     /** @type {(target: EventTarget | undefined, type: string, f: () => void) => void} */
     const on = (target, type, f) => target?.addEventListener?.(type, f, { signal });
-    on(window, 'online', onChange);
+    on(window, 'online', onOnline);
+    onAbort([signal], Clock.of(env).onWake(onChange));
     if (!document) {
       this.#entitled = true; // running in a worker or on a server
       return;
@@ -64,7 +67,7 @@ export class PageMonitor {
 
   /** @param {boolean} frozen */
   #update(frozen) {
-    const wasPaused = this.paused;
+    const [wasPaused, wasFrozen] = [this.paused, this.#frozen];
     if (this.#entitled) {
       this.#rank = this.#env.date() + this.#env.random();
     }
@@ -76,6 +79,9 @@ export class PageMonitor {
     }
     this.#entitled = !frozen && (this.#visible || (this.#entitled && Boolean(this.#channel)));
     this.#channel?.postMessage(this.#visible ? 'visible' : 'hidden');
+    if (wasFrozen && !frozen) {
+      Clock.of(this.#env).wake();
+    }
     if (this.#visible || this.paused !== wasPaused) {
       this.#onChange();
     }

@@ -24,8 +24,9 @@ export async function publish(env, credentials, frame, { signal, timeout = 30_00
   const controller = new AbortController();
   const abort = () => controller.abort();
   const timer = new Timer(env);
-  timer.set(timeout, abort);
-  const keyExpiry = body.frame.generated_key ? watchKeyExpiry(env, abort) : undefined;
+  const keyLifetime = body.frame.generated_key ? generatedKeyLifetimeMs : Infinity;
+  const elapsed = stopwatch(env);
+  timer.set(Math.min(timeout, keyLifetime), abort);
   const stopListening = onAbort([signal, clientSignal], abort);
   const backoff = new Backoff(env);
   // Once an attempt may have succeeded, retrying requires an idempotency key.
@@ -41,7 +42,9 @@ export async function publish(env, credentials, frame, { signal, timeout = 30_00
       try {
         controller.signal.throwIfAborted();
         credential = await abortable(controller.signal, credentials.get());
-        keyExpiry?.check();
+        if (elapsed() >= keyLifetime) {
+          abort(); // the timer can be late after a wake
+        }
         controller.signal.throwIfAborted();
         sent = true;
         return await post(credentials, credential, body, controller.signal);
@@ -69,21 +72,8 @@ export async function publish(env, credentials, frame, { signal, timeout = 30_00
     }
   } finally {
     timer.clear();
-    keyExpiry?.stop();
     stopListening();
   }
-}
-
-/**
- * Calls abort after generatedKeyLifetimeMs. It polls, because timers stop while the device sleeps.
- * @param {Env} env
- * @param {() => void} abort
- */
-function watchKeyExpiry(env, abort) {
-  const [elapsed, timer] = [stopwatch(env), new Timer(env)];
-  const check = () => (elapsed() >= generatedKeyLifetimeMs ? abort() : timer.set(1000, check));
-  check();
-  return { check, stop: () => timer.clear() };
 }
 
 /**

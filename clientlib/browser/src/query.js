@@ -1,4 +1,5 @@
 import { Backoff, notify, onAbort, Timer, withTimeout } from './async.js';
+import { Clock } from './clock.js';
 import { FanfareError, readResult } from './errors.js';
 import { checkQueryOptions, toStream } from './options.js';
 import { StatusTracker } from './status.js';
@@ -18,6 +19,7 @@ export class Query {
   /** @type {LiveQuery<any>} */
   handle;
   #env;
+  #clock;
   #fetch;
   #options;
   #subscribe;
@@ -34,6 +36,12 @@ export class Query {
   #timer;
   // The earliest time for the next fetch, unless refetch() asks for it.
   #notBefore = 0;
+  /**
+   * Resolves the promises of refetch(). Each call aborts the running fetch, so the next fetch
+   * to finish has started after all of them.
+   * @type {(() => void)[]}
+   */
+  #waiters = [];
   #backoff;
   /** @type {{ data: unknown } | undefined} */
   #result;
@@ -53,6 +61,7 @@ export class Query {
   constructor(env, streams, fetch, options, clientSignal, subscribe) {
     const names = [streams].flat().map(toStream);
     this.#env = env;
+    this.#clock = Clock.of(env);
     this.#fetch = fetch;
     this.#options = checkQueryOptions(fetch, options);
     this.#subscribe = subscribe;
@@ -66,13 +75,16 @@ export class Query {
       get state() {
         return query.#state;
       },
-      refetch: () => this.#refetch(),
+      refetch: () => this.#refetchAndWait(),
       close: () => this.#controller.abort(),
     };
     const { signal } = this.#controller;
     this.#timer.set(names.length > 0 ? firstFetchMs : 0, () => this.#run());
     names.forEach((stream, i) => this.#follow(stream, this.#trackers[i]));
-    onAbort([signal], () => this.#cancel());
+    onAbort([signal], () => {
+      this.#cancel();
+      this.#resolveWaiters();
+    });
     onAbort([signal], onAbort([options.signal], this.handle.close));
     // No callback may run before the application has the handle.
     queueMicrotask(() => {
@@ -158,7 +170,7 @@ export class Query {
 
   #schedule() {
     if (this.#dirty && !this.#running && !this.#timer.pending && !this.#controller.signal.aborted) {
-      const delay = Math.max(this.#env.random() * this.#options.jitter, this.#notBefore - this.#env.now());
+      const delay = Math.max(this.#env.random() * this.#options.jitter, this.#notBefore - this.#clock.now());
       this.#timer.set(delay, () => this.#run());
     }
   }
@@ -168,6 +180,21 @@ export class Query {
     this.#cancel();
     const request = (this.#running = new AbortController());
     queueMicrotask(() => request.signal.aborted || this.#controller.signal.aborted || this.#run(request));
+  }
+
+  /** @returns {Promise<void>} */
+  #refetchAndWait() {
+    if (this.#controller.signal.aborted) {
+      return Promise.resolve();
+    }
+    return new Promise((resolve) => {
+      this.#waiters.push(resolve);
+      this.#refetch();
+    });
+  }
+
+  #resolveWaiters() {
+    this.#waiters.splice(0).forEach((resolve) => resolve());
   }
 
   #cancel() {
@@ -181,7 +208,7 @@ export class Query {
     this.#unanswered = undefined;
     // The mark is cleared first, because the fetch may miss a change that is signaled while it runs.
     this.#dirty = false;
-    const start = this.#env.now();
+    const [start, wakes] = [this.#clock.now(), this.#clock.countWakes()];
     let data, error;
     try {
       data = await withTimeout(this.#env, 'query', request.signal, async (signal) =>
@@ -194,19 +221,27 @@ export class Query {
       return;
     }
     // Resting for as long as the fetch took halves the load on an API that has become slow.
-    const end = this.#env.now();
-    this.#notBefore = Math.max(start + this.#options.interval, end + (end - start));
+    // The duration says nothing about the API if the page was frozen or asleep meanwhile.
+    const end = this.#clock.now();
+    const rest = this.#clock.countWakes() === wakes ? end - start : 0;
+    this.#notBefore = Math.max(start + this.#options.interval, end + rest);
     this.#running = undefined;
     this.#error = error;
     if (error) {
-      this.#dirty = true;
-      const { retryIn = 0 } = FanfareError.from(error);
+      const { final, retryIn = 0 } = FanfareError.from(error);
+      if (final) {
+        this.#result ??= { data: undefined }; // nothing is loading until the next signal
+      } else {
+        this.#dirty = true;
+      }
       this.#notBefore = Math.max(this.#notBefore, end + retryIn + this.#backoff.next());
     } else {
       this.#result = { data };
       this.#backoff.reset();
     }
     this.#schedule();
+    // The waiters continue after the report. A refetch() from within onchange must wait for another fetch.
+    this.#resolveWaiters();
     this.#report();
   }
 

@@ -22,7 +22,7 @@ export interface Credential {
   refresh: boolean;
   /** Counts the client's credentials, from 1. */
   number: number;
-  /** When to renew, by `env.now()`. */
+  /** When to renew, by `Clock.now()`. */
   renewAt: number;
 }
 

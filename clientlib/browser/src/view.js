@@ -1,6 +1,7 @@
 // Live rows and presence: a snapshot that frames keep current.
 
 import { Backoff, notify, onAbort, sleep, Timer, withTimeout } from './async.js';
+import { Clock } from './clock.js';
 import { FanfareError, readResult, withSetupHint } from './errors.js';
 import { Position } from './frame.js';
 import { findInvalidField } from './options.js';
@@ -105,7 +106,7 @@ export class LiveView {
       const { items, position } = await withTimeout(this.#env, 'snapshot', this.signal, this.#source.load);
       this.#follow(Position.parse(position).text);
       [this.#items, this.#itemsChanged, this.#error] = [items, true, undefined];
-      [this.#loading, this.#loadedAt] = [false, this.#env.now()];
+      [this.#loading, this.#loadedAt] = [false, Clock.of(this.#env).now()];
       if (this.#streamError) {
         this.#streamErrorTimer.set(stableViewMs, () => this.#setStreamError(undefined));
       }
@@ -159,7 +160,7 @@ export class LiveView {
   }
 
   get #stable() {
-    return this.#env.now() - this.#loadedAt >= stableViewMs;
+    return Clock.of(this.#env).now() - this.#loadedAt >= stableViewMs;
   }
 
   /** @param {Error | undefined} error */

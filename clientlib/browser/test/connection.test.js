@@ -72,6 +72,22 @@ test('times out a request that gets no response', async () => {
   assert.match(a.status.error.message, /30500 ms; .*limit on concurrent requests/);
 });
 
+test('a timeout names a buffering proxy only if no event has arrived', async () => {
+  for (const [respond, named] of [
+    [() => {}, true],
+    [({ request }) => request.open(), true],
+    [({ request }) => request.open('event: fanfare.heartbeat\ndata: {}\n\n'), false],
+  ]) {
+    const { env, server, subscribe } = setup();
+    server.manual = true;
+    const a = subscribe('a');
+    await env.settle();
+    await respond(server.open[0]);
+    await env.advance(45_500);
+    assert.equal(/proxy may be buffering/.test(a.status.error.message), named);
+  }
+});
+
 test('after system sleep, a connection is kept only if data arrives', async () => {
   for (const [data, state] of [['', 'waiting'], [':\n', 'open']]) {
     const { env, open } = setup();

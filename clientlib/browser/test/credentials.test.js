@@ -25,7 +25,8 @@ test('renews a token before it expires, without an interruption', async () => {
     const { env, server, calls, open } = setupTokens();
     server.expiresIn = () => lifetime;
     const a = await open('a');
-    await env.advance(Math.min(0.7 * lifetime, 2 ** 31 - 1) - 251);
+    env.freeze(Math.min(0.7 * lifetime, 2 ** 31 - 1) - 251); // skips weeks of polling
+    await env.advance(0);
     assert.deepEqual(calls, [false]);
     await env.advance(251);
     assert.deepEqual([calls, server.open.map(({ request }) => request.headers.Authorization), a.takeEvents()], [[false, true], ['Bearer t2'], []]);

@@ -148,6 +148,87 @@ test('refetch skips the waits and discards older results', async () => {
   assert.deepEqual([api.starts, api.signals[1].aborted, query.state.data], [[0, 0, 10], true, 3]);
 });
 
+test('refetch resolves once a later fetch has put its result or error in the state', async () => {
+  const { env, server, api, query } = await startQuery({ jitter: 0, interval: 0 });
+  const seen = [];
+  const refetch = () => query.refetch().then(() => seen.push(query.state.error?.message ?? query.state.data));
+  api.duration = 500;
+  server.publish('a');
+  await env.advance(400);
+  refetch();
+  await env.advance(400);
+  refetch();
+  await env.advance(499);
+  assert.deepEqual(seen, []);
+  await env.advance(1);
+  assert.deepEqual(seen, [4, 4]);
+  api.response = () => Promise.reject(new Error('boom'));
+  refetch();
+  await env.advance(500);
+  assert.deepEqual(seen, [4, 4, 'boom']);
+});
+
+test('refetch from onchange waits for another fetch', async () => {
+  const { env, client } = setup();
+  let fetches = 0;
+  let seen;
+  const query = client.liveQuery({ channel: 'a' }, () => new Promise((resolve) => env.setTimeout(() => resolve(++fetches), 10)), {
+    onchange: ({ data }) => data === 1 && query.refetch().then(() => (seen = query.state.data)),
+  });
+  await env.advance(100);
+  assert.equal(seen, 2);
+});
+
+test('refetch resolves on close', async () => {
+  for (const close of [({ query }) => query.close(), ({ client }) => client.close()]) {
+    const fixture = await startQuery();
+    let resolved = 0;
+    const refetch = () => fixture.query.refetch().then(() => resolved++);
+    refetch();
+    await fixture.env.settle();
+    close(fixture);
+    refetch();
+    await fixture.env.settle();
+    assert.equal(resolved, 2);
+  }
+});
+
+test('after a final error, a query waits for the next signal', async () => {
+  const { env, server, api, query } = await startQuery();
+  [api.response, api.duration] = [() => new Response('', { status: 403 }), 500];
+  server.publish('a');
+  await env.advance(1100);
+  server.publish('a'); // arrives during the first failing fetch
+  await env.advance(60_000);
+  assert.deepEqual([api.starts.length, query.state.data, query.state.error.status], [3, 1, 403]);
+  api.response = undefined;
+  server.publish('a');
+  await env.advance(1000);
+  assert.deepEqual([query.state.data, query.state.error], [4, undefined]);
+});
+
+test('watch accepts any 2xx response, read or not, and retries only transient errors', async () => {
+  for (const read of [false, true]) {
+    for (const [status, body, loading, errorStatus, calls] of [
+      [200, '<p>', false, undefined, 1],
+      [201, '<p>', false, undefined, 1],
+      [204, null, false, undefined, 1],
+      [403, '<p>', false, 403, 1],
+      [503, '<p>', true, 503, 3],
+    ]) {
+      const { env, client } = setup();
+      const responses = [];
+      const watch = client.watch({ channel: 'a' }, async () => {
+        responses.push(new Response(body, { status }));
+        await (read && responses.at(-1).text());
+        return responses.at(-1);
+      });
+      await env.advance(2500);
+      assert.deepEqual([watch.state.loading, watch.state.error?.status, responses.length], [loading, errorStatus, calls]);
+    }
+  }
+});
+
 test('closing the query or the client stops everything', async () => {
   for (const [close, code] of [
     [({ query }) => query.close(), undefined],

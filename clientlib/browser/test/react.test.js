@@ -50,7 +50,7 @@ test('useLiveQuery keeps its data for new dependencies, and clears it for a new 
   await advance(0, fetches[2]);
   assert.deepEqual([results.at(-1).data, server.connections.length], ['x3', 1]);
 
-  await advance(0, results.at(-1).refetch);
+  await advance(0, () => void results.at(-1).refetch());
   results.length = 0;
   await render({ scope: 'y', filter: 4 });
   await advance(0, fetches[3]);
@@ -64,6 +64,39 @@ test('useLiveQuery keeps its data for new dependencies, and clears it for a new 
 });
 
 const stream = { channel: 'a' };
+
+test("useLiveQuery's refetch resolves with the new data, on unmount, and without a stream", async () => {
+  const fetches = [];
+  const { results, root, advance, render } = setupHook(({ stream }) => useLiveQuery(stream, () => new Promise((resolve) => fetches.push(resolve))));
+  let resolved = 0;
+  const refetch = () => void results.at(-1).refetch().then(() => resolved++);
+  await render({ stream: null });
+  await advance(0, refetch);
+  await render({ stream });
+  await advance(0, refetch);
+  assert.equal(resolved, 1);
+  await advance(0, () => fetches.at(-1)('new'));
+  assert.deepEqual([resolved, results.at(-1).data], [2, 'new']);
+  await advance(0, refetch);
+  await act(async () => root.unmount());
+  await advance(0);
+  assert.equal(resolved, 3);
+});
+
+test('useStream counts system sleep toward maxAge', async (t) => {
+  const { server, results, root, advance, render } = setupHook(() => useStream(stream, { maxAge: 60_000 }));
+  await render();
+  const setTimeout = t.mock.method(globalThis, 'setTimeout', () => {});
+  await advance(0, () => server.publish('a'));
+  assert.equal(results.at(-1).frames.length, 1);
+  const wakeTime = Date.now() + 60_000;
+  t.mock.method(Date, 'now', () => wakeTime);
+  const dueSoon = setTimeout.mock.calls.filter((call) => call.arguments[1] <= 1000);
+  await advance(0, () => dueSoon.forEach((call) => call.arguments[0]()));
+  assert.deepEqual(results.at(-1).frames, []);
+  await act(async () => root.unmount());
+});
+
 const hooks = {
   useStream: () => useStream(stream),
   useLiveQuery: () => useLiveQuery([stream], () => 1),
