@@ -53,6 +53,7 @@ func TestReact(t *testing.T) {
 		"README":          testREADME,
 		"GettingStarted":  testGettingStarted,
 		"Troubleshooting": testTroubleshooting,
+		"SharedQuery":     testSharedQuery,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
