@@ -126,7 +126,7 @@ func checkSchema(ctx context.Context, q querier, schema string) error {
 	if err := checkPrivileges(ctx, q, schema); err != nil {
 		return err
 	}
-	problems, err := queryNames(ctx, q, `select distinct problem from (`+qualify(schema, repairsSQL)+`) r order by 1`, schema)
+	problems, err := queryNames(ctx, q, `select distinct problem from (`+qualify(schema, repairsSQL)+`) r where not optional order by 1`, schema)
 	if err != nil || len(problems) == 0 {
 		return err
 	}
@@ -137,6 +137,17 @@ func checkSchema(ctx context.Context, q querier, schema string) error {
 		return fmt.Errorf("%s with a binary built for schema version %d", migrationErr.Error(), version)
 	}
 	return migrationErr
+}
+
+// checkOptionalRepairs returns a migrationNeededError if this binary and role can repair a problem
+// that checkSchema tolerates.
+func checkOptionalRepairs(ctx context.Context, q querier, schema string) error {
+	problems, err := queryNames(ctx, q, qualify(schema, fmt.Sprintf(
+		`select distinct problem from (%s) r, fanfare.fanfare_version where optional and version = %d`, repairsSQL, schemaVersion)), schema)
+	if err != nil || len(problems) == 0 {
+		return err
+	}
+	return &migrationNeededError{schema, "needs repair: " + strings.Join(problems, ", ")}
 }
 
 // schemaFlag returns the --schema flag for a suggested command, if one is needed.

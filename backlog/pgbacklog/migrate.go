@@ -44,8 +44,8 @@ const beginMigrationSQL = `begin isolation level read committed;
 	select set_config('transaction_timeout', '0', true) where current_setting('transaction_timeout', true) is not null`
 
 // Migrate creates the schema or upgrades it to this binary's version, in one transaction.
-// After a partial restore or TRUNCATE, it also recreates the required rows and revokes
-// unintended PUBLIC privileges. It is safe to call while other replicas are starting or
+// After a partial restore or TRUNCATE, it also recreates the required rows and corrects
+// the privileges of PUBLIC. It is safe to call while other replicas are starting or
 // serving, because migrations run one at a time and only add to the schema. A newer schema
 // that is compatible with this binary is left unchanged. For a first installation, the
 // schema must be empty or not exist.
@@ -93,7 +93,10 @@ func migrateIfNeeded(ctx context.Context, conn *pgx.Conn, cfg Config) error {
 		if err := checkServer(ctx, tx, cfg.Logger); err != nil {
 			return err
 		}
-		return checkSchema(ctx, tx, cfg.Schema)
+		if err := checkSchema(ctx, tx, cfg.Schema); err != nil {
+			return err
+		}
+		return checkOptionalRepairs(ctx, tx, cfg.Schema)
 	})
 	var neededErr *migrationNeededError
 	if !errors.As(err, &neededErr) {

@@ -90,13 +90,23 @@ create or replace function _must_wake() returns boolean language sql volatile as
 $$;
 
 -- Wakes the sequencer when the transaction commits. p_row is the caller's new outbox row.
+--
+-- The worker of a logical subscription cannot use the deferred trigger, because from PostgreSQL 16
+-- it applies rows in a security-restricted operation. It notifies at once instead, unless the
+-- subscription prepares transactions. In that case the sequencer finds the rows by polling.
 create or replace function _schedule_wake(p_row tid) returns void language plpgsql volatile as $$
 declare
-  v_ignored text;
+  v_may_prepare boolean := current_setting('max_prepared_transactions') <> '0';
+  v_in_worker   boolean := false;
+  v_ignored     text;
 begin
-  if current_setting('max_prepared_transactions') = '0' then
+  if v_may_prepare and current_setting('session_replication_role') = 'replica' then
+    select count(*) > 0, bool_or(s.subtwophasestate <> 'd') is not false into v_in_worker, v_may_prepare
+      from pg_stat_subscription w join pg_subscription s on s.oid = w.subid where w.pid = pg_backend_pid();
+  end if;
+  if not v_may_prepare then
     v_ignored := _wake_sequencer();
-  else
+  elsif not v_in_worker then
     v_ignored := _wake_at_commit(p_row);
   end if;
   v_ignored := set_config('fanfare.wake_scheduled', current_setting('search_path'), true);

@@ -1,4 +1,4 @@
--- Functions for streaming a table's changes. send_row is the trigger function, and head() returns
+-- Functions for streaming a table's rows. send_row is the trigger function, and head() returns
 -- the position at which to subscribe after reading the table.
 
 -- Returns the JSON object p_row with only the keys listed in p_keys. Returns null if p_row is
@@ -62,7 +62,7 @@ begin
   exception when invalid_parameter_value then
     insert into dead_letters (created, rejected, reason, by_pointer, channel, scope, content_type, event_type, payload)
     values (clock_timestamp(), clock_timestamp(),
-            case when starts_with(scope collate "C", chr(30))
+            case when starts_with(scope collate "C", chr(30)) and source is not null
                    then format('fanfare: a scope column of %s does not exist',
                                coalesce(pg_partition_root(source), source))
                  when strpos(scope collate "C", chr(31)) > 0
@@ -80,7 +80,7 @@ end $$;
 --
 --   (channel [, scope_column [, column ...]])      sends {op, table, new, old}; written by hand
 --   (channel, '{scope_column,...}', '', column ...)  sends the same; written by stream_table
---   (channel, '{scope_column,...}', '')              sends signals; written by stream_table
+--   (channel, '{scope_column,...}', '')              sends signals; written by stream_table in 0.2.0
 --
 -- No column has an empty name, so the third argument tells the forms apart. Errors: 39P01 wrong
 -- kind of trigger, 22023 invalid channel. A missing column is not an error, because a change to
@@ -99,7 +99,6 @@ language plpgsql volatile security invoker set search_path from current
 declare
   v_scope_columns text[] := case when tg_argv[2] = '' then tg_argv[1]::text[]
                                  when tg_argv[1] <> '' then tg_argv[1 : 1] else '{}' end;
-  v_signal        boolean := tg_nargs = 3 and tg_argv[2] = '';
   v_columns       text[] := case when tg_argv[2] = '' then tg_argv[3:] when tg_nargs > 2 then tg_argv[2:] end;
   v_missing       text[]; -- scope columns that do not exist
   v_start         text;
@@ -113,9 +112,7 @@ declare
   v_column        record;
   v_name          text;
   v_scopes        text[];
-  v_scope         text;
   v_entry         text;
-  v_setting       text;
   v_by_column     boolean; -- true if to_jsonb failed on the whole row
   v_has_virtual   boolean;
   v_truncated     boolean;
@@ -175,8 +172,7 @@ begin
     -- Convert one column at a time if necessary. That includes virtual generated columns
     -- (PostgreSQL 18), which are null in a trigger's rows and must be computed. The loop's query is
     -- slow, so cheaper tests come first.
-    if current_setting('server_version_num')::int >= 180000 and coalesce(v_new, v_old) @@ '$.* == null'
-       and not (v_signal and jsonb_exists_all(jsonb_strip_nulls(coalesce(v_new, v_old)), v_scope_columns)) then
+    if current_setting('server_version_num')::int >= 180000 and coalesce(v_new, v_old) @@ '$.* == null' then
       v_has_virtual := exists (select from pg_attribute where attrelid = tg_relid and attnum > 0 and attgenerated = 'v');
     end if;
     if v_by_column or v_has_virtual then
@@ -222,30 +218,22 @@ begin
     end loop;
   end if;
 
-  -- Signals, and the dead letter for a missing scope column, are sent once per transaction.
-  if v_signal or v_missing is not null then
-    foreach v_scope in array case
-      when v_missing is not null
-        then array[chr(30) || format('%s %s', coalesce(pg_partition_root(tg_relid), tg_relid::regclass), v_missing)]
-      when tg_op = 'TRUNCATE' then v_scopes
-      when v_new_scope <> v_old_scope then array[v_old_scope, v_new_scope]
-      else array[coalesce(v_new_scope, '')] end
-    loop
-      -- 32 transaction-local settings each list their newest streams, in up to 8,000 characters. A
-      -- rollback to a savepoint undoes both the entry and the frame, and a forgotten entry only
-      -- repeats a signal. Entries are quoted, so that no scope can imitate another one's entry.
-      -- search_path identifies the schema. The transaction's start time keeps a value that was
-      -- set for the whole session from suppressing the signals of a pooled connection's next user.
-      v_entry := array[E'\n', date_part('epoch', now())::text, current_setting('search_path'), tg_argv[0],
-                       left(v_scope, 256)]::text;
-      v_setting := 'fanfare.signaled_' || (hashtext(v_entry) & 31)::text;
-      continue when strpos(current_setting(v_setting, true), v_entry) > 0;
-      v_ignored := set_config(v_setting, left(concat(v_entry, current_setting(v_setting, true)), 8000), true);
-      if v_missing is not null then
-        raise warning 'fanfare: changes to % are not sent to channel "%", because scope column "%" does not exist',
-          tg_relid::regclass, tg_argv[0], v_missing[1] using hint = 'Call stream_table again with the current columns.';
-      end if;
-      v_ignored := send_change(tg_argv[0], v_scope, '{"op": "signal"}', tg_relid);
+  -- A missing scope column is reported once per transaction, table and channel.
+  if v_missing is not null then
+    v_table := coalesce(pg_partition_root(tg_relid), tg_relid::regclass);
+    v_entry := array[now()::text, current_schema()::text, v_table, tg_argv[0]]::text;
+    if strpos(current_setting('fanfare.missing_scopes', true), v_entry) > 0 then return null; end if;
+    perform set_config('fanfare.missing_scopes', concat(v_entry, current_setting('fanfare.missing_scopes', true)), true);
+    raise warning 'fanfare: changes to % are not sent to channel "%", because scope column "%" does not exist',
+      v_table, tg_argv[0], v_missing[1] using hint = 'Call stream_table again with the current columns.';
+    perform send_change(tg_argv[0], chr(30) || format('%s %s', v_table, v_missing), '{"op": "signal"}', tg_relid);
+    return null;
+  end if;
+
+  if tg_nargs = 3 and tg_argv[2] = '' then -- a signal trigger of 0.2.0
+    foreach v_name in array coalesce(v_scopes, array[coalesce(v_old_scope, ''), coalesce(v_new_scope, '')]) loop
+      v_ignored := case when v_name is null then send_change(tg_argv[0], null, '{"op": "signal"}', tg_relid)::text
+                        else signal(tg_argv[0], v_name)::text end;
     end loop;
     return null;
   end if;

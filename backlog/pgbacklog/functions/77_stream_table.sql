@@ -1,16 +1,19 @@
--- Functions that create send_row triggers, and read the rows that such a trigger sends. The
--- triggers' arguments are the only configuration, so a dump of the table carries it.
+-- Functions that create the triggers of a streamed table, and read the rows that send_row sends.
+-- The triggers are the only configuration, so a dump of the table carries it.
 --
 -- These functions run with the caller's privileges, so they cannot call internal functions. They
 -- share SQL with each other and with fanfare doctor through the files in queries/ instead.
 
 -- Creates or replaces the row and TRUNCATE triggers that stream a table to a channel. They send
--- signals, or row changes if columns is not null. It needs EXECUTE on send_row and the TRIGGER
--- privilege on the table. Errors: 22023 invalid argument, 42703 unknown column.
+-- signals, or row changes if columns is not null. It needs the TRIGGER privilege on the table, and
+-- for row changes EXECUTE on send_row. Errors: 22023 invalid argument, 42703 unknown column,
+-- 42501 the table's owner could not send signals.
 create or replace function stream_table("table" regclass, channel text default null, scope text[] default '{}',
   columns text[] default null) returns void
 language plpgsql volatile security invoker set search_path from current as $$
 declare
+  c_grant_hint constant text := 'As the schema''s owner run: GRANT USAGE ON SCHEMA %1$I TO %2$s; '
+                                'GRANT EXECUTE ON FUNCTION %1$I.send_change TO %2$s';
   v_schema    text collate "C" := current_schema();
   v_class     pg_class := (select c from pg_class c where c.oid = "table");
   v_channel   text collate "C" := coalesce(channel collate "C", v_class.relname);
@@ -18,7 +21,13 @@ declare
   v_columns   text[] collate "C" := array(select unnest(columns));
   v_key       text[] collate "C";
   v_name      text collate "C";
+  v_names     text[] collate "C"; -- of the triggers to create
+  v_existing  text[] collate "C"; -- the table's triggers for this channel
+  v_tables    oid[] := "table"::oid || array(select relid::oid from pg_partition_tree("table") where level > 0);
+  v_enable    text[];
+  v_statement text;
   v_arguments text;
+  v_owners    text;
   v_problem   text;
   r           record;
 begin
@@ -34,6 +43,13 @@ begin
       then 'channel must have 1 to 255 bytes and no control characters'
     when starts_with(v_channel, 'fanfare.') then 'channel must not begin with "fanfare.", which is reserved'
     when scope is null then 'scope must not be null; omit it to send to the empty scope' end;
+  -- Citus fires triggers on the workers, whose outboxes no replica reads. The exception is a
+  -- local table that is only listed in its metadata.
+  if v_problem is null and to_regclass('pg_catalog.pg_dist_partition') is not null then
+    select format('%s is distributed by Citus, so its changes would stay on the workers', "table") into v_problem
+      from pg_catalog.pg_dist_partition
+     where logicalrelid = "table" and not (partmethod = 'n' and repmodel <> 't' and colocationid = 0);
+  end if;
   if v_problem is not null then raise exception using errcode = '22023', message = 'fanfare: ' || v_problem; end if;
 
   -- A domain has the output function of its base type.
@@ -66,10 +82,20 @@ begin
     end if;
     v_columns := array(select name from unnest(v_key || v_columns) with ordinality c(name, i)
                         group by name order by min(i));
+  else
+    -- A foreign key action evaluates WHEN clauses as the table's owner, and so does a subscription.
+    select string_agg(distinct relowner::regrole::text, ', ') into v_owners from pg_class
+     where oid = any (v_tables) and not (has_schema_privilege(relowner, v_schema, 'usage')
+                                         and has_function_privilege(relowner, 'send_change'::regproc, 'execute'));
+    if v_owners is not null then
+      raise exception using errcode = '42501', hint = format(c_grant_hint, v_schema, v_owners), message = format(
+        'fanfare: permission denied: %s is owned by %s, who cannot execute send_change', "table", v_owners);
+    end if;
   end if;
 
   -- Triggers fire in name order, and these must fire first. The hash keeps the name within 63 bytes.
   v_name := '0_fanfare_' || left(encode(sha256(convert_to(v_schema || E'\n' || v_channel, 'UTF8')), 'hex'), 16);
+  v_names := array[v_name, v_name || '_truncate'] || case when columns is null then array[v_name || '_old'] end;
   perform pg_advisory_xact_lock(hashtextextended(v_name, 12)); -- concurrent calls must see each other's triggers
   for r in execute $q$select * from ({{triggers}}) t where channel = $2 order by name$q$ using v_schema, v_channel loop
     if r.relation <> "table" then
@@ -78,8 +104,8 @@ begin
       v_problem := 'a channel carries either the rows of one table or only signals';
     elsif r.hand_written and (columns is null or r.conditional) then
       v_problem := 'replacing it would change what subscribers receive';
-    elsif r.name not in (v_name, v_name || '_truncate') then
-      execute format('drop trigger %I on %s', r.name, "table");
+    else
+      v_existing := v_existing || r.name::text;
     end if;
     if v_problem is not null then
       raise exception using errcode = '22023', hint = 'Choose another channel, or call unstream_table first.',
@@ -88,12 +114,46 @@ begin
     end if;
   end loop;
 
-  select string_agg(quote_literal(argument), ', ' order by i) into v_arguments
-    from unnest(array[v_channel, v_scope::text, ''] || v_columns) with ordinality a(argument, i);
-  execute format('create or replace trigger %I after insert or update or delete on %s '
-                 'for each row execute function send_row(%s)', v_name, "table", v_arguments);
-  execute format('create or replace trigger %I before truncate on %s execute function send_row(%s)',
-                 v_name || '_truncate', "table", v_arguments);
+  -- Replacing a trigger resets ENABLE ALWAYS and ENABLE REPLICA, which logical replication needs.
+  -- ALTER TABLE also changes the partitions, so parents come first.
+  v_enable := array(
+    select format('alter table %s enable %s trigger %I', tgrelid::regclass,
+                  case when bool_or(tgenabled = 'A') then 'always' else 'replica' end, name)
+      from pg_trigger, unnest(v_names) name
+     where tgrelid = any (v_tables) and tgname = any (v_existing) and tgenabled in ('A', 'R')
+       and (tgrelid = "table" or tgparentid <> 0 and name <> v_name || '_truncate')
+     group by tgrelid, name order by array_position(v_tables, tgrelid));
+
+  for r in select name from unnest(v_existing) name where name <> all (v_names) loop
+    execute format('drop trigger %I on %s', r.name, "table");
+  end loop;
+  if columns is null then -- see 77_signals.sql
+    for r in select * from (values (v_name, 'insert or update', 'new'),
+                                   (v_name || '_old', 'update or delete', 'old')) t(name, events, version) loop
+      select string_agg(format(', %s.%I::text', r.version, name), '' order by i) into v_arguments
+        from unnest(v_scope) with ordinality c(name, i);
+      execute format('create or replace trigger %1$I after %2$s on %3$s for each row when (signal(%4$L%5$s)) '
+                     'execute function send_signals(%4$L)', r.name, r.events, "table", v_channel, v_arguments);
+    end loop;
+    execute format('create or replace trigger %I before truncate on %s execute function send_signals(%L)',
+                   v_name || '_truncate', "table", v_channel);
+  else
+    select string_agg(quote_literal(argument), ', ' order by i) into v_arguments
+      from unnest(array[v_channel, v_scope::text, ''] || v_columns) with ordinality a(argument, i);
+    execute format('create or replace trigger %I after insert or update or delete on %s '
+                   'for each row execute function send_row(%s)', v_name, "table", v_arguments);
+    execute format('create or replace trigger %I before truncate on %s execute function send_row(%s)',
+                   v_name || '_truncate', "table", v_arguments);
+  end if;
+  foreach v_statement in array v_enable loop
+    execute v_statement;
+  end loop;
+
+  -- The recorded names reveal a migration that gives one of them to another table or column.
+  if pg_has_role(v_class.relowner, 'usage') then -- only the owner may comment
+    execute format('comment on trigger %I on %s is %L', v_name || '_truncate', "table",
+                   jsonb_build_object('table', "table"::text, 'scope', v_scope));
+  end if;
 
   if columns is not null and v_class.relrowsecurity then
     raise warning 'fanfare: frames ignore the row-level security of %, so subscribers get every row of their scope',
@@ -101,13 +161,12 @@ begin
   end if;
   execute $q${{unprivileged_writers}}$q$ into r using v_schema, "table"::oid;
   if r.roles is not null then
-    raise warning 'fanfare: these roles cannot run send_row, so their writes fail if they reach %: %', "table", r.roles
-      using hint = format('As the schema''s owner run: GRANT USAGE ON SCHEMA %1$I TO %2$s; '
-                          'GRANT EXECUTE ON FUNCTION %1$I.send_change TO %2$s', v_schema, r.roles);
+    raise warning 'fanfare: these roles cannot execute send_change, so their writes fail if they reach %: %',
+      "table", r.roles using hint = format(c_grant_hint, v_schema, r.roles);
   end if;
 end $$;
 
--- Drops the send_row triggers of a table and its partitions, including those written by hand. A
+-- Drops Fanfare's triggers from a table and its partitions, including those written by hand. A
 -- null channel stands for all channels. The caller must own the table. Error: 22023 null table.
 create or replace function unstream_table("table" regclass, channel text default null) returns void
 language plpgsql volatile security invoker set search_path from current as $$
@@ -122,7 +181,7 @@ begin
                          and ($3 is null or channel = $3)$q$ using current_schema(), "table", channel loop
     execute format('drop trigger %I on %s', r.name, r.relation);
   end loop;
-  if not found then raise notice 'fanfare: % has no matching send_row trigger', "table"; end if;
+  if not found then raise notice 'fanfare: % has no matching trigger', "table"; end if;
 end $$;
 
 -- Returns {channel, scope, position, key, rows}: the rows of a scope as the channel's trigger

@@ -1,19 +1,20 @@
 -- Lists the problems in schema $1: missing or outdated rows, wrong privileges and wrong
 -- search paths. Each result row has a description and a statement that repairs the
 -- problem. Run the statements in the order returned. They also set up the initial rows
--- and privileges of a new schema.
+-- and privileges of a new schema. Replicas can start despite a problem that is marked as optional.
 with relations as (
   -- Grantee 0 is PUBLIC.
   select c.oid, exists (select from aclexplode(c.relacl) a where a.grantee = 0) as granted_to_public
     from pg_class c, fanfare.fanfare_version v
    where c.relnamespace = quote_ident($1)::regnamespace and c.relname = any (v.relations)),
 functions as (
-  select p.oid, p.proname, p.proconfig, has_function_privilege('public', p.oid, 'execute') as granted_to_public
+  select p.oid, p.proname, p.proowner, p.proconfig, p.proname in ('signal', 'send_signals') as needs_public,
+         has_function_privilege('public', p.oid, 'execute') as granted_to_public
     from pg_proc p, fanfare.fanfare_version v
    where p.pronamespace = quote_ident($1)::regnamespace
      and p.proname || '(' || replace(replace(oidvectortypes(p.proargtypes), quote_ident($1) || '.', ''), '"', '')
        || ')' = any (v.functions))
-select r.problem, r.statement from (
+select r.problem, r.statement, r.step = 7 as optional from (
   select 1, 'functions refer to another schema name',
          format('alter function %s set search_path from current', f.oid::regprocedure)
     from functions f, unnest(f.proconfig) c(setting)
@@ -44,6 +45,12 @@ select r.problem, r.statement from (
   -- revoked. Any remaining grants are then deliberate and are kept.
   select 6, 'PUBLIC can execute internal functions',
          format('revoke all on function %s from public', f.oid::regprocedure)
-    from functions f where f.granted_to_public
+    from functions f where f.granted_to_public and not f.needs_public
      and exists (select from functions i where i.granted_to_public and starts_with(i.proname, '_'))
+  union all
+  -- Every role that writes to a table with signals calls these functions. Replicas do not, and one
+  -- that migrates at startup must not fail because its role cannot make this repair.
+  select 7, 'PUBLIC cannot execute the functions for signals',
+         format('grant execute on function %s to public', f.oid::regprocedure)
+    from functions f where f.needs_public and not f.granted_to_public and pg_has_role(f.proowner, 'usage')
 ) r(step, problem, statement) order by r.step

@@ -16,7 +16,8 @@ path(source, source_event, target, target_event) as (
      and pg_relation_is_updatable(ev_class, true) & bit <> 0),
 write(streamed, relation, event) as (
   select tgrelid, tgrelid, name from pg_trigger, event
-   where tgfoid = format('%I.send_row', $1::text)::regproc and tgtype & bit <> 0 and tgenabled <> 'D'
+   where tgfoid in (format('%I.send_row', $1::text)::regproc, format('%I.send_signals', $1::text)::regproc)
+     and tgtype & bit <> 0 and tgenabled <> 'D'
      and ($2::oid is null or $2::oid in (tgrelid, pg_partition_root(tgrelid)))
   union
   select streamed, source, source_event from write join path on target = relation and target_event = event)
