@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -443,13 +444,21 @@ func TestMigrate_RefusesSharedSchema(t *testing.T) {
 	require.Zero(t, pgtest.Query[int](t, conn, "select count(*) from pg_proc where proname = 'f' and proacl is not null"))
 }
 
-// publicObjects returns the objects of the default schema that PUBLIC can use.
+// triggerFunctions are the functions that every role which writes to a streamed table may call.
+var triggerFunctions = []string{
+	"send_row_convert", "send_row_key", "send_row_report_missing", "send_row_to_all_scopes", "send_signals", "signal",
+}
+
+// publicObjects returns the objects of the default schema that PUBLIC can use, apart from
+// triggerFunctions, which must be among them.
 func publicObjects(t *testing.T, url string) []string {
 	t.Helper()
-	return query[[]string](t, url, `select array(
+	names := query[[]string](t, url, `select array(
 		select proname::text from pg_proc where pronamespace = 'fanfare'::regnamespace and has_function_privilege('public', oid, 'execute')
 		union all
 		select relname from pg_class where relnamespace = 'fanfare'::regnamespace and has_table_privilege('public', oid, 'select') order by 1)`)
+	require.Subset(t, names, triggerFunctions)
+	return slices.DeleteFunc(names, func(name string) bool { return slices.Contains(triggerFunctions, name) })
 }
 
 func TestMigrate_RepairsRestoredDump(t *testing.T) {
@@ -533,6 +542,21 @@ func TestMigrate_RepairsPrivilegesOnlyOnFanfareObjects(t *testing.T) {
 	s.execute(t, "grant execute on function fanfare.close_stream to public; truncate fanfare.settings")
 	migrate(t, s.url, "")
 	require.Contains(t, publicObjects(t, s.url), "close_stream")
+}
+
+// Only writers need these grants, so their loss must not stop a replica.
+func TestMigrate_RestoresGrantsForTriggers(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	app := dialAsApp(t, s).Config()
+	s.execute(t, fmt.Sprintf(`revoke all on all functions in schema fanfare from public;
+		grant all on all tables in schema fanfare to %[1]s; grant all on all functions in schema fanfare to %[1]s`, app.User))
+	openStoreOn(t, Config{URL: s.url})
+	migrate(t, app.ConnString(), "")
+	require.False(t, query[bool](t, s.url, "select has_function_privilege('public', 'fanfare.signal'::regproc, 'execute')"))
+
+	migrate(t, s.url, "")
+	require.Empty(t, publicObjects(t, s.url))
 }
 
 // SQLAlchemy takes :name for a parameter and unescapes \:, and Knex replaces every question

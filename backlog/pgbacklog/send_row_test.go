@@ -12,6 +12,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // sendRowTrigger returns the SQL that creates a send_row trigger on table t. The arguments are
@@ -22,6 +23,11 @@ func sendRowTrigger(arguments string) string {
 
 func sendTruncateTrigger(arguments string) string {
 	return "create trigger send_truncate before truncate on t execute function fanfare.send_row(" + arguments + ");"
+}
+
+// largeNumbers returns an SQL expression for a small jsonb value whose text has n times 128 KiB.
+func largeNumbers(n int) string {
+	return fmt.Sprintf("to_jsonb(array_fill(1e131071, '{%d}'))", n)
 }
 
 func TestSendRow_Frames(t *testing.T) {
@@ -64,6 +70,8 @@ func TestSendRow_Frames(t *testing.T) {
 		{"jsonb rejects the scope column, which is not sent", tableWithJSON, "c, 'J', id, s", `insert into t values (1, 'a', '1e999999')`, []string{"fanfare: scope contains a control character"}},
 		{"value over the size limit of jsonb", "(id int primary key, b bytea compression lz4)", "c", "insert into t values (1, repeat(repeat('x', 1 << 13), 1 << 14)::bytea)", []string{
 			"[] insert null {id: 1} {table: t, truncated: true}"}},
+		{"large value in the primary key", "(id int, j jsonb, primary key (id, j))", "c", "insert into t values (1, " + largeNumbers(130) + ")", []string{
+			"[] insert null {id: 1} {table: t, truncated: true}"}},
 		{"update of an unlisted column", "(id int primary key, s text, n numeric)", "c, '', id, n",
 			"insert into t values (1, 'a', 1.0); update t set s = 'b'; update t set n = 1.00", []string{
 				"[] insert null {n: 1.0, id: 1} {table: t}", "[] update {n: 1.0, id: 1} {n: 1.00, id: 1} {table: t}"}},
@@ -99,6 +107,16 @@ func TestSendRow_Frames(t *testing.T) {
 			{"virtual scope that raises an error", virtual, "c, v, id", "insert into t values (0)", []string{"fanfare: scope contains a control character"}},
 		}...)
 	}
+	if testenv.Long() { // each conversion takes seconds and 1 GB
+		const table = "(id int primary key, j jsonb)"
+		cases = append(cases, []testCase{
+			{"text over 1 GB", table, "c, '', id, j", "insert into t values (1, " + largeNumbers(8300) + ")", []string{
+				"[] insert null {id: 1} {table: t, truncated: true}"}},
+			{"two rows over 1 GB together", table + "; insert into t values (1, " + largeNumbers(4200) + ")", "c", "update t set id = 2", []string{
+				"[] update {id: 1} {id: 2} {table: t, truncated: true}"}},
+			{"scope over 1 GB", table, "c, j, id", "insert into t values (1, " + largeNumbers(8300) + ")", []string{"fanfare: scope contains a control character"}},
+		}...)
+	}
 	for _, tt := range cases {
 		pgtest.Exec(t, conn, "begin; create table t "+tt.table+";"+sendRowTrigger(tt.arguments)+tt.sql)
 		var got []string
@@ -116,6 +134,44 @@ func TestSendRow_Frames(t *testing.T) {
 	} {
 		_, err := conn.Exec(t.Context(), "create table t "+plainTable+";"+trigger+`insert into t values (1, E'\n')`)
 		requireCode(t, err, code)
+	}
+}
+
+// The trigger has less stack left than the statement that has parsed the value.
+func TestSendRow_DeeplyNestedValue(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	pgtest.Exec(t, conn, "update fanfare.settings set max_frame_bytes = 5000; create table t (id int primary key, j jsonb);"+
+		sendRowTrigger("c, '', id, j")+"set max_stack_depth = '100kB'; begin")
+	for depth := 20; ; depth += 20 {
+		value := strings.Repeat("[", depth) + `"` + strings.Repeat("x", 5000) + `"` + strings.Repeat("]", depth)
+		if _, err := conn.Exec(t.Context(), "select '"+value+"'::jsonb is null"); err != nil {
+			requireCode(t, err, "54001") // statement_too_complex
+			require.Greater(t, depth, 100)
+			return
+		}
+		pgtest.Exec(t, conn, fmt.Sprintf("delete from fanfare.outbox; insert into t values (%d, '%s')", depth, value))
+		sent := pgtest.Query[[]string](t, conn, sentSQL)
+		require.Len(t, sent, 1)
+		require.Contains(t, sent[0], "truncated: true")
+	}
+}
+
+func TestSendRow_SignalsOfVersion02(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	pgtest.Exec(t, conn, "create table t (s text, n int); insert into t values ('a', 1), ('a', 1), ('b', null);"+oldSignalTriggers("c", "{s,n}"))
+	for sql, want := range map[string][]string{
+		"update t set n = n; delete from t":       {"[a/1]", "[b/]"},
+		"update t set s = 'c' where s = 'b'":      {"[b/]", "[c/]"},
+		"insert into t values ('a/x'), ('a/x')":   {ambiguousScope},
+		"truncate t":                              {"[a/1]", "[b/]"},
+		"alter table t drop s; delete from t":     {missingScope},
+		"alter table t rename n to m; truncate t": {missingScope},
+	} {
+		pgtest.Exec(t, conn, "begin;"+sql)
+		assert.Equal(t, want, pgtest.Query[[]string](t, conn, sentSQL), sql)
+		pgtest.Exec(t, conn, "rollback")
 	}
 }
 

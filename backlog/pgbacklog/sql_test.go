@@ -228,7 +228,7 @@ func TestSQL_AcceptsAnyCollation(t *testing.T) {
 		"publish_ephemeral(s, s, s, s, s)", "publish_ephemeral_bytes(s, s, '', s, s)",
 		"publish_batch(array[s], array[s], array[s], idempotency_keys => array[s || 2])", "publish_batch_bytes(array[s], array[s], '{x}')",
 		`send(s, s, s, s, s, '{"a": "b"}')`, `send_json(s, s, '1', s, s, '{"a": "b"}')`, `send_bytes(s, s, '', s, s, '{"a": "b"}')`,
-		`send_change(s, s, '{"truncated": true}', 0)`, "head(s, s)", "close_stream(s, s)", "seal_stream(s, s)", "set_policy(s, backlog => 1)",
+		`send_change(s, s, '{"truncated": true}', 0)`, "signal(s, s, s)", "head(s, s)", "close_stream(s, s)", "seal_stream(s, s)", "set_policy(s, backlog => 1)",
 		"reset_policy(s, fields => array[left(s, 0) || 'backlog'])",
 		"enqueue(s, s, s, s, unique_key => s)", "enqueue_json(s, s, '1', s, unique_key => s)", "enqueue_bytes(s, s, '', s, unique_key => s)",
 		"revoke(s)",
@@ -241,7 +241,7 @@ func TestSQL_AcceptsAnyCollation(t *testing.T) {
 		names = append(names, name)
 	}
 	require.ElementsMatch(t, names, pgtest.Query[[]string](t, conn, `select array_agg(proname) from pg_proc
-		where pronamespace = 'fanfare'::regnamespace and proname !~ '^_' and oidvectortypes(proargtypes) ~ 'text'`), "every public function must be covered")
+		where pronamespace = 'fanfare'::regnamespace and proname !~ '^(_|send_row_)' and oidvectortypes(proargtypes) ~ 'text'`), "every public function must be covered")
 
 	for _, collation := range []string{`"en-x-icu"`, `"POSIX"`, "case_insensitive"} {
 		pgtest.Exec(t, conn, "begin; create table public.u (name text primary key); create table public.t (s text collate "+collation+");"+sendRowTrigger("c, s")+"insert into t values ('Name')")

@@ -1,6 +1,7 @@
 package pgbacklog
 
 import (
+	"crypto/sha256"
 	"fmt"
 	"path/filepath"
 	"strings"
@@ -25,6 +26,20 @@ const (
 	ambiguousScope = `fanfare: scope is ambiguous, because a scope column other than the last contains "/"`
 	missingScope   = "fanfare: a scope column of public.t does not exist"
 )
+
+// triggerName returns the name of the first trigger that stream_table creates for a channel.
+func triggerName(channel string) string {
+	hash := sha256.Sum256([]byte("fanfare\n" + channel))
+	return fmt.Sprintf("0_fanfare_%x", hash[:8])
+}
+
+// oldSignalTriggers returns the SQL that stream_table of 0.2.0 runs for signals from table t.
+func oldSignalTriggers(channel, scope string) string {
+	return fmt.Sprintf(`
+		create trigger "%[1]s" after insert or update or delete on t for each row execute function fanfare.send_row('%[2]s', '%[3]s', '');
+		create trigger "%[1]s_truncate" before truncate on t execute function fanfare.send_row('%[2]s', '%[3]s', '');`,
+		triggerName(channel), channel, scope)
+}
 
 // dialWithWarnings returns a connection, and the warnings that it has received so far.
 func dialWithWarnings(t *testing.T, url string) (*pgx.Conn, *[]string) {
@@ -65,10 +80,10 @@ func TestStreamTable_Frames(t *testing.T) {
 		{"failing cast of another column", plain + `create type mood as enum ('ok'); alter table t add m mood default 'ok';
 			create function mood_json(mood) returns json language plpgsql as 'begin return (select to_json(t) from t limit 1); end';
 			create cast (mood as json) with function mood_json(mood);`, signals, "delete from t where id = 3", []string{"[b]"}},
-		{"scope change", plain, signals, "update t set s = 'c' where id = 3", []string{"[b]", "[c]"}},
-		{"upsert", plain, signals, "insert into t values (3, 'c'), (4, 'd') on conflict (id) do update set s = excluded.s", []string{"[b]", "[c]", "[d]"}},
+		{"scope change", plain, signals, "update t set s = 'c' where id = 3", []string{"[c]", "[b]"}},
+		{"upsert", plain, signals, "insert into t values (3, 'c'), (4, 'd') on conflict (id) do update set s = excluded.s", []string{"[c]", "[b]", "[d]"}},
 		{"merge", plain, signals, `merge into t using (values (1), (3), (4)) v(id) on t.id = v.id when matched and s = 'a' then delete
-			when matched then update set s = 'c' when not matched then insert values (v.id, 'd')`, []string{"[a]", "[b]", "[c]", "[d]"}},
+			when matched then update set s = 'c' when not matched then insert values (v.id, 'd')`, []string{"[a]", "[c]", "[b]", "[d]"}},
 		{"truncate", plain, signals, "truncate t", []string{"[a]", "[b]"}},
 		{"rollback to a savepoint", plain, signals, "savepoint s; delete from t; rollback to s; delete from t where s = 'b'", []string{"[b]"}},
 		{"released savepoint", plain, signals, "savepoint s; update t set n = 1; release s; delete from t", []string{"[a]", "[b]"}},
@@ -78,6 +93,8 @@ func TestStreamTable_Frames(t *testing.T) {
 		{"row moved by update", partitioned, signals, "update t set id = 2, s = 'b'", []string{"[a]", "[b]"}},
 		{"row moved by merge", partitioned, signals, "merge into t using (select) v on true when matched then update set id = 2, s = 'b'", []string{"[a]", "[b]"}},
 		{"truncate of the parent", partitioned, signals, "truncate t", []string{"[a]"}},
+		{"truncate of a partition", partitioned + "create trigger x before truncate on t1 execute function fanfare.send_signals(t);", signals,
+			"insert into t values (2, 'b'); alter table t rename s to x; truncate t1", []string{"[b]", "[a]"}},
 		{"cascading delete", child, signals, "delete from p", []string{"[a]", "[b]"}},
 		{"cascading update", child, signals, "update p set id = 2", []string{"[a]", "[b]"}},
 		{"cascading truncate", child, signals, "truncate p cascade", []string{"[a]", "[b]", "[c]"}},
@@ -90,8 +107,9 @@ func TestStreamTable_Frames(t *testing.T) {
 			"select set_config('fanfare.signaled_' || i, current_setting('fanfare.signaled_' || i, true), false) from generate_series(0, 31) i;",
 			signals, "delete from t", []string{"[a]", "[b]"}},
 
-		{"several scope columns", plain, "scope => '{n,s}'", "update t set n = 7, s = 'x/y' where id = 1", []string{"[/a]", "[7/x/y]"}},
+		{"several scope columns", plain, "scope => '{n,s}'", "update t set n = 7, s = 'x/y' where id = 1", []string{"[7/x/y]", "[/a]"}},
 		{"ambiguous scope", plain, "scope => '{s,n}'", "update t set s = 'a/x', n = 1 where s = 'a'", []string{"[a/]", ambiguousScope}},
+		{"scope that looks like the marker of a missing column", plain, signals, "insert into t values (4, chr(30))", []string{"fanfare: scope contains a control character"}},
 		{"ambiguous scope in a truncate", plain + "update t set n = 1; update t set s = 'a/x' where s = 'a';", "scope => '{s,n}'", "truncate t", []string{"[b/1]", ambiguousScope}},
 		{"rows with several scope columns", plain, "scope => '{s,id}', columns => '{}'", "update t set s = 'b/' where id = 3", []string{
 			"[b/3] {op: delete, table: t, old: {id: 3}, new: null}", ambiguousScope}},
@@ -101,6 +119,11 @@ func TestStreamTable_Frames(t *testing.T) {
 		{"hand-written triggers are replaced", plain + sendRowTrigger("t") + sendTruncateTrigger("t"), rows, "delete from t where id = 3", []string{
 			"[b] {op: delete, table: t, old: {n: null, id: 3}, new: null}"}},
 		{"rows are replaced by signals", plain + "select fanfare.stream_table('t', columns => '{n}');", signals, "delete from t where id = 3", []string{"[b]"}},
+		{"signals are replaced by rows", plain + "select fanfare.stream_table('t', scope => '{n}');", rows, "delete from t where id = 3", []string{
+			"[b] {op: delete, table: t, old: {n: null, id: 3}, new: null}"}},
+		{"scope is replaced", plain + "select fanfare.stream_table('t', scope => '{n}');", signals, "alter table t drop n; truncate t", []string{"[a]", "[b]"}},
+		{"signal triggers of 0.2.0 are converted", partitioned + oldSignalTriggers("t", "{s}"), signals,
+			"alter table t rename s to x; insert into t values (2, 'b'); truncate t", []string{"[b]", "[a]"}},
 		{"unstream one channel", plain + "select fanfare.stream_table('t', 'other');", signals, "select fanfare.unstream_table('t', 't'); truncate t", []string{"[]"}},
 		{"unstream all channels", partitioned + sendRowTrigger("c") + "create trigger x before truncate on t1 execute function fanfare.send_row(t, s);", signals,
 			"select fanfare.unstream_table('t'), fanfare.unstream_table('t'); update t set s = 'b'; truncate t", []string{}},
@@ -112,13 +135,24 @@ func TestStreamTable_Frames(t *testing.T) {
 		{"retyped columns", plain, rows, "update t set n = n; alter table t alter s type varchar(9), alter n type text; update t set n = 'x' where id = 3", []string{
 			"[b] {op: update, table: t, old: {n: null, id: 3}, new: {n: x, id: 3}}"}},
 		{"renamed scope column", plain, rows, "alter table t rename s to x; update t set n = 1; truncate t", []string{missingScope}},
-		{"dropped scope column", partitioned, signals, "alter table t drop s; insert into t values (2); delete from t; truncate t", []string{missingScope}},
-		{"one of two scope columns dropped", plain, "scope => '{s,n}'", "alter table t drop n; delete from t", []string{missingScope}},
-		{"dropped scope column with the table's name", "create table t (t text, x int); insert into t values ('a');", "scope => '{t}'", "alter table t drop t; truncate t", []string{missingScope}},
+		{"dropped scope column", partitioned, "scope => '{s}', columns => '{}'", "alter table t drop s; insert into t values (2); delete from t; truncate t", []string{missingScope}},
+		{"one of two scope columns dropped", plain, "scope => '{s,n}', columns => '{}'", "alter table t drop n; delete from t", []string{missingScope}},
+		{"dropped scope column with the table's name", "create table t (t text, x int primary key); insert into t values ('a', 1);", "scope => '{t}', columns => '{}'",
+			"alter table t drop t; truncate t", []string{missingScope}},
+
+		{"signals follow renames", plain, "scope => '{s,id}'", `alter table t rename s to "X"; alter table t rename to u; delete from u where id = 3; truncate u`,
+			[]string{"[b/3]", "[a/1]", "[a/2]"}},
+		{"signals ignore other columns", plain, signals, "alter table t drop id, alter n type text; delete from t", []string{"[a]", "[b]"}},
+		{"scope column dropped with CASCADE", plain, signals, "select fanfare.publish('t', 'b', ''); alter table t drop s cascade; delete from t where id = 1; truncate t", []string{"[b]"}},
+		{"retyped scope column", plain, signals,
+			"select fanfare.unstream_table('t'); alter table t alter s type varchar(9); select fanfare.stream_table('t', scope => '{s}'); delete from t", []string{"[a]", "[b]"}},
+		{"scope columns with different collations", `create table t (a text collate "POSIX", b text collate "en-x-icu");`, "scope => '{a,b}'",
+			"insert into t values ('a', 'b')", []string{"[a/b]"}},
+		{"scope column with a collation", `create table t (s text collate "en-x-icu"); insert into t values ('a');`, signals, "truncate t", []string{"[a]"}},
 	}
 	if pgtest.Query[bool](t, conn, "select current_setting('server_version_num')::int >= 180000") {
-		cases = append(cases, testCase{"virtual scope", "create table t (id int, v int generated always as (id / 10) virtual);", "scope => '{v}'",
-			"insert into t values (10), (11), (20)", []string{"[1]", "[2]"}})
+		cases = append(cases, testCase{"virtual scope", "create table t (id int, v int generated always as (id / 10) virtual); insert into t values (30), (40);",
+			"scope => '{v}'", "insert into t values (10), (11), (20); delete from t where id = 40; truncate t", []string{"[1]", "[2]", "[4]", "[3]"}})
 	}
 	for _, tt := range cases {
 		pgtest.Exec(t, conn, "drop table if exists t, u, p;"+tt.setup+"select fanfare.stream_table('t', "+tt.arguments+"); delete from fanfare.outbox")
@@ -132,21 +166,21 @@ func TestStreamTable_Frames(t *testing.T) {
 func TestStreamTable_BulkWrites(t *testing.T) {
 	t.Parallel()
 	conn := pgtest.Dial(t, newMigratedDatabase(t))
-	pgtest.Exec(t, conn, "create table t (id int, s int); select fanfare.stream_table('t', scope => '{s}')")
+	pgtest.Exec(t, conn, "create table t (id int, s text); select fanfare.stream_table('t', scope => '{s}')")
 	requireSignals := func(signals, scopes int) {
 		t.Helper()
 		require.Equal(t, []int{signals, scopes}, pgtest.Query[[]int](t, conn,
 			"with o as (delete from fanfare.outbox returning scope) select array[count(*), count(distinct scope)] from o"))
 	}
 	_, err := conn.CopyFrom(t.Context(), pgx.Identifier{"t"}, []string{"id", "s"},
-		pgx.CopyFromSlice(20_000, func(i int) ([]any, error) { return []any{i, i % 100}, nil }))
+		pgx.CopyFromSlice(20_000, func(i int) ([]any, error) { return []any{i, fmt.Sprint(i % 100)}, nil }))
 	require.NoError(t, err)
 	requireSignals(100, 100)
 	pgtest.Exec(t, conn, "update t set id = id")
 	requireSignals(100, 100)
 
 	// More scopes than the settings can hold.
-	pgtest.Exec(t, conn, "begin; alter table t alter s type text; insert into t select i, repeat('x', 240) || i from generate_series(1, 2000) i")
+	pgtest.Exec(t, conn, "begin; insert into t select i, repeat('x', 240) || i from generate_series(1, 2000) i")
 	requireSignals(2000, 2000)
 	require.Equal(t, 32*8000, pgtest.Query[int](t, conn, "select sum(length(current_setting('fanfare.signaled_' || i))) from generate_series(0, 31) i"))
 }
@@ -168,7 +202,8 @@ func TestStreamTable_ScopeCannotSuppressSignal(t *testing.T) {
 func TestStreamTable_DeadLettersCannotBeResent(t *testing.T) {
 	t.Parallel()
 	conn, warnings := dialWithWarnings(t, newMigratedDatabase(t))
-	pgtest.Exec(t, conn, "create table t (a text, b text); select fanfare.stream_table('t', scope => '{a,b}'); insert into t values ('acme/x', '1'); alter table t drop b")
+	pgtest.Exec(t, conn, "create table t (a text, b text); select fanfare.stream_table('t', scope => '{a,b}'); insert into t values ('acme/x', '1')")
+	pgtest.Exec(t, conn, "select fanfare.unstream_table('t');"+oldSignalTriggers("t", "{a,b}")+"alter table t drop b")
 	*warnings = nil
 	for range 2 {
 		pgtest.Exec(t, conn, "insert into t values ('a'), ('b')")
@@ -193,6 +228,10 @@ func TestStreamTable_RejectsInvalidArguments(t *testing.T) {
 		create table u (id int primary key); create table keyless (id int); create view v as select 1 as id; create temp table temporary ();
 		create table parent (); create table child () inherits (parent);
 		create table root (id int) partition by list (id); create table part partition of root default`)
+	// These are the rows of Citus for a distributed table, a reference table and a local table.
+	pgtest.Exec(t, conn, `create table distributed (); create table reference (); set allow_system_table_mods = on;
+		create table pg_catalog.pg_dist_partition (logicalrelid regclass, partmethod "char", repmodel "char", colocationid int);
+		insert into pg_dist_partition values ('distributed', 'h', 's', 1), ('reference', 'n', 't', 2), ('u', 'n', 's', 0)`)
 	const mix = "either the rows of one table or only signals"
 	tests := map[string]string{
 		"stream_table(null)": "table must name", "unstream_table(null)": "must not be null",
@@ -201,6 +240,7 @@ func TestStreamTable_RejectsInvalidArguments(t *testing.T) {
 		"stream_table('t', '')": "1 to 255 bytes", "stream_table('t', repeat('é', 128))": "1 to 255 bytes", "stream_table('t', chr(9))": "control",
 		"stream_table('t', 'fanfare.x')": "reserved", "stream_table('t', scope => null)": "scope must not be null",
 		"stream_table('t', scope => '{ID}')": `column "ID"`, "stream_table('t', scope => '{null}')": "does not exist", "stream_table('t', columns => '{ctid}')": `column "ctid"`,
+		"stream_table('distributed')": "Citus", "stream_table('reference')": "Citus",
 		"stream_table('keyless', columns => '{id}')": "no primary key",
 
 		"stream_table('t', 'c'), stream_table('u', 'c', columns => '{}')":                                                              mix,
@@ -226,6 +266,82 @@ func TestStreamTable_RejectsInvalidArguments(t *testing.T) {
 		assert.True(t, hasCode(err, "22023") || hasCode(err, "42703"), "%s: %v", sql, err)
 		pgtest.Exec(t, conn, "rollback")
 	}
+}
+
+func TestStreamTable_ScopeColumnIsProtected(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	pgtest.Exec(t, conn, "create table t (s text); select fanfare.stream_table('t', scope => '{s}')")
+	for sql, code := range map[string]string{
+		"alter table t drop s":                  codeDependentObjects,
+		"alter table t alter s type varchar(9)": "0A000", // feature_not_supported
+	} {
+		_, err := conn.Exec(t.Context(), sql)
+		requireCode(t, err, code)
+	}
+}
+
+func TestStreamTable_KeepsTriggerModes(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	const (
+		signals  = "select fanfare.stream_table('t', 'c', '{s}');"
+		rows     = "select fanfare.stream_table('t', 'c', '{s}', '{}');"
+		modesSQL = `select string_agg(modes, ' ' order by name) from (
+			select tgrelid::regclass::text as name, string_agg(tgenabled::text, '') as modes from pg_trigger
+			 where tgrelid in (select relid from pg_partition_tree('t')) group by 1) m`
+	)
+	enable := func(table, mode string) string {
+		return fmt.Sprintf("alter table %s enable %s trigger %q;", table, mode, triggerName("c"))
+	}
+	for _, tt := range []struct{ name, sql, want string }{
+		{"default", signals + signals, "OOO OO OO"},
+		{"signals", signals + enable("t", "always") + signals, "AAA AA AA"},
+		{"rows", rows + enable("t", "replica") + rows, "RR R R"},
+		{"signals to rows", signals + enable("t", "always") + rows, "AA A A"},
+		{"signals of 0.2.0", oldSignalTriggers("c", "{s}") + enable("t", "replica") + signals, "RRR RR RR"},
+		{"hand-written trigger", sendRowTrigger("c") + "alter table t enable always trigger send;" + rows, "AA A A"},
+		{"one partition", signals + enable("t2", "replica") + signals, "OOO OO RR"},
+		{"disabled", signals + "alter table t disable trigger user;" + signals, "OOO OO OO"},
+		{"after CASCADE", signals + enable("t", "always") + signals + "alter table t drop s cascade, add s int;" + signals, "AAA AA AA"},
+	} {
+		pgtest.Exec(t, conn, `begin; create table t (id int primary key, s text) partition by list (id);
+			create table t1 partition of t for values in (1); create table t2 partition of t default;`+tt.sql)
+		assert.Equal(t, tt.want, pgtest.Query[string](t, conn, modesSQL), tt.name)
+		pgtest.Exec(t, conn, "rollback")
+	}
+}
+
+func TestStreamTable_RecordsNames(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	app := dialAsApp(t, s)
+	const commentsSQL = `select array(select description from pg_description d join pg_trigger t on t.oid = d.objoid
+		where classoid = 'pg_trigger'::regclass and tgtype & 32 <> 0 order by 1)`
+	s.execute(t, `create table "T" (id int primary key, s text); grant trigger on "T" to `+app.Config().User+`;
+		grant execute on function fanfare.stream_table to `+app.Config().User+`;
+		select fanfare.stream_table('"T"', 'signals', '{s,id}'), fanfare.stream_table('"T"', 'rows', columns => '{s}')`)
+	pgtest.Exec(t, app, `select fanfare.stream_table('"T"', 'not by the owner')`)
+	require.ElementsMatch(t, []string{`{"scope": ["s", "id"], "table": "public.\"T\""}`, `{"scope": [], "table": "public.\"T\""}`},
+		query[[]string](t, s.url, commentsSQL))
+}
+
+func TestStreamTable_OwnerNeedsGrants(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	owner := dialAsApp(t, s).Config().User
+	conn := pgtest.Dial(t, s.url)
+	pgtest.Exec(t, conn, `create table t (id bigint references orders on delete cascade) partition by list (id);
+		create table t1 partition of t default; insert into orders values (1); insert into t values (1)`)
+	const stream = "select fanfare.stream_table('t', scope => '{id}');"
+	for _, table := range []string{"t1", "t"} {
+		pgtest.Exec(t, conn, "alter table t1 owner to current_user; alter table "+table+" owner to "+owner)
+		_, err := conn.Exec(t.Context(), stream)
+		requireCode(t, err, codeInsufficientPrivilege)
+		require.ErrorContains(t, err, owner)
+	}
+	pgtest.Exec(t, conn, "grant execute on function fanfare.send_change to "+owner+";"+stream+"delete from orders")
+	require.Equal(t, []string{"[1]"}, pgtest.Query[[]string](t, conn, sentSQL))
 }
 
 func TestStreamTable_ConcurrentCallsCannotMix(t *testing.T) {
@@ -330,6 +446,7 @@ func TestStreamTable_Privileges(t *testing.T) {
 	require.Contains(t, pgtest.Query[string](t, app, "select fanfare.snapshot('rows', 'a')"), `"rows": [{"id": 1}]`)
 	require.Equal(t, "app, pg_catalog", pgtest.Query[string](t, app, "show search_path"))
 	pgtest.Exec(t, app, "commit; create table own (id int primary key); select fanfare.stream_table('own', 'own', '{id}', '{}'), fanfare.unstream_table('own')")
+	pgtest.Exec(t, app, "select fanfare.stream_table('own', 'own', '{id}'); insert into own values (1); truncate own")
 
 	// Without SELECT, a TRUNCATE signals the scopes that already have a stream.
 	pgtest.Exec(t, admin, "revoke select on t from "+role+"; grant truncate on t to "+role+"; delete from fanfare.outbox; select fanfare.publish('signals', 'a', '')")
@@ -371,7 +488,10 @@ func TestStreamTable_SurvivesDumpWithOddNames(t *testing.T) {
 		require.ElementsMatch(t, []string{channel + " s/1", "signals s/1"}, pgtest.Query[[]string](t, conn, "select array_agg(channel || ' ' || scope) from "+schema+".outbox"))
 		require.Equal(t, []map[string]any{{"NULL": 1.0, column: "v"}}, pgtest.Query[[]map[string]any](t, conn, "select "+schema+".snapshot($1, 's/1')->'rows'", channel))
 	}
+	pgtest.Exec(t, conn, "delete from fanfare.outbox; alter table "+table+` rename "NULL" to id`)
+	pgtest.Exec(t, conn, "update "+table+" set id = 2")
 	pgtest.Exec(t, conn, "truncate "+table)
+	require.Equal(t, []string{"s/2", "s/1", "s/2"}, pgtest.Query[[]string](t, conn, "select array_agg(scope order by id) from fanfare.outbox where channel = 'signals'"))
 	pgtest.Exec(t, conn, "select fanfare.unstream_table($1::text)", table)
-	require.Equal(t, 4, pgtest.Query[int](t, conn, "select count(*) from pg_trigger where tgrelid = $1::text::regclass", table))
+	require.Equal(t, 5, pgtest.Query[int](t, conn, "select count(*) from pg_trigger where tgrelid = $1::text::regclass", table))
 }

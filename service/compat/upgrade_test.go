@@ -114,6 +114,49 @@ func TestPublishBlockedDuringUpgrade(t *testing.T) {
 	require.NoError(t, <-published)
 }
 
+// The triggers and grants of the previous release must keep working, and its commands must accept
+// the new triggers after a rollback.
+func TestStreamedTablesSurviveUpgrade(t *testing.T) {
+	oldBinary, newBinary := upgradeBinaries(t)
+	url := pgtest.Start(t).NewDatabase(t)
+	commandOutput(t, fanfareCommand(oldBinary, "migrate", "--store", url))
+	admin := pgtest.Dial(t, url)
+	pgtest.Exec(t, admin, `create role shop login; grant create on schema public to shop; grant usage on schema fanfare to shop;
+		grant execute on function fanfare.send_change, fanfare.stream_table, fanfare.unstream_table, fanfare.send_row to shop`)
+	shop := pgtest.Dial(t, strings.Replace(url, "postgres@", "shop@", 1))
+	const streamSQL = `select fanfare.stream_table('t', 'signals', '{s}'), fanfare.stream_table('t', 'rows', '{s}', '{}');`
+	pgtest.Exec(t, shop, "create table t (id int primary key, s text);"+streamSQL+
+		"create trigger send after insert or update on t for each row execute function fanfare.send_row('by hand', 's')")
+	requireFrames := func() {
+		t.Helper()
+		for _, sql := range []string{"insert into t values (1, 'a'), (2, 'a')", "update t set s = 'b' where id = 2", "truncate t"} {
+			pgtest.Exec(t, shop, sql)
+		}
+		require.Equal(t, []string{"by hand: aaab", "rows: aaaabb", "signals: aaabb"}, pgtest.Query[[]string](t, admin, `
+			with sent as (delete from fanfare.outbox returning *)
+			select array(select channel || ': ' || string_agg(scope, '' order by scope) from sent group by channel order by 1)`))
+	}
+	requireFrames()
+
+	commandOutput(t, fanfareCommand(newBinary, "migrate", "--store", url))
+	requireFrames()
+
+	pgtest.Exec(t, shop, streamSQL)
+	require.Equal(t, 3, pgtest.Query[int](t, admin, "select count(*) from pg_trigger where tgfoid = 'fanfare.send_signals'::regproc"))
+	requireFrames()
+
+	for _, command := range []string{"migrate", "doctor"} {
+		commandOutput(t, fanfareCommand(oldBinary, command, "--store", url))
+	}
+	requireFrames()
+
+	d := startDeployment(t, oldBinary, 1, "--store", url)
+	signals := subscribe(t, d.client, clientlib.Stream{Channel: "signals", Scope: "c"})
+	pgtest.Exec(t, shop, "insert into t values (3, 'c')")
+	require.JSONEq(t, `{"op": "signal"}`, string(next[*clientlib.Frame](t, signals).Payload))
+	d.stop(0)
+}
+
 func TestSQLiteUpgrade(t *testing.T) {
 	oldBinary, newBinary := upgradeBinaries(t)
 	d := startDeployment(t, oldBinary, 1, "--store", "sqlite:"+filepath.Join(t.TempDir(), "fanfare.db"))

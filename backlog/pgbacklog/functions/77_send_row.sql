@@ -51,10 +51,16 @@ begin
     v_key := array(select a.attname
                      from pg_constraint c join pg_attribute a on a.attrelid = c.conrelid and a.attnum = any (c.conkey)
                     where c.conrelid = source and c.contype = 'p');
-    -- The rows are converted separately, because together they may exceed the size limit of jsonb.
-    select jsonb_object_agg(f.key,
-      case when f.key in ('old', 'new') then _pick_keys(f.value::jsonb, v_key) else f.value::jsonb end)
-      into v_change from json_each(change::json) f;
+    begin
+      -- The rows are converted separately, because together they may exceed the size limit of jsonb.
+      select jsonb_object_agg(f.key,
+        case when f.key in ('old', 'new') then _pick_keys(f.value::jsonb, v_key) else f.value::jsonb end)
+        into v_change from json_each(change::json) f;
+    exception when statement_too_complex then -- a value is nested too deeply to parse, so the rows stay empty
+      v_change := split_part(change collate "C", ', "old": ', 1) || '}';
+      v_change := v_change || jsonb_build_object('old', case when v_change->>'op' <> 'insert' then '{}'::jsonb end,
+                                                 'new', case when v_change->>'op' <> 'delete' then '{}'::jsonb end);
+    end;
     v_payload := convert_to((v_change || '{"truncated": true}')::text, 'UTF8');
   end if;
   begin
@@ -88,7 +94,8 @@ end $$;
 --
 -- It must not be SECURITY DEFINER, because to_jsonb runs casts that the table's owner defines.
 -- Those casts would get the schema owner's privileges. Since send_row runs as the calling role,
--- it cannot call internal functions.
+-- it can call only send_change and the functions that are granted to PUBLIC. It needs none of the
+-- latter for an ordinary row change.
 --
 -- The SET clauses make a value's text independent of the session, and must match those of
 -- snapshot. Otherwise one primary key could have several spellings, and floats could be rounded.
@@ -97,25 +104,24 @@ language plpgsql volatile security invoker set search_path from current
   set timezone = 'UTC' set datestyle = 'ISO, MDY' set intervalstyle = postgres set bytea_output = hex
   set extra_float_digits = 1 as $$
 declare
+  c_max_bytes     constant int := 16 << 20; -- of a row's text; above any frame size limit
   v_scope_columns text[] := case when tg_argv[2] = '' then tg_argv[1]::text[]
                                  when tg_argv[1] <> '' then tg_argv[1 : 1] else '{}' end;
   v_columns       text[] := case when tg_argv[2] = '' then tg_argv[3:] when tg_nargs > 2 then tg_argv[2:] end;
-  v_missing       text[]; -- scope columns that do not exist
-  v_start         text;
-  v_table         text;
-  v_new           jsonb;
-  v_old           jsonb;
+  v_signal        boolean := tg_nargs = 3 and tg_argv[2] = '';
+  v_new           jsonb; -- null for a DELETE
+  v_old           jsonb; -- null for an INSERT
+  v_by_column     boolean;
+  v_truncated     boolean;
+  v_name          text;
   v_new_scope     text;
   v_old_scope     text;
-  v_selected_new  jsonb;
-  v_selected_old  jsonb;
-  v_column        record;
-  v_name          text;
-  v_scopes        text[];
-  v_entry         text;
-  v_by_column     boolean; -- true if to_jsonb failed on the whole row
-  v_has_virtual   boolean;
-  v_truncated     boolean;
+  v_listed_new    jsonb;
+  v_listed_old    jsonb;
+  v_new_text      text;
+  v_old_text      text;
+  v_start         text;
+  v_table         text;
   v_ignored       text; -- an assignment is cheaper than PERFORM
 begin
   if (case tg_op when 'TRUNCATE' then tg_when <> 'BEFORE' else tg_when <> 'AFTER' or tg_level <> 'ROW' end) then
@@ -132,148 +138,99 @@ begin
       message = format('fanfare: permission denied: role %I needs USAGE on the schema of send_row', current_user);
   end if;
 
-  -- Find the scopes. Both branches join the columns with "/". A "/" in any column but the last
-  -- becomes chr(31), which makes the change a dead letter: the tenant "acme/x" would otherwise
-  -- send to streams that the permission "acme/*" covers.
+  -- Changes are built by concatenation, which is faster than format or jsonb.
+  if not v_signal then
+    v_table := ', "table": ' || to_json(case when pg_partition_root(tg_relid) is null then tg_table_name::text else
+      (pg_identify_object_as_address('pg_class'::regclass, pg_partition_root(tg_relid), 0)).object_names[2] end)::text;
+  end if;
   if tg_op = 'TRUNCATE' then
-    v_missing := nullif(array(select unnest(v_scope_columns) except
-                              select attname::text collate "default" from pg_attribute
-                               where attrelid = tg_relid and attnum > 0), '{}');
-    v_scopes := case when v_scope_columns = '{}' then '{""}' else '{}' end;
-    begin
-      if v_scope_columns <> '{}' and v_missing is null then
-        execute format('select array(select distinct %s from %s order by 1)', (
-            select string_agg(format(case when i < cardinality(v_scope_columns) then $q$replace(%s, '/', chr(31))$q$
-                                          else '%s' end,
-                                     format($q$coalesce(to_jsonb(%I) #>> '{}', '') collate "C"$q$, name)),
-                              $q$ || '/' || $q$ order by i)
-              from unnest(v_scope_columns) with ordinality c(name, i)), tg_relid::regclass) into v_scopes;
-        if row_security_active(tg_relid) then
-          raise insufficient_privilege using message = 'row-level security applies';
-        end if;
-      end if;
-    exception when others then -- a row-level security policy can raise any error
-      raise warning 'fanfare: cannot read all scopes of %, so the TRUNCATE goes to the existing streams '
-                    'of channel "%", and misses scopes that have never had a frame: %',
-        tg_relid::regclass, tg_argv[0], sqlerrm;
-      v_scopes := array_append(v_scopes, null);
-    end;
-  else
-    begin
-      v_new := to_jsonb(new);
-      v_old := to_jsonb(old);
-    exception when others then
-      -- jsonb holds at most 256 MB, and rejects some json values, such as an escaped NUL character.
-      -- A type's cast to json can raise any error.
-      v_by_column := true;
-      v_new := case when tg_op <> 'DELETE' then '{}' end;
-      v_old := case when tg_op <> 'INSERT' then '{}' end;
-    end;
-    -- Convert one column at a time if necessary. That includes virtual generated columns
-    -- (PostgreSQL 18), which are null in a trigger's rows and must be computed. The loop's query is
-    -- slow, so cheaper tests come first.
-    if current_setting('server_version_num')::int >= 180000 and coalesce(v_new, v_old) @@ '$.* == null' then
-      v_has_virtual := exists (select from pg_attribute where attrelid = tg_relid and attnum > 0 and attgenerated = 'v');
+    perform send_row_to_all_scopes(tg_relid, tg_argv[0], v_scope_columns, case when v_signal then '{"op": "signal"}'
+      else '{"op": "truncate"' || v_table || ', "old": null, "new": null}' end);
+    return null;
+  end if;
+
+  -- Convert the rows to jsonb, which holds at most 256 MB, and rejects some json values, such as an
+  -- escaped NUL character. A type's cast to json can raise any error.
+  begin
+    v_new := to_jsonb(new);
+    v_old := to_jsonb(old);
+  exception when others then
+    v_by_column := true;
+  end;
+  -- Virtual generated columns are null so far. The query is slow, so cheaper tests come first.
+  if v_by_column is null and current_setting('server_version_num')::int >= 180000
+     and coalesce(v_new, v_old) @@ '$.* == null'
+     and not (v_signal and jsonb_exists_all(jsonb_strip_nulls(coalesce(v_new, v_old)), v_scope_columns)) then
+    v_by_column := exists (select from pg_attribute where attrelid = tg_relid and attnum > 0 and attgenerated = 'v');
+  end if;
+  if v_by_column then
+    if tg_op <> 'DELETE' then
+      select converted, failed into v_new, v_truncated from send_row_convert(tg_relid, new, v_new, v_scope_columns, v_columns);
     end if;
-    if v_by_column or v_has_virtual then
-      for v_column in
-        select a.attname as name,
-               case a.attgenerated
-                 when 'v' then (select format('(%s)::%s', pg_get_expr(d.adbin, d.adrelid),
-                                              format_type(a.atttypid, a.atttypmod))
-                                  from pg_attrdef d where d.adrelid = a.attrelid and d.adnum = a.attnum)
-                 else quote_ident(a.attname) end as expression
-          from pg_attribute a
-         where a.attrelid = tg_relid and a.attnum > 0 and not a.attisdropped and (v_by_column or a.attgenerated = 'v')
-      loop
-        continue when tg_nargs > 2 and v_column.name <> all (v_scope_columns || v_columns);
-        begin
-          execute format('select (select $1 || jsonb_build_object(%1$L, %2$s)
-                                    from (select ($2).*, $5 as tableoid) r where $1 is not null),
-                                 (select $3 || jsonb_build_object(%1$L, %2$s)
-                                    from (select ($4).*, $5 as tableoid) r where $3 is not null)',
-                         v_column.name, v_column.expression)
-             into v_new, v_old using v_new, new, v_old, old, tg_relid;
-        exception when others then
-          -- The change is truncated to its primary key if it would include this value. A change
-          -- without a scope must not reach the empty scope, so it gets an invalid scope (a
-          -- control character) and becomes a dead letter.
-          if tg_nargs <= 2 or v_column.name = any (v_columns) then v_truncated := true; end if;
-          v_new := v_new || jsonb_build_object(v_column.name, E'\n');
-          v_old := v_old || jsonb_build_object(v_column.name, E'\n');
-        end;
-      end loop;
+    if tg_op <> 'INSERT' then
+      select converted, failed or v_truncated into v_old, v_truncated
+        from send_row_convert(tg_relid, old, v_old, v_scope_columns, v_columns);
     end if;
-    -- The loop runs backwards, so the scopes are null only for the last column.
+  end if;
+
+  -- Join the scope columns with "/". As in signal, a "/" in any column but the last makes the change
+  -- a dead letter. The loop runs backwards, so the scopes are null only for the last column.
+  begin
     for i in reverse cardinality(v_scope_columns) .. 1 loop
       v_name := v_scope_columns[i];
-      if not jsonb_exists(coalesce(v_new, v_old), v_name) then v_missing := v_name || v_missing; end if;
-      if v_new_scope is null then
-        v_new_scope := coalesce(coalesce(v_new, v_old)->>v_name, '');
-        v_old_scope := coalesce(coalesce(v_old, v_new)->>v_name, '');
+      exit when not jsonb_exists(coalesce(v_new, v_old), v_name);
+      v_new_scope := case when v_new_scope is null then coalesce(coalesce(v_new, v_old)->>v_name, '') else
+        replace(coalesce(coalesce(v_new, v_old)->>v_name, ''), '/', chr(31)) || '/' || v_new_scope end;
+      v_old_scope := case when v_old_scope is null then coalesce(coalesce(v_old, v_new)->>v_name, '') else
+        replace(coalesce(coalesce(v_old, v_new)->>v_name, ''), '/', chr(31)) || '/' || v_old_scope end;
+    end loop;
+  exception when others then -- the text is too large; see below
+    v_new_scope := E'\n';
+    v_old_scope := E'\n';
+  end;
+  if not jsonb_exists(coalesce(v_new, v_old), v_name) then
+    perform send_row_report_missing(tg_relid, tg_argv[0], v_name);
+    return null;
+  elsif v_signal then
+    if v_new_scope <> v_old_scope then v_ignored := signal(tg_argv[0], v_old_scope); end if;
+    v_ignored := signal(tg_argv[0], v_new_scope);
+    return null;
+  end if;
+
+  -- Convert the listed columns to text. Even a small jsonb value can exceed the limit of 1 GB,
+  -- because a number such as 1e131071 is written with all of its digits.
+  begin
+    v_listed_new := case when v_columns is null then v_new when v_new is not null then '{}' end;
+    v_listed_old := case when v_columns is null then v_old when v_old is not null then '{}' end;
+    foreach v_name in array coalesce(v_columns, '{}') loop
+      if jsonb_exists(coalesce(v_new, v_old), v_name) then
+        v_listed_new := jsonb_set(v_listed_new, array[v_name], v_new->v_name);
+        v_listed_old := jsonb_set(v_listed_old, array[v_name], v_old->v_name);
       else
-        v_new_scope := replace(coalesce(coalesce(v_new, v_old)->>v_name, ''), '/', chr(31)) || '/' || v_new_scope;
-        v_old_scope := replace(coalesce(coalesce(v_old, v_new)->>v_name, ''), '/', chr(31)) || '/' || v_old_scope;
+        v_truncated := true;
       end if;
     end loop;
-  end if;
+    v_new_text := v_listed_new::text;
+    v_old_text := v_listed_old::text;
+    if greatest(octet_length(v_new_text), octet_length(v_old_text)) > c_max_bytes then raise program_limit_exceeded; end if;
+  exception when others then
+    v_truncated := true;
+    v_new_text := send_row_key(tg_relid, v_new, v_columns);
+    v_old_text := send_row_key(tg_relid, v_old, v_columns);
+  end;
 
-  -- A missing scope column is reported once per transaction, table and channel.
-  if v_missing is not null then
-    v_table := coalesce(pg_partition_root(tg_relid), tg_relid::regclass);
-    v_entry := array[now()::text, current_schema()::text, v_table, tg_argv[0]]::text;
-    if strpos(current_setting('fanfare.missing_scopes', true), v_entry) > 0 then return null; end if;
-    perform set_config('fanfare.missing_scopes', concat(v_entry, current_setting('fanfare.missing_scopes', true)), true);
-    raise warning 'fanfare: changes to % are not sent to channel "%", because scope column "%" does not exist',
-      v_table, tg_argv[0], v_missing[1] using hint = 'Call stream_table again with the current columns.';
-    perform send_change(tg_argv[0], chr(30) || format('%s %s', v_table, v_missing), '{"op": "signal"}', tg_relid);
-    return null;
-  end if;
-
-  if tg_nargs = 3 and tg_argv[2] = '' then -- a signal trigger of 0.2.0
-    foreach v_name in array coalesce(v_scopes, array[coalesce(v_old_scope, ''), coalesce(v_new_scope, '')]) loop
-      v_ignored := case when v_name is null then send_change(tg_argv[0], null, '{"op": "signal"}', tg_relid)::text
-                        else signal(tg_argv[0], v_name)::text end;
-    end loop;
-    return null;
-  end if;
-
-  -- Changes are built by concatenation, which is faster than format or jsonb.
-  v_table := ', "table": ' || to_json(case when pg_partition_root(tg_relid) is null then tg_table_name::text else
-    (pg_identify_object_as_address('pg_class'::regclass, pg_partition_root(tg_relid), 0)).object_names[2] end)::text;
-  if tg_op = 'TRUNCATE' then
-    perform send_change(tg_argv[0], scope, '{"op": "truncate"' || v_table || ', "old": null, "new": null}', tg_relid)
-       from unnest(v_scopes) scope;
-    return null;
-  end if;
-
-  if tg_nargs > 2 then
-    if not jsonb_exists_all(coalesce(v_new, v_old), v_columns) then
-      v_truncated := true;
-      v_columns := array(select name from unnest(v_columns) name where jsonb_exists(coalesce(v_new, v_old), name));
-    end if;
-    foreach v_name in array v_columns loop
-      v_selected_new := jsonb_set(coalesce(v_selected_new, '{}'), array[v_name], v_new->v_name);
-      v_selected_old := jsonb_set(coalesce(v_selected_old, '{}'), array[v_name], v_old->v_name);
-    end loop;
-    -- An INSERT has no old row and a DELETE has no new row. The missing row stays null.
-    v_new := case when v_new is not null then coalesce(v_selected_new, '{}') end;
-    v_old := case when v_old is not null then coalesce(v_selected_old, '{}') end;
-  end if;
   v_start := case when v_truncated then '{"truncated": true, "op": "' else '{"op": "' end;
-
   if v_new_scope <> v_old_scope then
     v_ignored := send_change(tg_argv[0], v_old_scope,
-      v_start || 'delete"' || v_table || ', "old": ' || v_old::text || ', "new": null}', tg_relid);
+      v_start || 'delete"' || v_table || ', "old": ' || v_old_text || ', "new": null}', tg_relid);
     v_ignored := send_change(tg_argv[0], v_new_scope,
-      v_start || 'insert"' || v_table || ', "old": null, "new": ' || v_new::text || '}', tg_relid);
+      v_start || 'insert"' || v_table || ', "old": null, "new": ' || v_new_text || '}', tg_relid);
     return null;
   end if;
   -- An update that changes no sent value is skipped, unless the trigger lists only primary key
-  -- columns and scope columns, which makes every frame a request to read the row. jsonb treats
-  -- 1.0 and 1.00 as equal, so the text is compared too.
-  if v_new = v_old and v_truncated is null and v_new::text = v_old::text then
-    if tg_nargs <= 2 or not v_columns <@ (v_scope_columns || array(
+  -- columns and scope columns, which makes every frame a request to read the row.
+  if v_new_text = v_old_text and v_truncated is not true then
+    if v_columns is null or not v_columns <@ (v_scope_columns || array(
          select a.attname::text collate "default"
            from pg_constraint c join pg_attribute a on a.attrelid = c.conrelid and a.attnum = any (c.conkey)
           where c.conrelid = tg_relid and c.contype = 'p')) then
@@ -281,8 +238,8 @@ begin
     end if;
   end if;
   v_ignored := send_change(tg_argv[0], coalesce(v_new_scope, ''),
-    v_start || lower(tg_op collate "C") || '"' || v_table || ', "old": ' || coalesce(v_old::text, 'null')
-            || ', "new": ' || coalesce(v_new::text, 'null') || '}', tg_relid);
+    v_start || lower(tg_op collate "C") || '"' || v_table || ', "old": ' || coalesce(v_old_text, 'null')
+            || ', "new": ' || coalesce(v_new_text, 'null') || '}', tg_relid);
   return null;
 end $$;
 

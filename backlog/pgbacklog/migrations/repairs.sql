@@ -8,7 +8,8 @@ with relations as (
     from pg_class c, fanfare.fanfare_version v
    where c.relnamespace = quote_ident($1)::regnamespace and c.relname = any (v.relations)),
 functions as (
-  select p.oid, p.proname, p.proowner, p.proconfig, p.proname in ('signal', 'send_signals') as needs_public,
+  select p.oid, p.proname, p.proowner, p.proconfig,
+         p.proname ~ '^(signal|send_signals|send_row_.+)$' and p.proname <> 'send_row_obsolete' as needs_public,
          has_function_privilege('public', p.oid, 'execute') as granted_to_public
     from pg_proc p, fanfare.fanfare_version v
    where p.pronamespace = quote_ident($1)::regnamespace
@@ -48,9 +49,9 @@ select r.problem, r.statement, r.step = 7 as optional from (
     from functions f where f.granted_to_public and not f.needs_public
      and exists (select from functions i where i.granted_to_public and starts_with(i.proname, '_'))
   union all
-  -- Every role that writes to a table with signals calls these functions. Replicas do not, and one
+  -- Every role that writes to a streamed table may call these functions. Replicas do not, and one
   -- that migrates at startup must not fail because its role cannot make this repair.
-  select 7, 'PUBLIC cannot execute the functions for signals',
+  select 7, 'PUBLIC cannot execute the functions that triggers call',
          format('grant execute on function %s to public', f.oid::regprocedure)
     from functions f where f.needs_public and not f.granted_to_public and pg_has_role(f.proowner, 'usage')
 ) r(step, problem, statement) order by r.step
