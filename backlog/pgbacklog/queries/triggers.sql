@@ -1,13 +1,26 @@
--- Lists the send_row and send_signals triggers of schema $1 with their arguments. It
--- omits the copies on partitions. In tgargs, each argument ends with a zero byte.
-select tgrelid::regclass as relation, tgname as name, tgtype as type, tgenabled as enabled,
-       tgqual is not null as conditional, args[1] as channel,
-       tgfoid = format('%I.send_row', $1::text)::regproc and args[3] is distinct from '' as hand_written,
-       tgfoid = format('%I.send_signals', $1::text)::regproc or tgnargs = 3 and args[3] = '' as signals,
-       case when args[3] = '' then args[2]::text[] when args[2] <> '' then args[2 : 2] else '{}' end as scope_columns,
+-- Lists the send_row and send_signals triggers of schema $1 with their arguments, which those
+-- functions describe. It omits the copies on partitions, and locks none of the tables.
+--
+-- scope_columns is null if the argument is malformed, and for the TRUNCATE trigger of send_signals.
+select t.oid, t.tgrelid::regclass as relation, t.tgname as name, t.tgtype as type, t.tgenabled as enabled,
+       p.proname as function, t.tgqual is not null as conditional, args[1] as channel,
+       p.proname = 'send_row' and args[3] is distinct from '' as hand_written,
+       p.proname = 'send_signals' or t.tgnargs = 3 and args[3] = '' as signals,
+       case when p.proname = 'send_signals' then
+              -- pg_depend has the columns of the WHEN clause too, but not their order.
+              case when t.tgqual is not null then array(
+                select a.attname::text collate "C"
+                  from regexp_matches(t.tgqual::text, 'varattno ([0-9]+)', 'g') with ordinality v(m, i)
+                  join pg_attribute a on a.attrelid = t.tgrelid and a.attnum = v.m[1]::int2 order by v.i) end
+            when args[3] is distinct from '' then case when args[2] <> '' then args[2 : 2] else '{}' end
+            -- A failed cast would fail the query for all tables, so each element is first replaced by x.
+            when regexp_replace(args[2], $e$ *("([^"\\]|\\.)*"|[^"\\{},\x01-\x20][^"\\{},]*) *$e$, 'x', 'g')
+                 ~ '^[{](|x(,x)*)[}]$' then args[2]::text[] end as scope_columns,
        case when args[3] = '' then args[4:] else args[3:] end as columns
-  from pg_trigger,
+  from pg_trigger t join pg_proc p on p.oid = t.tgfoid,
+       -- In tgargs, each argument ends with a zero byte. OFFSET keeps the planner from repeating
+       -- this work for each use of args.
        lateral (select array(select convert_from(decode(m[1], 'hex'), 'UTF8') collate "C"
-                               from regexp_matches(encode(tgargs, 'hex'), '(([^0].|0[^0])*)00', 'g') m)) a(args)
- where tgfoid in (format('%I.send_row', $1::text)::regproc, format('%I.send_signals', $1::text)::regproc)
-   and tgparentid = 0
+                               from regexp_matches(encode(t.tgargs, 'hex'), '(([^0].|0[^0])*)00', 'g') m) offset 0) a(args)
+ where p.proname in ('send_row', 'send_signals') and p.pronamespace = (select oid from pg_namespace where nspname = $1::text)
+   and t.tgparentid = 0

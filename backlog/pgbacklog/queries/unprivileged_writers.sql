@@ -1,26 +1,29 @@
--- Returns the roles that can fire a send_row trigger of schema $1 but cannot call send_change, and
--- the triggers' tables. $2 is a table, or null for all. A path says that an event on the source
--- causes an event on the target. From PostgreSQL 18, the triggers of a foreign key action run as
--- the owner of the target, who is a direct writer.
+-- Returns the roles that can fire a send_row or send_signals trigger of schema $1 but cannot call
+-- send_change, and the triggers' tables. $2 is a table, or null for all. A path says that an event
+-- on the source causes an event on the target.
+--
+-- A foreign key action evaluates WHEN clauses as the owner of the target, who is a direct writer.
+-- From PostgreSQL 18, send_row runs as that owner too.
 with recursive event(name, bit) as (values ('insert', 4), ('delete', 8), ('update', 16), ('truncate', 32)),
-path(source, source_event, target, target_event) as (
-  select confrelid, a.event, conrelid, case a.action when 'c' then a.event else 'update' end
+path(source, source_event, target, target_event, foreign_key) as (
+  select confrelid, a.event, conrelid, case a.action when 'c' then a.event else 'update' end, true
     from pg_constraint, lateral (values ('delete', confdeltype), ('update', confupdtype)) a(event, action)
    where contype = 'f' and a.action in ('c', 'n', 'd') and current_setting('server_version_num')::int < 180000
   union all
-  select inhparent, name, inhrelid, name from pg_inherits, event
+  select inhparent, name, inhrelid, name, false from pg_inherits, event
   union all
-  select ev_class, name, refobjid, name
+  select ev_class, name, refobjid, name, false
     from pg_rewrite r join pg_depend d on d.classid = 'pg_rewrite'::regclass and d.objid = r.oid, event
    where refclassid = 'pg_class'::regclass and refobjid <> ev_class
      and pg_relation_is_updatable(ev_class, true) & bit <> 0),
-write(streamed, relation, event) as (
-  select tgrelid, tgrelid, name from pg_trigger, event
-   where tgfoid in (format('%I.send_row', $1::text)::regproc, format('%I.send_signals', $1::text)::regproc)
+write(streamed, function, relation, event) as (
+  select tgrelid, proname, tgrelid, name from pg_trigger join pg_proc p on p.oid = tgfoid, event
+   where proname in ('send_row', 'send_signals') and pronamespace = quote_ident($1::text)::regnamespace
      and tgtype & bit <> 0 and tgenabled <> 'D'
      and ($2::oid is null or $2::oid in (tgrelid, pg_partition_root(tgrelid)))
   union
-  select streamed, source, source_event from write join path on target = relation and target_event = event)
+  select streamed, function, source, source_event from write join path on target = relation and target_event = event
+   where function = 'send_row' or not foreign_key)
 select string_agg(distinct quote_ident(rolname), ', ') as roles,
        string_agg(distinct coalesce(pg_partition_root(streamed), streamed)::regclass::text, ', ') as tables
   from pg_roles r, write
