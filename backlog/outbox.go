@@ -42,4 +42,7 @@ type DeadLetter struct {
 	// Scope may be invalid. It is truncated to 255 characters, and Reason to 1,000.
 	Scope, Reason string
 	Rejected      time.Time
+	// Resendable reports whether the SQL function resend is the remedy. It is false if the stream
+	// was sealed, and for table changes and revocations, which must be repeated instead.
+	Resendable bool
 }

@@ -26,7 +26,7 @@ func (s *Server) GetOutbox(ctx context.Context, _ *fanfarev1.GetOutboxRequest) (
 	response := &fanfarev1.GetOutboxResponse{Pending: uint64(stats.Pending), Lag: durationpb.New(stats.Lag), DeadLetterCount: uint64(stats.DeadLetters)}
 	for _, d := range letters {
 		response.DeadLetters = append(response.DeadLetters, &fanfarev1.DeadLetter{
-			Id: d.ID, Channel: d.Channel, Scope: d.Scope, Reason: d.Reason, Rejected: timestampProto(d.Rejected),
+			Id: d.ID, Channel: d.Channel, Scope: d.Scope, Reason: d.Reason, Rejected: timestampProto(d.Rejected), Resendable: d.Resendable,
 		})
 	}
 	return response, nil

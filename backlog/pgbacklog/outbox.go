@@ -384,8 +384,13 @@ func (s *Store) hasPendingRevocations(ctx context.Context, minAge time.Duration)
 	return pending, err
 }
 
+// resendableSQL is the condition of backlog.DeadLetter.Resendable. Only table changes and
+// revocations have by_pointer set, and only a table change can have an invalid scope.
+const resendableSQL = `NOT by_pointer AND reason <> 'stream is sealed'`
+
 const deadLettersSQL = `
-select id, channel, left(scope, 255), left(reason, 1000), rejected from fanfare.dead_letters order by id desc limit $1::int`
+select id, channel, left(scope, 255), left(reason, 1000), rejected, ` + resendableSQL + `
+  from fanfare.dead_letters order by id desc limit $1::int`
 
 // DeadLetters implements backlog.OutboxReader.
 func (s *Store) DeadLetters(ctx context.Context, limit int) (letters []backlog.DeadLetter, err error) {

@@ -4033,7 +4033,10 @@ type DeadLetter struct {
 	// The first 1,000 characters of the reason.
 	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	// When the frame became a dead letter.
-	Rejected      *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=rejected,proto3" json:"rejected,omitempty"`
+	Rejected *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=rejected,proto3" json:"rejected,omitempty"`
+	// True if the SQL function resend is the remedy, once the cause is fixed. False if the
+	// stream was sealed, and for table changes and revocations, which must be repeated instead.
+	Resendable    bool `protobuf:"varint,6,opt,name=resendable,proto3" json:"resendable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4101,6 +4104,13 @@ func (x *DeadLetter) GetRejected() *timestamppb.Timestamp {
 		return x.Rejected
 	}
 	return nil
+}
+
+func (x *DeadLetter) GetResendable() bool {
+	if x != nil {
+		return x.Resendable
+	}
+	return false
 }
 
 // GetReplicaRequest is the request for GetReplica.
@@ -4920,14 +4930,17 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\apending\x18\x01 \x01(\x04R\apending\x12+\n" +
 	"\x03lag\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x03lag\x12*\n" +
 	"\x11dead_letter_count\x18\x03 \x01(\x04R\x0fdeadLetterCount\x129\n" +
-	"\fdead_letters\x18\x04 \x03(\v2\x16.fanfare.v1.DeadLetterR\vdeadLetters\"\x9c\x01\n" +
+	"\fdead_letters\x18\x04 \x03(\v2\x16.fanfare.v1.DeadLetterR\vdeadLetters\"\xbc\x01\n" +
 	"\n" +
 	"DeadLetter\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x03R\x02id\x12\x18\n" +
 	"\achannel\x18\x02 \x01(\tR\achannel\x12\x14\n" +
 	"\x05scope\x18\x03 \x01(\tR\x05scope\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x126\n" +
-	"\brejected\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\brejected\"+\n" +
+	"\brejected\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\brejected\x12\x1e\n" +
+	"\n" +
+	"resendable\x18\x06 \x01(\bR\n" +
+	"resendable\"+\n" +
 	"\x11GetReplicaRequest\x12\x16\n" +
 	"\x06search\x18\x01 \x01(\tR\x06search\"\xa6\x01\n" +
 	"\x12GetReplicaResponse\x12\x1a\n" +

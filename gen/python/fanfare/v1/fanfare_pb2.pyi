@@ -625,18 +625,20 @@ class GetOutboxResponse(_message.Message):
     def __init__(self, pending: _Optional[int] = ..., lag: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., dead_letter_count: _Optional[int] = ..., dead_letters: _Optional[_Iterable[_Union[DeadLetter, _Mapping]]] = ...) -> None: ...
 
 class DeadLetter(_message.Message):
-    __slots__ = ("id", "channel", "scope", "reason", "rejected")
+    __slots__ = ("id", "channel", "scope", "reason", "rejected", "resendable")
     ID_FIELD_NUMBER: _ClassVar[int]
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
     SCOPE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     REJECTED_FIELD_NUMBER: _ClassVar[int]
+    RESENDABLE_FIELD_NUMBER: _ClassVar[int]
     id: int
     channel: str
     scope: str
     reason: str
     rejected: _timestamp_pb2.Timestamp
-    def __init__(self, id: _Optional[int] = ..., channel: _Optional[str] = ..., scope: _Optional[str] = ..., reason: _Optional[str] = ..., rejected: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    resendable: bool
+    def __init__(self, id: _Optional[int] = ..., channel: _Optional[str] = ..., scope: _Optional[str] = ..., reason: _Optional[str] = ..., rejected: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., resendable: bool = ...) -> None: ...
 
 class GetReplicaRequest(_message.Message):
     __slots__ = ("search",)
