@@ -473,6 +473,11 @@ type publishFailure struct {
 
 func (s *Server) healthzWarnings() []Warning {
 	warnings := LoopWarnings(s.cfg.Loops)
+	if s.cfg.TableProblems != nil && s.cfg.TableProblems() > 0 {
+		// The message names no table, because /healthz needs no token.
+		warnings = append(warnings, Warning{"STREAMED_TABLE_BROKEN",
+			"changes to a streamed table may fail or not reach subscribers; see the log or run fanfare doctor for the table and the remedy"})
+	}
 	switch usage := s.cfg.NotificationQueueUsage(); {
 	case usage >= queueFullThreshold:
 		return append(warnings, Warning{"NOTIFICATION_QUEUE_FULL", "every publish fails because the PostgreSQL notification queue is full; " + queueRemedy})

@@ -95,6 +95,9 @@ type Config struct {
 	// NotificationQueueUsage returns the used fraction of PostgreSQL's notification queue,
 	// from 0 to 1, for /healthz. It must not block. Default: always 0.
 	NotificationQueueUsage func() float64
+	// TableProblems returns the number of problems with streamed tables, for /healthz. It must not
+	// block. Nil disables that warning.
+	TableProblems func() int
 	// Loops tracks the process's background loops. /healthz warns about those that are stalled.
 	// Nil disables these warnings.
 	Loops *backlog.Loops

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -221,11 +222,15 @@ func (d *diagnosis) queryCommaSeparated(ctx context.Context, sql string, args ..
 	// CollectRows also returns any error from Query.
 	rows, _ := d.pool.Query(ctx, sql, args...)
 	items, err := pgx.CollectRows(rows, pgx.RowTo[string])
-	const maxItems = 10
-	if len(items) > maxItems {
-		items = append(items[:maxItems], fmt.Sprintf("and %d more", len(items)-maxItems))
+	return joinFirst(items, ", "), err
+}
+
+// joinFirst joins up to maxListedItems items, and counts the others.
+func joinFirst(items []string, separator string) string {
+	if len(items) > maxListedItems {
+		items = append(items[:maxListedItems:maxListedItems], fmt.Sprintf("and %d more", len(items)-maxListedItems))
 	}
-	return strings.Join(items, ", "), err
+	return strings.Join(items, separator)
 }
 
 func (d *diagnosis) checkConnectivity(ctx context.Context) (Finding, error) {
@@ -376,66 +381,47 @@ func (d *diagnosis) checkWrites(ctx context.Context) (Finding, error) {
 	return newFinding("send and enqueue succeeded and were rolled back"), err
 }
 
-// invalidTriggersSQL lists the triggers that fail writes or send nothing useful. In the type, 1 is
-// FOR EACH ROW, 2 is BEFORE, 32 is TRUNCATE and 64 is INSTEAD OF. A TRUNCATE trigger ignores the
-// columns to send.
-var invalidTriggersSQL = `
-with t as (` + triggersSQL + `)
-select format('%I on %s %s', name, relation, problem)
-  from t,
-       lateral (select 'is neither AFTER ... FOR EACH ROW nor BEFORE TRUNCATE' where type & 67 <> 1 and type <> 34
-                union all
-                select 'needs a channel of 1 to 255 bytes without control characters'
-                 where (octet_length(channel) <= 255 and channel !~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]') is not true
-                union all
-                select format('names the missing column "%s"', c) from unnest(scope_columns || case when type <> 34 then columns end) c
-                 where not exists (select from pg_attribute where attrelid = relation and attname::text = c and attnum > 0)
-                union all
-                select format('has the scope column "%s" of type %s, whose equal values can differ as text', attname, format_type(atttypid, atttypmod))
-                  from pg_attribute a join pg_type y on y.oid = atttypid left join pg_collation l on l.oid = attcollation
-                 where type <> 34 and not hand_written and attrelid = relation and attname::text = any (scope_columns)
-                   and (typoutput <> all ('{int2out,int4out,int8out,uuid_out,enum_out,textout,varcharout}'::regproc[]) or not collisdeterministic)
-                union all
-                select format('misses the changes of the child table %s', inhrelid::regclass) from pg_inherits join pg_class c on c.oid = inhparent
-                 where type <> 34 and not hand_written and inhparent = relation and c.relkind = 'r'
-                union all
-                select format('sends rows to channel %L, which carries signals', channel)
-                 where type <> 34 and not signals and channel in (select channel from t where signals)) p(problem)
- order by 1`
-
-// streamedTablesSQL describes every row trigger, and reports whether one of them does not fire in
-// ordinary sessions. The list is not shortened, because readers look for a table that is missing.
+// streamedTablesSQL describes the row triggers. The list is not shortened, because readers look for
+// a table that is missing.
 var streamedTablesSQL = `
-select current_database(), coalesce(string_agg(format('%s (channel %L, scope %s, %s%s)', relation, channel, scope_columns,
-         case when signals then 'signals' else 'rows' end, case when enabled in ('D', 'R') then ', disabled' end),
-         ', ' order by relation::text, channel), 'none'), coalesce(bool_or(enabled in ('D', 'R')), false)
-  from (` + triggersSQL + `) t where type & 1 = 1`
+select current_database(), coalesce(string_agg(description, ', ' order by description), 'none')
+  from (select distinct format('%s (channel %L, scope %s, %s)', relation, channel, scope_columns,
+                               case when signals then 'signals' else 'rows' end)
+          from (` + triggersSQL + `) t where type & 1 = 1) t(description)`
 
 func (d *diagnosis) checkTriggers(ctx context.Context) (Finding, error) {
 	var database, tables string
-	var disabled bool
-	if err := d.pool.QueryRow(ctx, streamedTablesSQL, d.cfg.Store.Schema).Scan(&database, &tables, &disabled); err != nil {
+	var problems []tableProblem
+	var batch pgx.Batch
+	queueTableProblems(&batch, d.cfg.Store.Schema, d.cfg.Timeout, &problems)
+	batch.Queue(streamedTablesSQL, d.cfg.Store.Schema).QueryRow(func(row pgx.Row) error { return row.Scan(&database, &tables) })
+	if err := d.pool.SendBatch(ctx, &batch).Close(); err != nil {
 		return Finding{}, err
 	}
 	f := newFinding("streamed tables in database %q: %s", database, tables)
-	problems, err := d.queryCommaSeparated(ctx, invalidTriggersSQL, d.cfg.Store.Schema)
-	switch {
-	case problems != "":
-		f.Evidence += "; invalid send_row triggers: " + problems
-		f = f.fail("call unstream_table and stream_table; until then, writes to these tables fail or do not reach subscribers")
-	case disabled:
-		f = f.warn("a disabled trigger sends nothing; enable it with ALTER TABLE ... ENABLE TRIGGER, or call unstream_table")
+	if len(problems) == 0 {
+		return f, nil
 	}
-	return f, err
+	var descriptions, remedies []string
+	for _, p := range problems {
+		descriptions = append(descriptions, fmt.Sprintf("%s (channel %q): %s", p.Table, p.Channel, p.Problem))
+		remedies = append(remedies, fmt.Sprintf("for %s, %s", p.Table, p.Remedy))
+	}
+	f.Evidence += "; problems: " + joinFirst(descriptions, "; ")
+	remedy := joinFirst(slices.Compact(remedies), "; ")
+	if slices.ContainsFunc(problems, func(p tableProblem) bool { return p.Fatal }) {
+		return f.fail(remedy), nil
+	}
+	return f.warn(remedy), nil
 }
 
 func (d *diagnosis) checkTriggerPrivileges(ctx context.Context) (Finding, error) {
 	var roles, tables *string
 	err := d.pool.QueryRow(ctx, unprivilegedWritersSQL, d.cfg.Store.Schema, nil).Scan(&roles, &tables)
 	if err != nil || roles == nil {
-		return newFinding("every role that can write to a streamed table can run send_row"), err
+		return newFinding("every role that can write to a streamed table can execute send_change"), err
 	}
-	return newFinding("these roles cannot run send_row, so their writes fail if they reach %s: %s", *tables, *roles).
+	return newFinding("these roles cannot execute send_change, so their writes fail if they reach %s: %s", *tables, *roles).
 		warn(fmt.Sprintf("as the schema's owner run: GRANT USAGE ON SCHEMA %[1]s TO %[2]s; GRANT EXECUTE ON FUNCTION %[1]s.send_change TO %[2]s",
 			pgx.Identifier{d.cfg.Store.Schema}.Sanitize(), *roles)), nil
 }
@@ -636,8 +622,18 @@ func (d *diagnosis) checkDeadLetters(ctx context.Context) (Finding, error) {
 	if counts == "" {
 		return newFinding("there are no dead letters"), err
 	}
+	var resendable, others bool
+	err = d.pool.QueryRow(ctx, qualify(schema, `select count(*) filter (where resendable) > 0, count(*) filter (where not resendable) > 0
+		from (select `+resendableSQL+` from fanfare.dead_letters) d(resendable)`)).Scan(&resendable, &others)
+	var remedies []string
+	if resendable {
+		remedies = append(remedies, "run SELECT fanfare.resend(id) FROM fanfare.dead_letters WHERE "+resendableSQL+" ORDER BY id")
+	}
+	if others {
+		remedies = append(remedies, "repeat any table change or revocation, and delete the remaining rows of fanfare.dead_letters")
+	}
 	return newFinding("outbox frames could not be published: %s", counts).
-		warn(qualify(schema, "fix the cause, then call fanfare.resend(id) for the rows of fanfare.dead_letters, or delete them")), err
+		warn(qualify(schema, "fix the cause, then "+strings.Join(remedies, "; then "))), err
 }
 
 // listenOnlyRolesSQL lists the roles that can connect, and therefore LISTEN, but cannot

@@ -59,17 +59,21 @@ func TestDiagnose_Misconfigurations(t *testing.T) {
 		{"alter sequence fanfare.broken rename to outbox_notify_until; alter table fanfare.tasks add constraint broken check (false)", "writes", VerdictFail, "broken"},
 		{`alter table fanfare.tasks drop constraint broken; create table t (id int, "é 0" text);` + sendRowTrigger("c, '', id, 'é 0'") + sendTruncateTrigger("c, id"),
 			"triggers", VerdictOK, "t (channel 'c', scope {}, rows)"},
-		{"alter table t drop id", "triggers", VerdictFail, `send on t names the missing column "id", send_truncate on t names the missing column "id"`},
+		{"alter table t drop id", "triggers", VerdictFail, `problems: t (channel "c"): column id does not exist`},
 		{"drop table t; create table t ();" + sendRowTrigger("") + strings.Replace(sendTruncateTrigger("c"), "before", "after", 1),
-			"triggers", VerdictFail, "send on t needs a channel of 1 to 255 bytes without control characters, send_truncate on t is neither"},
+			"triggers", VerdictFail, `1 to 255 bytes and no control characters; t (channel "c"): trigger send_truncate is neither`},
 		{"drop table t", "triggers", VerdictOK, `database "postgres": none`},
 		{"create table t (id int primary key, a text, b text); create table u (); select fanfare.stream_table('t', 'r', '{a,b}', '{}'), fanfare.stream_table('u', 'c')",
 			"triggers", VerdictOK, "t (channel 'r', scope {a,b}, rows), u (channel 'c', scope {}, signals)"},
-		{"alter table u disable trigger user", "triggers", VerdictWarn, "signals, disabled)"},
-		{"create table child () inherits (u)", "triggers", VerdictFail, "on u misses the changes of the child table child"},
-		{"drop table child; alter table t alter a type numeric using 0", "triggers", VerdictFail, `scope column "a" of type numeric`},
-		{"alter table t alter a type text; alter table t drop b", "triggers", VerdictFail, `on t names the missing column "b"`},
-		{sendRowTrigger("c"), "triggers", VerdictFail, "send on t sends rows to channel 'c', which carries signals"},
+		{"select fanfare.stream_table('u', 'd'); create table v (a int, b int); select fanfare.stream_table('v', 'c', '{b,a}')",
+			"triggers", VerdictOK, "u (channel 'd', scope {}, signals), v (channel 'c', scope {b,a}, signals)"},
+		{"revoke execute on function fanfare.signal from public", "triggers", VerdictFail, "PUBLIC cannot execute"},
+		{"grant execute on function fanfare.signal to public; alter table v owner to analyst", "triggers", VerdictWarn, "the owner analyst cannot"},
+		{"drop table v; alter table u disable trigger user", "triggers", VerdictWarn, `u (channel "c"): a trigger is disabled`},
+		{"create table child () inherits (u)", "triggers", VerdictFail, "changes to the child table child send nothing"},
+		{"drop table child; alter table t alter a type numeric using 0", "triggers", VerdictFail, "scope column a has type numeric"},
+		{"alter table t alter a type text; alter table t drop b", "triggers", VerdictFail, "column b does not exist"},
+		{sendRowTrigger("c"), "triggers", VerdictFail, `t (channel "c"): the table sends rows, but the channel also carries signals`},
 		{"update fanfare.settings set inline_bytes = 0", "payload-visibility", VerdictOK, "analyst"},
 		{"select fanfare.publish_ephemeral('c', '', 'x')", "payload-visibility", VerdictWarn, "ephemeral"},
 		{"revoke connect on database postgres from public; grant connect on database postgres to server", "payload-visibility", VerdictOK, "only roles"},
@@ -212,6 +216,27 @@ func TestDiagnose_TriggerPrivileges(t *testing.T) {
 		pgtest.Exec(t, conn, strings.Join(writes, ";")+"; reset role")
 		require.Equal(t, 2, pgtest.Query[int](t, conn, "select count(*) from fanfare.outbox"), "Diagnose must roll back its own frames")
 	}
+}
+
+func TestDiagnose_RecommendsResendOnlyWhereItWorks(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	cfg := DiagnoseConfig{Store: Config{URL: fx.url}}
+	pgtest.Exec(t, fx.conn, `select fanfare.send_change('c', scope, '{}', 0) from unnest(array[chr(10), chr(30), repeat('x', 256)]) scope;
+		select fanfare.send('c', 'sealed', i::text, seal => true) from generate_series(1, 2) i`)
+	fx.runUntilStored("sealed", "1")
+	require.NotContains(t, requireFinding(t, cfg, "dead-letters", VerdictWarn, "").Remedy, "resend")
+
+	pgtest.Exec(t, fx.conn, "set search_path = fanfare; select send('c', 'a', 'x'); select _dead_letter(id, 'rejected') from outbox")
+	letters, err := fx.DeadLetters(t.Context(), 10)
+	require.NoError(t, err)
+	require.Len(t, letters, 5)
+	for _, letter := range letters {
+		require.Equal(t, letter.Reason == "rejected", letter.Resendable, "%+v", letter)
+	}
+	remedy := requireFinding(t, cfg, "dead-letters", VerdictWarn, "").Remedy
+	pgtest.Exec(t, fx.conn, regexp.MustCompile("SELECT [^;]+").FindString(remedy))
+	require.EqualValues(t, 4, fx.stats().DeadLetters)
 }
 
 func TestDiagnose_WarnsAboutVersionWithListenBug(t *testing.T) {

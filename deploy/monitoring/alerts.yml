@@ -152,6 +152,14 @@ groups:
           summary: Frames sent from SQL could not be published.
           runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfaredeadletters
 
+      - alert: FanfareStreamedTableBroken
+        expr: max by (job) (fanfare_streamed_table_problems) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Changes to a streamed table may fail or not reach subscribers.
+          runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfarestreamedtablebroken
+
       - alert: FanfareRetentionDelayed
         expr: max by (job) (fanfare_retention_lag_seconds) > 300
         for: 10m

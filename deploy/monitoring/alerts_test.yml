@@ -54,6 +54,9 @@ tests:
       - {series: 'fanfare_outbox_dead_letters{job="fanfare-good",instance="15"}', values: 0+0x30}
       - {series: 'fanfare_retention_lag_seconds{job="fanfare-bad",instance="16"}', values: 0+60x30}
       - {series: 'fanfare_retention_lag_seconds{job="fanfare-good",instance="16"}', values: 10+0x30}
+      # One check saw a migration in progress (good).
+      - {series: 'fanfare_streamed_table_problems{job="fanfare-bad",instance="17"}', values: 1+0x30}
+      - {series: 'fanfare_streamed_table_problems{job="fanfare-good",instance="17"}', values: 0+0x23 1 1 0+0x4}
     promql_expr_test:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 25m
@@ -77,4 +80,5 @@ tests:
           - {labels: '{alertname="FanfareTasksDead",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareOutboxDelayed",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareDeadLetters",job="fanfare-bad"}', value: 1}
+          - {labels: '{alertname="FanfareStreamedTableBroken",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareRetentionDelayed",job="fanfare-bad"}', value: 1}

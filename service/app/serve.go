@@ -177,18 +177,26 @@ func (s *server) start(ctx context.Context) error {
 		}
 	}
 
-	postgres, hasOutbox := store.Backend.(*pgbacklog.Store)
+	postgres, isPostgreSQL := store.Backend.(*pgbacklog.Store)
 	s.metrics.InstrumentStore(store)
 	if s.traces != nil {
 		store.Backend = tracing.WrapBackend(store.Backend, s.traces)
 	}
-	s.replica = replica.Start(store, replica.Config{Service: s.cfg.Service, Work: s.cfg.Work, Logger: s.cfg.Logger})
+	serviceConfig := s.cfg.Service
+	var tableCheck *pgbacklog.TableCheck
+	if isPostgreSQL {
+		tableCheck = postgres.NewTableCheck()
+		serviceConfig.TableProblems = tableCheck.Problems
+	}
+	s.replica = replica.Start(store, replica.Config{Service: serviceConfig, Work: s.cfg.Work, Logger: s.cfg.Logger})
 	s.lifecycle.OnStop(s.replica.Stop)
 	s.service.Store(s.replica.Server)
 	s.metrics.AddReplica(s.replica)
 	s.lifecycle.Start("task metrics", s.metrics.AddTaskSummary(store, s.cfg.Logger).Run)
 	s.lifecycle.Start("retention metrics", s.metrics.AddRetention(store, s.cfg.Logger).Run)
-	if hasOutbox {
+	if isPostgreSQL {
+		s.lifecycle.Start("table check", tableCheck.Run)
+		s.metrics.AddTableCheck(tableCheck)
 		s.lifecycle.Start("outbox metrics", s.metrics.AddOutbox(postgres, s.cfg.Logger).Run)
 	}
 	if s.gateway != nil {

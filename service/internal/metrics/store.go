@@ -39,6 +39,13 @@ func (m *Server) InstrumentStore(store *replica.Store) {
 	}
 }
 
+// AddTableCheck exports the result of the check of streamed tables.
+func (m *Server) AddTableCheck(check *pgbacklog.TableCheck) {
+	m.add(func(s sampleWriter) {
+		s.gauge("fanfare_streamed_table_problems", "Problems that keep changes to streamed tables from reaching subscribers, as of the last successful check.", float64(check.Problems()))
+	})
+}
+
 func (s sampleWriter) writePoolStats(store *pgbacklog.Store) {
 	for name, pool := range store.PoolStats() {
 		s.gauge("fanfare_pool_connections_used", "Database connections in use.", float64(pool.AcquiredConns()), "pool", name)

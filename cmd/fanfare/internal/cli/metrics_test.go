@@ -67,6 +67,24 @@ func TestMetrics_CountActivity(t *testing.T) {
 	}
 }
 
+func TestMetrics_BrokenStreamedTable(t *testing.T) {
+	t.Parallel()
+	database := pgtest.NewDatabase(t)
+	newShell(t).mustRun("migrate --store " + database)
+	pgtest.Exec(t, pgtest.Dial(t, database), "create table private (s text); select fanfare.stream_table('private', scope => '{s}'); alter table private drop s cascade")
+	s := startServer(t, "--store", database)
+	s.await(`"streamed table has a problem" table=private .* remedy="call stream_table`)
+	metrics := awaitMetrics(t, s.url(), "fanfare_ready 1", "fanfare_streamed_table_problems 1")
+	require.Contains(t, metrics, `fanfare_loop_stalled_seconds{loop="table_check"}`)
+
+	response := httpDo(t, http.MethodGet, s.url()+"/healthz")
+	health, err := io.ReadAll(response.Body)
+	require.NoError(t, err)
+	require.Equal(t, http.StatusOK, response.StatusCode)
+	require.Contains(t, string(health), "STREAMED_TABLE_BROKEN")
+	require.NotContains(t, string(health)+metrics, "private")
+}
+
 func TestMetrics_ServedOnSeparateAddress(t *testing.T) {
 	t.Parallel()
 	s := startServer(t, "--metrics-addr", "127.0.0.1:0", "--pprof")

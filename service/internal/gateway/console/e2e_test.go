@@ -283,14 +283,20 @@ func TestTasks_ShowsRetryingTasks(t *testing.T) {
 func TestConsole_ShowsFramesFromSQL(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
+	require.NoError(t, servicetest.Command(t, "migrate", "--store", url).Run())
+	pgtest.Exec(t, pgtest.Dial(t, url), "create table u (); select fanfare.stream_table('u'); alter table u disable trigger user")
 	s := serve(t, url)
-	page := s.openConsole(browsertest.Start(t), "#/health")
+	page := s.openConsole(browsertest.Start(t), "")
+	page.Wait("a warning on the first page", hasText("main", "Streamed tables: broken"))
+	page.Click("a.state")
 	page.Wait("an empty outbox", hasText("main", "No dead letters"))
 	pgtest.Exec(t, pgtest.Dial(t, url), `create table t (s text);
 		create trigger t after insert on t for each row execute function fanfare.send_row('c', 's');
 		insert into t values ('a'), ('b'), (repeat('x', 300))`)
 	page.Wait("the published frames", statValue("Published frames")+" === '2'")
 	page.Wait("the dead letter", hasText("[aria-labelledby=outbox-title]", "the limit is 255"))
+	page.Wait("advice to delete it", hasText("[aria-labelledby=outbox-title]", "delete from fanfare.dead_letters"))
+	page.Wait("no advice to resend it", "!("+hasText("main", "resend")+")")
 }
 
 func TestConsole_ShowsAwaitedStreamsOnlyToAdministrators(t *testing.T) {

@@ -2,7 +2,7 @@
 import { useEffect, useRef } from 'preact/hooks';
 import { tokenDialogOpen, setToken, token, tokenPrompt } from './api';
 import { TokenDialog } from './dialogs';
-import { HealthView } from './health';
+import { HealthView, WarningNotices } from './health';
 import { Notice } from './components';
 import { PublishForm } from './publish';
 import { health, connectionError, watchReplica } from './replica';
@@ -62,6 +62,7 @@ export function App() {
           </Notice>
         )}
         {warning !== '' && <Notice kind="warn">{warning}</Notice>}
+        {view === 'streams' && <WarningNotices />}
         {view === 'streams' && <StreamsView />}
         {view === 'stream' && <StreamView key={viewKey} name={{ channel, scope }} />}
         {view === 'tasks' && <TasksView />}

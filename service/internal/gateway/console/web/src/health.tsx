@@ -21,6 +21,34 @@ const frameSources: Record<string, string> = {
   poll: 'polling',
 };
 
+const warningTitles: Record<string, string> = {
+  NOTIFICATION_QUEUE_FILLING: 'Publishing: at risk',
+  LOOP_STALLED: 'Background work: stalled',
+  STREAMED_TABLE_BROKEN: 'Streamed tables: broken',
+};
+
+function warningCheck({ reason, message }: Health['warnings'][number]): Check {
+  return {
+    kind: reason === 'NOTIFICATION_QUEUE_FILLING' ? 'warn' : 'bad',
+    title: warningTitles[reason] ?? 'Publishing: failing',
+    advice: `${message.charAt(0).toUpperCase()}${message.slice(1)}.`,
+  };
+}
+
+/** Shows the replica's warnings outside the health view. */
+export function WarningNotices() {
+  const warnings = connectionError.value === '' ? (health.value?.warnings ?? []) : [];
+  return (
+    <>
+      {warnings.map(warningCheck).map((check) => (
+        <Notice kind="warn">
+          <b>{check.title}.</b> {check.advice}
+        </Notice>
+      ))}
+    </>
+  );
+}
+
 export function healthChecks(h: Health): Check[] {
   const checks: Check[] = [];
   const now = Date.parse(h.now);
@@ -33,15 +61,7 @@ export function healthChecks(h: Health): Check[] {
       advice: 'This replica is shutting down. Subscribers resume on other replicas; no action is needed.',
     });
   }
-  for (const { reason, message } of h.warnings) {
-    const atRisk = reason === 'NOTIFICATION_QUEUE_FILLING';
-    const failure = reason === 'LOOP_STALLED' ? 'Background work: stalled' : 'Publishing: failing';
-    checks.push({
-      kind: atRisk ? 'warn' : 'bad',
-      title: atRisk ? 'Publishing: at risk' : failure,
-      advice: `${message.charAt(0).toUpperCase()}${message.slice(1)}.`,
-    });
-  }
+  checks.push(...h.warnings.map(warningCheck));
   if (h.store.available) {
     checks.push({
       kind: 'good',

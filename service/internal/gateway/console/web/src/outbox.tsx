@@ -11,12 +11,13 @@ interface Outbox {
   /** A duration in seconds, such as "1.5s". */
   lag?: string;
   dead_letter_count: string;
-  dead_letters: { id: string; channel: string; scope: string; reason: string; rejected: string }[];
+  dead_letters: { id: string; channel: string; scope: string; reason: string; rejected: string; resendable: boolean }[];
 }
 
 export function OutboxPanel() {
   const { data, error } = useSlowQuery<Outbox>('v1/outbox', {}, [token.value]);
-  const newest = data?.dead_letters[0];
+  const resendable = data?.dead_letters.find((letter) => letter.resendable);
+  const unresendable = data?.dead_letters.find((letter) => !letter.resendable);
   return (
     <section class="panel" aria-labelledby="outbox-title">
       <h2 id="outbox-title">Outbox</h2>
@@ -34,7 +35,7 @@ export function OutboxPanel() {
             </Stat>
             <Stat name="Dead letters">{formatCount(BigInt(data.dead_letter_count))}</Stat>
           </dl>
-          {newest ? (
+          {data.dead_letters.length > 0 ? (
             <>
               <Notice kind="warn">These frames could not be published. The newest come first.</Notice>
               <ul class="dead-tasks">
@@ -50,7 +51,15 @@ export function OutboxPanel() {
                   </li>
                 ))}
               </ul>
-              <Command label="Fix the cause, then resend in SQL:" text={`select fanfare.resend(${newest.id});`} />
+              {resendable && (
+                <Command label="Fix the cause, then resend in SQL:" text={`select fanfare.resend(${resendable.id});`} />
+              )}
+              {unresendable && (
+                <Command
+                  label="Fix the cause and repeat any table change or revocation, then delete in SQL:"
+                  text={`delete from fanfare.dead_letters where id = ${unresendable.id};`}
+                />
+              )}
             </>
           ) : (
             <p class="empty">No dead letters.</p>
