@@ -17,7 +17,7 @@ copies(root, oid, relation, enabled) as (
 -- One row for each table and channel.
 streamed as materialized (
   select t.relation, t.channel, c.relkind as kind, c.relispartition as is_partition,
-         bool_or(t.hand_written) as hand_written, bool_or(t.function = 'send_signals') as calls_signal,
+         bool_or(t.hand_written) as hand_written,
          bool_or(t.type & 1 = 1 and t.signals) as sends_signals, bool_or(t.type & 1 = 1 and not t.signals) as sends_rows,
          bit_or(t.type) & 60 = 60 as has_all_events, max(t.scope_columns) as scope_columns,
          array_agg(distinct quote_ident(t.name)) as trigger_names, array_agg(distinct p.enabled) as modes,
@@ -85,10 +85,12 @@ problems(relation, channel, fatal, problem, remedy) as (
          format('run ALTER TABLE %s ENABLE ALWAYS TRIGGER %s', relation, array_to_string(trigger_names, ', ENABLE ALWAYS TRIGGER '))
     from streamed where subscribed and not modes <@ '{R,A}'
   union all
-  select relation, channel, true, 'PUBLIC cannot execute the function signal, so writes can fail',
+  select relation, channel, true, 'PUBLIC cannot execute the functions that triggers call, so writes can fail',
          'run fanfare migrate as the schema''s owner'
     from streamed
-   where calls_signal and not (select has_function_privilege('public', format('%I.signal(text, text[])', $1::text), 'execute'))
+   where exists (select from pg_proc
+                  where pronamespace = quote_ident($1::text)::regnamespace and not has_function_privilege('public', oid, 'execute')
+                    and proname ~ '^(signal|send_row_.+)$' and proname !~ '_obsolete$')
   union all
   select relation, channel, false,
          format('the owner %s cannot execute send_change, so its writes fail, and so can cascades and logical replication', owner::regrole),
