@@ -96,3 +96,48 @@ func TestSignal_LogicalReplication(t *testing.T) {
 	pgtest.Exec(t, local, "commit prepared 'y'")
 	awaitFrames("[local]")
 }
+
+func TestSignal_IgnoresCastsOfAnEnum(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	pgtest.Exec(t, conn, `create type e as enum ('a'); create domain d as e; create table t (x e, y d, z e);
+		create function f(e) returns text return 'cast'; create cast (e as text) with function f(e);
+		select fanfare.stream_table('t', scope => '{x,y,z}')`)
+	for _, sql := range []string{"insert into t values ('a', 'a', null)", "truncate t"} {
+		pgtest.Exec(t, conn, "delete from fanfare.outbox;"+sql)
+		require.Equal(t, []string{"[a/a/]"}, pgtest.Query[[]string](t, conn, sentSQL), sql)
+	}
+}
+
+// Any role with USAGE on the schema can create a trigger that calls send_signals.
+func TestSignal_RoleWithoutGrantsCannotClaimAChannel(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	app := dialAsApp(t, s)
+	role := app.Config().User
+	const streamRows = "select fanfare.stream_table('orders', 'c', columns => '{}')"
+	s.execute(t, streamRows+"; create table public.t (); alter table t owner to "+role+"; grant usage on schema fanfare to "+role+
+		"; revoke execute on function fanfare.send_change from "+role)
+	const trigger = " for each row when (fanfare.signal('c')) execute function fanfare.send_signals('c');"
+	pgtest.Exec(t, app, "create trigger x after insert on t"+trigger+"create temp table u (); create trigger x after insert on u"+trigger)
+
+	s.execute(t, "select fanfare.snapshot('c', '');"+streamRows)
+	problems, err := s.readTableProblems(t.Context())
+	require.NoError(t, err)
+	require.NotEmpty(t, problems)
+	for _, p := range problems {
+		require.Equal(t, "t", p.Table, p.Problem)
+	}
+}
+
+func TestStreamTable_UpdatesTruncateTriggersOfPartitions(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	pgtest.Exec(t, conn, `create table t (s text) partition by list (s); create table p partition of t default;
+		insert into t values ('a');
+		create trigger copy before truncate on p execute function fanfare.send_row('t', '{s}', '');
+		alter table p enable always trigger copy;
+		select fanfare.stream_table('t', scope => '{s}'); alter table t rename s to renamed;
+		set session_replication_role = replica; truncate p`)
+	require.Equal(t, []string{"[a]"}, pgtest.Query[[]string](t, conn, sentSQL))
+}

@@ -288,6 +288,31 @@ func TestTableCheck_Migrations(t *testing.T) {
 	}
 }
 
+// A subscription truncates each partition by itself, unless the publication names only the root.
+func TestTableCheck_SubscribedPartitionNeedsTruncateTrigger(t *testing.T) {
+	t.Parallel()
+	fx := newTableCheckFixture(t)
+	pgtest.Exec(t, fx.conn, triggerHelpersSQL+`; create schema app;
+		create table root (id int, s int) partition by list (s); create table t partition of root default;
+		select stream_table('root', 'c', '{s}')`)
+	fx.subscribe(t)
+	enableTriggers := func() {
+		for _, p := range fx.problems(t) {
+			if statement, ok := strings.CutPrefix(p.Remedy, "run "); ok {
+				pgtest.Exec(t, fx.conn, statement)
+			}
+		}
+	}
+	enableTriggers()
+	problems := fx.problems(t)
+	require.Len(t, problems, 1)
+	require.Contains(t, problems[0].Problem, "TRUNCATE from logical replication")
+
+	pgtest.Exec(t, fx.conn, "select copy_triggers('root', 't', 'TRUNCATE')")
+	enableTriggers()
+	require.Empty(t, fx.problems(t))
+}
+
 // One table's owner must not be able to hide the problems of other tables.
 func TestTableCheck_ToleratesMalformedCatalogEntries(t *testing.T) {
 	t.Parallel()
@@ -338,7 +363,7 @@ func TestTableCheck_HandWrittenTriggers(t *testing.T) {
 	pgtest.Exec(t, conn, "commit")
 	problems, err = store.readTableProblems(t.Context())
 	require.NoError(t, err)
-	require.Equal(t, []tableProblem{{"t", "c", "column s does not exist", "call stream_table with the current columns", true}}, problems)
+	require.Equal(t, []tableProblem{{"t", "c", "column s does not exist", "call stream_table with this channel and the current columns", true}}, problems)
 }
 
 func TestTableCheck_Run(t *testing.T) {

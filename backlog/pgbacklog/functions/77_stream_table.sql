@@ -25,6 +25,8 @@ declare
   v_existing  text[] collate "C"; -- the table's triggers for this channel
   v_tables    oid[] := "table"::oid || array(select relid::oid from pg_partition_tree("table") where level > 0);
   v_enable    text[];
+  v_truncates text[]; -- "NAME before truncate on TABLE", for the table and for partitions that have a copy
+  v_function  text;   -- of the triggers, with its arguments
   v_statement text;
   v_arguments text;
   v_owners    text;
@@ -96,11 +98,18 @@ begin
   -- Triggers fire in name order, and these must fire first. The hash keeps the name within 63 bytes.
   v_name := '0_fanfare_' || left(encode(sha256(convert_to(v_schema || E'\n' || v_channel, 'UTF8')), 'hex'), 16);
   v_names := array[v_name, v_name || '_truncate'] || case when columns is null then array[v_name || '_old'] end;
+  v_truncates := array[format('%I before truncate on %s', v_name || '_truncate', "table")];
   perform pg_advisory_xact_lock(hashtextextended(v_name, 12)); -- concurrent calls must see each other's triggers
   for r in execute $q$select * from ({{triggers}}) t where channel = $2 order by name$q$ using v_schema, v_channel loop
-    if r.relation <> "table" then
-      -- A partition may have its own copy of the TRUNCATE trigger.
-      continue when r.signals and columns is null or r.type & 1 = 0 and pg_partition_root(r.relation) = "table";
+    if r.relation <> "table" and r.type & 1 = 0 and pg_partition_root(r.relation) = "table" then
+      continue when r.hand_written;
+      v_truncates := v_truncates || format('%I before truncate on %s', r.name, r.relation);
+      if r.enabled in ('A', 'R') then
+        v_enable := v_enable || format('alter table %s enable %s trigger %I', r.relation,
+                                       case r.enabled when 'A' then 'always' else 'replica' end, r.name);
+      end if;
+    elsif r.relation <> "table" then
+      continue when r.signals and columns is null or not r.authorized;
       v_problem := 'a channel carries either the rows of one table or only signals';
     elsif r.hand_written and (columns is null or r.conditional) then
       v_problem := 'replacing it would change what subscribers receive';
@@ -116,7 +125,7 @@ begin
 
   -- Replacing a trigger resets ENABLE ALWAYS and ENABLE REPLICA, which logical replication needs.
   -- ALTER TABLE also changes the partitions, so parents come first.
-  v_enable := array(
+  v_enable := v_enable || array(
     select format('alter table %s enable %s trigger %I', tgrelid::regclass,
                   case when bool_or(tgenabled = 'A') then 'always' else 'replica' end, name)
       from pg_trigger, unnest(v_names) name
@@ -128,23 +137,26 @@ begin
     execute format('drop trigger %I on %s', r.name, "table");
   end loop;
   if columns is null then -- see 77_signals.sql
+    v_function := format('send_signals(%L)', v_channel);
     for r in select * from (values (v_name, 'insert or update', 'new'),
                                    (v_name || '_old', 'update or delete', 'old')) t(name, events, version) loop
-      select string_agg(format(', %s.%I::text', r.version, name), '' order by i) into v_arguments
-        from unnest(v_scope) with ordinality c(name, i);
-      execute format('create or replace trigger %1$I after %2$s on %3$s for each row when (signal(%4$L%5$s)) '
-                     'execute function send_signals(%4$L)', r.name, r.events, "table", v_channel, v_arguments);
+      -- The owner of an enum can define its cast to text. concat does not use that cast.
+      select string_agg(format(case t.typoutput when 'enum_out'::regproc then ', concat(%s.%I)' else ', %s.%I::text' end,
+                               r.version, c.name), '' order by c.i) into v_arguments
+        from unnest(v_scope) with ordinality c(name, i)
+        join pg_attribute a on a.attrelid = "table" and a.attname::text = c.name join pg_type t on t.oid = a.atttypid;
+      execute format('create or replace trigger %I after %s on %s for each row when (signal(%L%s)) execute function %s',
+                     r.name, r.events, "table", v_channel, v_arguments, v_function);
     end loop;
-    execute format('create or replace trigger %I before truncate on %s execute function send_signals(%L)',
-                   v_name || '_truncate', "table", v_channel);
   else
-    select string_agg(quote_literal(argument), ', ' order by i) into v_arguments
+    select format('send_row(%s)', string_agg(quote_literal(argument), ', ' order by i)) into v_function
       from unnest(array[v_channel, v_scope::text, ''] || v_columns) with ordinality a(argument, i);
-    execute format('create or replace trigger %I after insert or update or delete on %s '
-                   'for each row execute function send_row(%s)', v_name, "table", v_arguments);
-    execute format('create or replace trigger %I before truncate on %s execute function send_row(%s)',
-                   v_name || '_truncate', "table", v_arguments);
+    execute format('create or replace trigger %I after insert or update or delete on %s for each row execute function %s',
+                   v_name, "table", v_function);
   end if;
+  foreach v_statement in array v_truncates loop
+    execute format('create or replace trigger %s execute function %s', v_statement, v_function);
+  end loop;
   foreach v_statement in array v_enable loop
     execute v_statement;
   end loop;
@@ -214,7 +226,7 @@ begin
   perform head(v_channel, v_scope); -- validates both
   execute $q$select *, count(*) over () as sources
                from (select distinct relation, signals, scope_columns, columns from ({{triggers}}) t
-                      where channel = $2 and type & 1 = 1) t order by signals desc$q$
+                      where channel = $2 and type & 1 = 1 and authorized) t order by signals desc$q$
      into v_trigger using current_schema(), v_channel;
   if v_trigger.sources is distinct from 1 or v_trigger.signals then
     raise exception using errcode = '22023', hint = 'snapshot needs one table that stream_table streams with columns.',

@@ -18,7 +18,8 @@ copies(root, oid, relation, enabled) as (
 streamed as materialized (
   select t.relation, t.channel, c.relkind as kind, c.relispartition as is_partition,
          bool_or(t.hand_written) as hand_written,
-         bool_or(t.type & 1 = 1 and t.signals) as sends_signals, bool_or(t.type & 1 = 1 and not t.signals) as sends_rows,
+         bool_or(t.type & 1 = 1 and t.signals and t.authorized) as sends_signals,
+         bool_or(t.type & 1 = 1 and not t.signals) as sends_rows,
          bit_or(t.type) & 60 = 60 as has_all_events, max(t.scope_columns) as scope_columns,
          array_agg(distinct quote_ident(t.name)) as trigger_names, array_agg(distinct p.enabled) as modes,
          array_agg(distinct pc.relowner) as owners, max(d.description) as comment,
@@ -53,11 +54,11 @@ problems(relation, channel, fatal, problem, remedy) as (
   union all
   -- A partition may have only a copy of the TRUNCATE trigger.
   select relation, channel, true, 'a trigger is missing, as after DROP COLUMN ... CASCADE or DETACH PARTITION',
-         'call stream_table with the current columns, or unstream_table'
+         'call stream_table with this channel and the current columns, or unstream_table'
     from streamed where not has_all_events and not hand_written and not is_partition
   union all
   -- A TRUNCATE trigger ignores the columns to send.
-  select relation, channel, true, format('column %I does not exist', c), 'call stream_table with the current columns'
+  select relation, channel, true, format('column %I does not exist', c), 'call stream_table with this channel and the current columns'
     from t, unnest(scope_columns || case when type <> 34 then columns end) c
    where function = 'send_row' and c is not null
      and c <> all (select attname::text from pg_attribute where attrelid = relation and attnum > 0)
@@ -85,6 +86,14 @@ problems(relation, channel, fatal, problem, remedy) as (
          format('run ALTER TABLE %s ENABLE ALWAYS TRIGGER %s', relation, array_to_string(trigger_names, ', ENABLE ALWAYS TRIGGER '))
     from streamed where subscribed and not modes <@ '{R,A}'
   union all
+  -- Partitions inherit only the row triggers.
+  select s.relation, s.channel, false,
+         format('a TRUNCATE from logical replication sends nothing for the partition %s', min(r.srrelid)::regclass),
+         'copy the truncate trigger to each partition, or publish with publish_via_partition_root'
+    from streamed s join pg_subscription_rel r on pg_partition_root(r.srrelid) = s.relation and r.srrelid <> s.relation
+   where not s.hand_written and not exists (select from t where t.relation = r.srrelid and t.channel = s.channel and t.type = 34)
+   group by 1, 2
+  union all
   select relation, channel, true, 'PUBLIC cannot execute the functions that triggers call, so writes can fail',
          'run fanfare migrate as the schema''s owner'
     from streamed
@@ -94,7 +103,7 @@ problems(relation, channel, fatal, problem, remedy) as (
   union all
   select relation, channel, false,
          format('the owner %s cannot execute send_change, so its writes fail, and so can cascades and logical replication', owner::regrole),
-         format('as the schema''s owner run: GRANT USAGE ON SCHEMA %1$I TO %2$s; GRANT EXECUTE ON FUNCTION %1$I.send_change TO %2$s',
+         format('if the table is meant to be streamed, run as the schema''s owner: GRANT USAGE ON SCHEMA %1$I TO %2$s; GRANT EXECUTE ON FUNCTION %1$I.send_change TO %2$s',
                 $1::text, owner::regrole)
     from streamed, unnest(owners) owner
    where not (has_schema_privilege(owner, $1::text, 'usage')
@@ -102,14 +111,14 @@ problems(relation, channel, fatal, problem, remedy) as (
   union all
   -- to_regclass would need USAGE on the table's schema.
   select r.relation, r.channel, true, format('its former name %s now belongs to a table that does not send to this channel', r.table_name),
-         'call unstream_table for the old table and stream_table for the new one, or stream_table for the old table if it is still the right one'
+         'call unstream_table for the old table and stream_table for the new one, or stream_table with this channel for the old table if it is still the right one'
     from recorded r
     join (pg_class c join pg_namespace n on n.oid = c.relnamespace) on format('%I.%I', n.nspname, c.relname) = r.table_name collate "C"
    where c.relkind in ('r', 'p') and not exists (select from streamed s where s.relation = c.oid and s.channel = r.channel)
   union all
   select r.relation, r.channel, true,
          format('the scope column is now called %I, and its former name %I belongs to another column', r.scope_columns[i], name),
-         'call stream_table with the current columns'
+         'call stream_table with this channel and the current columns'
     from recorded r, jsonb_array_elements_text(r.scope_names) with ordinality n(name, i)
    where name <> r.scope_columns[i] and exists (select from pg_attribute where attrelid = r.relation and attname = name::name)
   union all
