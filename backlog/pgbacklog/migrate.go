@@ -132,18 +132,23 @@ var embeddedSchema = readSchemaSource(migrationFiles)
 // such a version comes from a development build, and cannot be upgraded.
 var releasedChecksums = map[int]string{1: "13d75488c8f0921b", 2: "cad7b3f614d04614"}
 
+// migrationLocks maps a schema version to the existing tables that its migration alters, indexes
+// or drops. An upgrade locks them first, with retries, so that it cannot deadlock with an application.
+var migrationLocks = map[int][]string{2: {"tasks"}}
+
 // schemaSource is the SQL that defines one version of the schema.
 type schemaSource struct {
-	version    int            // the number of the newest migration
-	checksum   string         // tells apart the schemas of development builds that have the same version
-	migrations map[int]string // by version
+	version    int              // the number of the newest migration
+	checksum   string           // tells apart the schemas of development builds that have the same version
+	migrations map[int]string   // by version
+	locks      map[int][]string // by version; see migrationLocks
 	functions  string
 }
 
 // readSchemaSource reads the files named NUMBER_topic.sql in the directories migrations and
 // functions. It panics on an error, because the files are part of the binary.
 func readSchemaSource(files fs.FS) schemaSource {
-	source := schemaSource{migrations: map[int]string{}}
+	source := schemaSource{migrations: map[int]string{}, locks: maps.Clone(migrationLocks)}
 	hash := sha256.New()
 	includes := strings.NewReplacer("{{triggers}}", triggersSQL, "{{unprivileged_writers}}", unprivilegedWritersSQL)
 	names, _ := fs.Glob(files, "*/[0-9]*.sql") // the pattern is valid
@@ -188,6 +193,7 @@ func (s schemaSource) script(schema string) (string, error) {
 		"Checksums":    s.checksums(),
 		"OldestBinary": oldestCompatibleBinary,
 		"Migrations":   s.migrations,
+		"Locks":        s.locks,
 		"Functions":    s.functions,
 		"Repairs":      strings.ReplaceAll(repairsSQL, "fanfare.", ""), // the script sets search_path
 	})

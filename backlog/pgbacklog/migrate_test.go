@@ -37,6 +37,22 @@ func TestReleasedSchemasAreUnchanged(t *testing.T) {
 	}, migrations, embeddedSchema.checksum)
 }
 
+func TestMigrationLocks_ListTheTablesThatMigrationsChange(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, pgtest.NewDatabase(t))
+	pgtest.Exec(t, conn, "create schema fanfare; set search_path = fanfare")
+	for version := 1; version <= schemaVersion; version++ {
+		existing := pgtest.Query[[]string](t, conn, "select array(select tablename::text from pg_tables where schemaname = 'fanfare')")
+		pgtest.Exec(t, conn, "begin;"+embeddedSchema.migrations[version])
+		locked := pgtest.Query[[]string](t, conn, `select array(
+			select distinct relation::regclass::text from pg_locks
+			 where pid = pg_backend_pid() and relation::regclass::text = any ($1)
+			   and mode not in ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock'))`, existing)
+		pgtest.Exec(t, conn, "commit")
+		assert.ElementsMatch(t, locked, migrationLocks[version], "migrationLocks[%d]", version)
+	}
+}
+
 func TestMigrate_RecordsSchemaVersion(t *testing.T) {
 	t.Parallel()
 	dbURL := pgtest.NewDatabase(t)
@@ -60,7 +76,14 @@ func futureMigrationScript(t *testing.T, migrations ...string) string {
 	for i, sql := range migrations {
 		files[fmt.Sprintf("migrations/%04d_future.sql", schemaVersion+1+i)] = &fstest.MapFile{Data: []byte(sql)}
 	}
-	script, err := readSchemaSource(files).script(DefaultSchema)
+	source := readSchemaSource(files)
+	for i, sql := range migrations {
+		version := schemaVersion + 1 + i
+		for _, match := range regexp.MustCompile(`alter table (\w+)`).FindAllStringSubmatch(sql, -1) {
+			source.locks[version] = append(source.locks[version], match[1])
+		}
+	}
+	script, err := source.script(DefaultSchema)
 	require.NoError(t, err)
 	return script
 }
@@ -107,13 +130,13 @@ func TestMigrate_UpgradeRemovesObsoleteObjects(t *testing.T) {
 	require.Equal(t, query[string](t, freshURL, versionSQL), query[string](t, upgradedURL, versionSQL))
 }
 
-func TestMigrate_ReplacingFunctionsDoesNotWaitForApplications(t *testing.T) {
+func TestMigrate_ReplacingFunctionsAndReadingDoNotWaitForApplications(t *testing.T) {
 	t.Parallel()
 	dbURL := newMigratedDatabase(t)
 	app := pgtest.Dial(t, dbURL)
 	lockStreams(t, app, "s")
 	pgtest.Exec(t, app, "select fanfare.enqueue('c', 'g', 'x')")
-	execute(t, dbURL, "set lock_timeout = '30s';"+futureMigrationScript(t, ""))
+	execute(t, dbURL, "set lock_timeout = '30s';"+futureMigrationScript(t, "select from policies, streams"))
 	pgtest.Exec(t, app, "commit")
 	require.Equal(t, []string{"external"}, storedPayloads(t, app, "s"), "the frame that lockStreams published must be stored")
 }
