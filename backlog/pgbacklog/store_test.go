@@ -149,7 +149,7 @@ func TestOpen_IgnoresClientOptions(t *testing.T) {
 func TestOpen_RefusedParameter(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
-	for _, parameter := range []string{"no_such_setting=1", "gssencmode=require", "work_mem=much", "shared_buffers=1GB", "options=nonsense"} {
+	for _, parameter := range []string{"no_such_setting=1", "gssencmode=require", "gssencmode=REQUIRE", "work_mem=much", "shared_buffers=1GB", "options=nonsense"} {
 		err := openError(t, Config{URL: u + "&" + parameter})
 		assert.ErrorContains(t, err, "refused a connection parameter", parameter)
 		assert.NotErrorIs(t, err, backlog.ErrUnavailable, parameter)

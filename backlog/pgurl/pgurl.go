@@ -14,15 +14,25 @@ import (
 // names. pgx would send them to PostgreSQL, which would refuse the connection. Options that
 // demand security stay, so that they fail instead of being ignored.
 func RemoveClientOptions(params map[string]string) (removed []string) {
-	prisma := []string{"schema", "pgbouncer", "connection_limit", "pool_timeout", "socket_timeout", "statement_cache_size"}
 	for name, value := range params {
-		if slices.Contains(prisma, name) || strings.HasPrefix(name, "keepalives") || name == "gssencmode" && value != "require" {
+		if isIgnorable(name, value) {
 			delete(params, name)
 			removed = append(removed, name)
 		}
 	}
 	slices.Sort(removed)
 	return removed
+}
+
+func isIgnorable(name, value string) bool {
+	switch name {
+	case "schema", "pgbouncer", "connection_limit", "pool_timeout", "socket_timeout", "statement_cache_size":
+		return true
+	case "gssencmode":
+		return value == "disable" || value == "prefer"
+	default:
+		return strings.HasPrefix(name, "keepalives")
+	}
 }
 
 // LogClientOptions logs the options of url that RemoveClientOptions removes, if there are any.
