@@ -1,4 +1,4 @@
-import { checkText, toFanfareError } from './errors.js';
+import { toFanfareError } from './errors.js';
 import { positionFromProto } from './events.js';
 import type { GetPresenceResponse } from './gen/fanfare/v1/fanfare_pb.js';
 import { isPermanent, sleep, type Backoff } from './retry.js';
@@ -38,12 +38,6 @@ export interface WatchDeps {
 
 /** Info by name. */
 type MemberMap = ReadonlyMap<string, string>;
-
-export function joinToProto({ name = '', info = '' }: NonNullable<SubscribeOptions['join']>): Member {
-  checkText('join.name', name);
-  checkText('join.info', info);
-  return { name, info };
-}
 
 export async function* watchPresence(options: WatchPresenceOptions, deps: WatchDeps): AsyncGenerator<PresenceUpdate, void, undefined> {
   const controller = new AbortController();

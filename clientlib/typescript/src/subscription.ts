@@ -6,7 +6,6 @@ import { frameFromProto, gapFromProto, positionFromProto, subscribedFromProto, t
 import { SubscribeRequestSchema, type Frame as WireFrame, type SubscribeRequest, type SubscribeResponse } from './gen/fanfare/v1/fanfare_pb.js';
 import { MovedError } from './health.js';
 import { Position } from './position.js';
-import { joinToProto } from './presence.js';
 import { Backoff, backoffResetMs, isPermanent, sleep, type BackoffOptions } from './retry.js';
 import { onAbort } from './signals.js';
 
@@ -386,6 +385,12 @@ function newEphemeralGap(subscribed: Subscribed, position: Position): Gap {
     head: subscribed.head,
     resumeAfter: position,
   };
+}
+
+function joinToProto({ name = '', info = '' }: NonNullable<SubscribeOptions['join']>): { name: string; info: string } {
+  checkText('join.name', name);
+  checkText('join.info', info);
+  return { name, info };
 }
 
 function startToProto(start: Start): SubscribeRequest['start'] {
