@@ -119,10 +119,9 @@ nightly: ## Run the long SUITES on each of POSTGRES_VERSIONS, and print a summar
 test-long: $(E2E_TOOLS) # Run all Go tests with full-size load and chaos (up to an hour)
 	FANFARE_LONG=1 $(WITH_POSTGRES) go test $(TESTFLAGS) -tags e2e -timeout 120m ./...
 
-# The subst call joins the directories of the prerequisite tools with colons, for use in
-# PATH.
-test-deploy: $(DEPLOY_TOOLS) # Check the deployment files, and the chart on a Kubernetes API server (needs systemd-analyze)
-	PATH="$$PATH":'$(subst $() ,:,$(^D))' $(WITH_POSTGRES) $(GO_TEST) -tags deploy -count 1 ./deploy
+# The subst call joins the directories of the tools with colons, for use in PATH.
+test-deploy: $(DEPLOY_TOOLS) $(FANFARE_TEST_PREVIOUS_CHART) # Check the deployment files, and the chart on a Kubernetes API server (needs systemd-analyze)
+	PATH="$$PATH":'$(subst $() ,:,$(dir $(DEPLOY_TOOLS)))' $(WITH_POSTGRES) $(GO_TEST) -tags deploy -count 1 ./deploy
 
 test-containers: # Build the image, and run it alone and with Compose (needs Docker or Podman)
 	$(GO_TEST) -tags deploy,containers -count 1 -v -timeout 30m -run '^TestContainers' ./deploy

@@ -4,6 +4,7 @@ package deploy_test
 
 import (
 	"fmt"
+	"os"
 	"os/exec"
 	"strings"
 	"testing"
@@ -121,16 +122,18 @@ func TestKubernetes(t *testing.T) {
 		n.kubectl("get", "poddisruptionbudget/fanfare")
 	})
 
-	t.Run("upgrade from 0.1.0", func(t *testing.T) {
+	t.Run("upgrade from the previous release", func(t *testing.T) {
+		previousChart := os.Getenv("FANFARE_TEST_PREVIOUS_CHART")
+		require.NotEmpty(t, previousChart, "FANFARE_TEST_PREVIOUS_CHART is not set; run make test-deploy")
 		for name, tt := range map[string]struct {
 			values, flag, wantReplicas string
 		}{
 			"defaults": {"", "--reset-values", "2"},
-			"reuse":    {"tls.secretName=tls", "--reuse-values", "3"},
+			"reuse":    {"tls.secretName=tls", "--reuse-values", "2"},
 			"sqlite":   {"store=sqlite,replicaCount=1", "--reset-values", "1"},
 		} {
 			n := newNamespace(t, kubeconfig, name)
-			n.deploy("testdata/chart-0.1.0", "--set", tt.values)
+			n.deploy(previousChart, "--set", tt.values)
 			const security = "..securityContext"
 			before := n.deployment(".spec.template.spec" + security)
 			n.deploy(chart, "--set", tt.values, "--set", "image.tag=new", tt.flag)

@@ -99,7 +99,7 @@ $(FANFARE_TEST_REACT)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(REACT_NPM)
 	touch '$@'
 
-# The release from which test-upgrade upgrades: 0.2.0.
+# The release from which test-upgrade and test-deploy upgrade: 0.2.0.
 PREVIOUS_RELEASE := 8f17db49
 export FANFARE_TEST_PREVIOUS_RELEASE ?= $(TOOLS)/fanfare-$(PREVIOUS_RELEASE)/fanfare
 
@@ -107,6 +107,13 @@ $(TOOLS)/fanfare-%/fanfare:
 	@git cat-file -e '$*^{commit}' || { echo 'commit $* not found; fetch the Git history, or set FANFARE_TEST_PREVIOUS_RELEASE to its binary' >&2; exit 1; }
 	source=$$(mktemp -d); trap 'rm -rf "$$source"' EXIT; git archive '$*' | tar -x -C "$$source"; \
 		go build -C "$$source" -trimpath -o '$@' ./cmd/fanfare
+
+export FANFARE_TEST_PREVIOUS_CHART ?= $(TOOLS)/chart-$(PREVIOUS_RELEASE).tgz
+
+$(TOOLS)/chart-%.tgz:
+	@git cat-file -e '$*^{commit}' || { echo 'commit $* not found; fetch the Git history, or set FANFARE_TEST_PREVIOUS_CHART to its chart' >&2; exit 1; }
+	mkdir -p '$(@D)'
+	git archive --prefix fanfare/ --output '$@' '$*:deploy/helm/fanfare'
 
 # Prometheus comes from Debian, because conda-forge's package lacks promtool. Each WITH_*
 # variable is a command prefix that runs a command with access to the named tools.

@@ -26,7 +26,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # test-upgrade builds the previous release
+          fetch-depth: 0 # test-upgrade and test-deploy need the previous release
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
