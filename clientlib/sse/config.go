@@ -58,7 +58,8 @@ type Config struct {
 	// disconnected. In effect, clients must read at a minimum rate (about 550 bytes/s by
 	// default), whatever the frame size. With large socket buffers, clients must read
 	// faster, because the kernel accepts more data only after much of the buffer has
-	// drained. Default: 30 s.
+	// drained. It is also the time allowed to send a request body, which is ignored.
+	// Default: 30 s.
 	WriteTimeout time.Duration
 	// SubscribeTimeout is how long a request waits for its upstream subscriptions before
 	// the client is told to reconnect later. Default: 10 s.

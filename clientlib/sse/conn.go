@@ -143,7 +143,8 @@ func (c *conn) serve(r *http.Request) {
 		}
 		c.onRelease(end)
 	}
-	// http.Server.ReadTimeout must not end a long-lived response.
+	// http.Server.ReadTimeout must not end a long-lived response. This is safe only because
+	// serveGet has read the body, which net/http would otherwise wait for indefinitely.
 	_ = http.NewResponseController(c.writer).SetReadDeadline(time.Time{})
 	ctx := r.Context()
 	defer context.AfterFunc(ctx, c.wake)()

@@ -127,7 +127,7 @@
 // and a fanfare.reconnect event. Other statuses are used only for permanent conditions:
 //
 //	204       all streams have ended, and the client has received all frames and seal events
-//	400       invalid field or unknown query parameter
+//	400       invalid field, unknown query parameter, or an incomplete or oversized body
 //	401       reason TOKEN_EXPIRED if a fresh token would work, else UNAUTHENTICATED
 //	403       permission denied
 //	404, 405  wrong path or method

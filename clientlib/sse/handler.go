@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"net"
 	"net/http"
@@ -94,7 +95,17 @@ func New(client *clientlib.Client, config Config) *Handler {
 
 // ServeHTTP implements the protocol described in the package documentation. w must
 // support flushing and deadlines through http.ResponseController.
-func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) { h.cors.ServeHTTP(w, r) }
+func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	if bodyDelaysResponse(r) {
+		// A server of event streams often has no ReadTimeout.
+		_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(h.config.WriteTimeout))
+	}
+	h.cors.ServeHTTP(w, r)
+}
+
+// bodyDelaysResponse reports whether r has an HTTP/1.x body. net/http reads such a body to its end
+// before it sends any response, even if the handler ignores the body.
+func bodyDelaysResponse(r *http.Request) bool { return r.ProtoMajor == 1 && r.ContentLength != 0 }
 
 // Drain tells current and future clients to reconnect, so that they move to another
 // server. It blocks until all connections have ended or ctx is done.
@@ -243,9 +254,20 @@ func (h *Handler) serveRequest(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-const allowedMethods = "GET, HEAD, OPTIONS"
+const (
+	allowedMethods = "GET, HEAD, OPTIONS"
+	// maxIgnoredBodyBytes is as much as net/http discards for a handler that ignores the body.
+	maxIgnoredBodyBytes = 256 << 10
+)
 
 func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
+	// Wait for the body now, while the request holds no connection slot and cannot delay Close.
+	if bodyDelaysResponse(r) {
+		if _, err := io.Copy(io.Discard, http.MaxBytesReader(w, r.Body, maxIgnoredBodyBytes)); err != nil {
+			h.writeError(w, http.StatusBadRequest, errorBody{Message: "request body is incomplete or too large; send no body"})
+			return
+		}
+	}
 	h.requests.Add(1)
 	req, err := parseRequest(r, h.config.MaxStreams, h.config.Parameters)
 	if invalid := asInvalidField(err); invalid != nil {

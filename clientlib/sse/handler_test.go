@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"strconv"
@@ -268,4 +269,52 @@ func TestCheckOrigins(t *testing.T) {
 		assert.NoError(t, sse.CheckOrigins([]string{origin}))
 	}
 	require.Panics(t, func() { sse.New(nil, sse.Config{AllowedOrigins: []string{"https://*"}}) })
+}
+
+// The fixture's server has no ReadTimeout, as is common for servers of event streams.
+func TestHandler_UnsentBodyTimesOut(t *testing.T) {
+	for name, request := range map[string]string{
+		"stream":         "GET " + streamPath,
+		"limit reached":  "GET /v1/events/limited",
+		"forbidden":      "GET /v1/events/forbidden",
+		"invalid":        "GET " + streamPath + "?invalid",
+		"not found":      "GET /unknown",
+		"head":           "HEAD " + streamPath,
+		"CORS preflight": "OPTIONS " + streamPath,
+		"wrong method":   "POST " + streamPath,
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f, _ := newFakeFixture(t, sse.Config{
+					WriteTimeout:   time.Second,
+					AllowedOrigins: []string{"https://app.example"},
+					Authorize: func(_ *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
+						switch streams[0].Channel {
+						case "limited":
+							return sse.Grant{Begin: func() (func(), error) { return nil, errors.New("limit reached") }}, nil
+						case "forbidden":
+							return sse.Grant{}, &sse.Rejection{Status: http.StatusForbidden}
+						}
+						return sse.Grant{}, nil
+					},
+				})
+				conn := f.rawRequest(request + " HTTP/1.1\r\nHost: test\r\nOrigin: https://app.example\r\n" +
+					"Access-Control-Request-Method: GET\r\nContent-Length: 10\r\n\r\n")
+				synctest.Wait()
+				require.Zero(t, f.Stats().Connections)
+				_, err := io.ReadAll(conn)
+				require.NoError(t, err, "the server closes the connection")
+			})
+		})
+	}
+}
+
+func TestHandler_StreamOutlivesBodyTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, server := newFakeFixture(t, sse.Config{WriteTimeout: time.Second})
+		conn := f.rawRequest("GET " + streamPath + " HTTP/1.1\r\nHost: test\r\nContent-Length: 2\r\n\r\n{}")
+		readThrough(t, conn, "caught_up")
+		time.AfterFunc(2*time.Second, func() { server.publish(1) })
+		readThrough(t, conn, "id: 1-1")
+	})
 }

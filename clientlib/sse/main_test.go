@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -162,11 +163,17 @@ func decodeError(t *testing.T, w *httptest.ResponseRecorder) (body errorBody) {
 // rawGet sends a request and returns the connection without reading from it.
 func (f *fixture) rawGet(target, protocol string) net.Conn {
 	f.t.Helper()
+	return f.rawRequest(fmt.Sprintf("GET %s %s\r\nHost: test\r\n\r\n", target, protocol))
+}
+
+// rawRequest is like rawGet, but takes the text of the request.
+func (f *fixture) rawRequest(request string) net.Conn {
+	f.t.Helper()
 	conn, err := f.dial(f.t.Context(), "tcp", f.addr)
 	require.NoError(f.t, err)
 	f.t.Cleanup(func() { _ = conn.Close() })
 	require.NoError(f.t, conn.SetDeadline(time.Now().Add(testenv.Timeout)))
-	_, err = fmt.Fprintf(conn, "GET %s %s\r\nHost: test\r\n\r\n", target, protocol)
+	_, err = io.WriteString(conn, request)
 	require.NoError(f.t, err)
 	return conn
 }

@@ -5,6 +5,7 @@ import (
 	"encoding/base64"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"path/filepath"
 	"strings"
@@ -17,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/sqlitebacklog"
+	webconsole "github.com/fanfare-io/fanfare/service/internal/gateway/console"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -91,6 +93,36 @@ func testTimeoutsCloseSlowClientsButNotStreams(t *testing.T) {
 	for len(http2Call.Msg().GetFrames()) == 0 {
 		require.True(t, http2Call.Receive(), "the HTTP/2 call ended")
 	}
+}
+
+// net/http reads the rest of a request's body before it responds, even if the handler ignores it.
+func TestGateway_UnsentBodyTimesOutOnEveryRoute(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixtureOn(t, listenInMemory(t), sqlitebacklog.MemoryPath, Config{})
+		edgeURL := f.startEdgeOn(t, listenInMemory(t), Config{})
+		paths := []string{
+			"/", "/unknown", "/healthz", "/livez", "/fanfare.js", "/openapi.json", webconsole.Path,
+			"/v1/events/c/s", "/v1/events/c/s?invalid", "/v1/events/c/s?join", signPath, presencePath + "?channel=c",
+			"/v1/publish", "/v1/frames?channel=c", subscribeMethod,
+		}
+		conns := map[string]net.Conn{}
+		for server, url := range map[string]string{"replica": f.url, "edge": edgeURL} {
+			for _, method := range []string{http.MethodGet, http.MethodHead, http.MethodPost, http.MethodOptions} {
+				for _, path := range paths {
+					for _, framing := range []string{"Content-Length: 10", "Transfer-Encoding: chunked"} {
+						request := fmt.Sprintf("%s %s HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n%s\r\n\r\n", method, path, framing)
+						conns[fmt.Sprint(server, " ", method, " ", path, " with ", framing)] = dialRaw(t, url, request)
+					}
+				}
+			}
+		}
+		for name, conn := range conns {
+			require.NoError(t, conn.SetDeadline(time.Now().Add(2*defaultTimeouts.read)))
+			assert.True(t, closedByServer(conn), name)
+			require.NoError(t, conn.Close())
+		}
+	})
 }
 
 func TestGateway_DrainedStreamsResumeWithoutLoss(t *testing.T) {
