@@ -3,6 +3,7 @@ package clientlib
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"maps"
 	"math/rand/v2"
 	"slices"
@@ -12,6 +13,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/balancer"
+	"google.golang.org/grpc/balancer/base"
 	"google.golang.org/grpc/balancer/endpointsharding"
 	"google.golang.org/grpc/balancer/pickfirst"
 	"google.golang.org/grpc/codes"
@@ -67,7 +69,7 @@ func (b balancerBuilder) Name() string { return b.name }
 
 func (b balancerBuilder) Build(cc balancer.ClientConn, options balancer.BuildOptions) balancer.Balancer {
 	replicas := &replicaSet{
-		ClientConn: cc, publishAffinity: b.name == BalancerName,
+		ClientConn: cc, target: options.Target.Endpoint(), publishAffinity: b.name == BalancerName,
 		failedAt: map[string]time.Time{}, resolvedAt: time.Now(), turn: rand.Uint(),
 	}
 	return healthCheckBalancer{endpointsharding.NewBalancer(replicas, options, balancer.Get(pickfirst.Name).Build, endpointsharding.Options{DisableAutoReconnect: true})}
@@ -84,6 +86,7 @@ func (b healthCheckBalancer) UpdateClientConnState(state balancer.ClientConnStat
 // endpointsharding balancer, which manages the connections.
 type replicaSet struct {
 	balancer.ClientConn
+	target          string
 	publishAffinity bool
 
 	mu    sync.Mutex      // guards the fields below
@@ -129,10 +132,15 @@ type readyReplica struct {
 }
 
 func (s *replicaSet) UpdateState(state balancer.State) {
+	children := endpointsharding.ChildStatesFromPicker(state.Picker)
+	if len(children) == 0 {
+		// The error of endpointsharding's own picker does not mention name resolution.
+		state.Picker = base.NewErrPicker(fmt.Errorf("name resolution found no address for %s", s.target))
+	}
 	var ready []*readyReplica
 	reconnects := map[string]reconnectState{}
 	s.mu.Lock()
-	for _, child := range endpointsharding.ChildStatesFromPicker(state.Picker) {
+	for _, child := range children {
 		if len(child.Endpoint.Addresses) == 0 {
 			continue
 		}

@@ -24,10 +24,12 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/clientlib"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
@@ -252,6 +254,17 @@ func TestDial_RejectsMalformedTarget(t *testing.T) {
 }
 
 // If Close left the connection open, synctest would report its goroutines as blocked.
+func TestDial_ReportsUnresolvableName(t *testing.T) {
+	// A label of more than 63 characters fails without a DNS query.
+	target := strings.Repeat("x", 64) + ".invalid:7420"
+	conn, err := grpc.NewClient(target, append(clientlib.DialOptions(), grpc.WithNoProxy(), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+	require.NoError(t, err)
+	defer conn.Close()
+	_, err = fanfarev1.NewFanfareServiceClient(conn).GetStream(t.Context(), &fanfarev1.GetStreamRequest{Channel: "c"})
+	require.Equal(t, codes.Unavailable, status.Code(err))
+	require.ErrorContains(t, err, "name resolution found no address for "+target)
+}
+
 func TestDial_CloseClosesConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, err := clientlib.Dial("passthrough:///fake", clientlib.WithDialOptions(clienttest.InMemory(new(fakeServer).start(t))...))

@@ -1,8 +1,11 @@
 import { connectivityState, type Client } from '@grpc/grpc-js';
 
 import type { FanfareError } from './errors.js';
+import { checkHealth } from './health.js';
 import { Pipeline } from './pipeline.js';
 import { onAbort } from './signals.js';
+
+const connectionClosed = 'the connection was closed';
 
 /** A gRPC channel to one replica. It reconnects on demand, each time with a new HTTP/2 session. */
 export class Connection {
@@ -44,6 +47,21 @@ export class Connection {
     return undefined;
   }
 
+  /** Says why {@link connect} has just failed. Never rejects. */
+  async describeFailure(): Promise<string> {
+    switch (this.client.getChannel().getConnectivityState(false)) {
+      case connectivityState.CONNECTING:
+        return 'the connection attempt timed out';
+      case connectivityState.TRANSIENT_FAILURE: {
+        // grpc-js reveals the cause only in the error of a call, which fails at once in this state.
+        const { error } = await checkHealth(this.client, '');
+        return error ? explainConnectError(error.details) : connectionClosed;
+      }
+      default:
+        return connectionClosed;
+    }
+  }
+
   close(): void {
     this.pipeline.close();
     this.client.close();
@@ -71,6 +89,19 @@ export class Connection {
       });
     });
   }
+}
+
+/** Extracts the cause from a grpc-js message, and explains the obscure ones that a TLS mismatch produces. */
+function explainConnectError(details: string): string {
+  const cause = /Last error: (?:Error: )?(.*)\. Resolution note:/s.exec(details)?.[1]?.trim() ?? details;
+  if (/wrong version number|packet length too long/.test(cause)) {
+    return `the server may not use TLS: ${cause}`;
+  }
+  // The server accepted the connection, but closed it before the HTTP/2 handshake was complete.
+  if (/^(Failed to connect|Protocol error|read ECONNRESET|write EPIPE)/.test(cause)) {
+    return `the server may require TLS or a client certificate: ${cause}`;
+  }
+  return cause;
 }
 
 /** The state of an HTTP/2 session. It is accurate only while the reader has a call on the session. */

@@ -1,10 +1,11 @@
 import { BinaryWriter, WireType } from '@bufbuild/protobuf/wire';
-import { Metadata, type Client } from '@grpc/grpc-js';
+import { Metadata, type Client, type ServiceError } from '@grpc/grpc-js';
 
 import { FanfareError, forEachField } from './errors.js';
 import { sleep } from './retry.js';
 import { onAbort } from './signals.js';
 
+const checkPath = '/grpc.health.v1.Health/Check';
 const checkTimeoutMs = 2_000;
 
 // The grpc.health.v1 messages are encoded by hand to avoid a dependency:
@@ -28,19 +29,26 @@ function decodeServing(response: Buffer): boolean {
   return serving;
 }
 
+/** Checks one health service of a replica. Never rejects. */
+export function checkHealth(client: Client, service: string, signal?: AbortSignal): Promise<{ serving: boolean; error: ServiceError | null }> {
+  return new Promise((resolve) => {
+    const options = { deadline: Date.now() + checkTimeoutMs };
+    const done = (error: ServiceError | null, serving = false) => {
+      unregister();
+      resolve({ serving, error });
+    };
+    const call = client.makeUnaryRequest(checkPath, encodeCheckRequest, decodeServing, service, new Metadata(), options, done);
+    const unregister = onAbort(signal, () => call.cancel());
+  });
+}
+
 /**
  * Reports whether a replica has been ready for 10 s. Any error means false, including the
  * NOT_FOUND of servers before 0.3.0.
  */
-export function isStable(client: Client, signal: AbortSignal): Promise<boolean> {
-  return new Promise((resolve) => {
-    const options = { deadline: Date.now() + checkTimeoutMs };
-    const call = client.makeUnaryRequest('/grpc.health.v1.Health/Check', encodeCheckRequest, decodeServing, 'stable', new Metadata(), options, (_, serving) => {
-      unregister();
-      resolve(serving === true);
-    });
-    const unregister = onAbort(signal, () => call.cancel());
-  });
+export async function isStable(client: Client, signal: AbortSignal): Promise<boolean> {
+  const { serving } = await checkHealth(client, 'stable', signal);
+  return serving;
 }
 
 /** Ends a call that the client moves to a ready replica. The call resumes without a backoff. */

@@ -138,11 +138,12 @@ export class Replicas {
       await this.#refresh(this.#name);
     }
     const tried = new Set<Replica>();
+    const failures: Promise<string>[] = [];
     while (!signal.aborted) {
       // The order can change while a connection attempt is pending.
       const replica = this.#order(preference).find((candidate) => !tried.has(candidate));
       if (replica === undefined) {
-        throw new FanfareError('UNAVAILABLE', `no connection to ${this.#replicas.map(({ target }) => target).join(', ')}`);
+        throw new FanfareError('UNAVAILABLE', `no connection to ${(await Promise.all(failures)).join(', ')}`);
       }
       tried.add(replica);
       const connection = streaming ? this.#reserveConnection(replica) : replica.connections[0];
@@ -158,6 +159,7 @@ export class Replicas {
       }
       if (!signal.aborted) {
         this.startCooldown(replica);
+        failures.push(connection.describeFailure().then((cause) => `${replica.target} (${cause})`));
       }
     }
     throw new FanfareError('CANCELLED', 'the call was canceled');

@@ -1,0 +1,63 @@
+import assert from 'node:assert/strict';
+import { once } from 'node:events';
+import { writeFileSync } from 'node:fs';
+import { createServer, type AddressInfo } from 'node:net';
+import { test, type TestContext } from 'node:test';
+
+import type { Client } from '@fanfare/client';
+import { credentials, type ChannelCredentials } from '@grpc/grpc-js';
+
+import { selfSignedCertificate } from './certificate.js';
+import { newClient, Server } from './server.js';
+
+/** Starts a server with a self-signed certificate, and returns its address and credentials that trust it. */
+async function startWithTLS(t: TestContext, expiryYear: number): Promise<{ target: string; trusted: ChannelCredentials }> {
+  const server = new Server(t);
+  const { certificate, key } = selfSignedCertificate(expiryYear);
+  writeFileSync(server.path('cert.pem'), certificate);
+  writeFileSync(server.path('key.pem'), key);
+  await server.start('--tls-cert-file', server.path('cert.pem'), '--tls-key-file', server.path('key.pem'));
+  return { target: server.address, trusted: credentials.createSsl(Buffer.from(certificate)) };
+}
+
+/** Returns the message of the error that first interrupts a subscription. */
+async function firstFailure(client: Client): Promise<string> {
+  const subscription = client.subscribe({ channel: 'c' });
+  const { value: event } = await subscription.next();
+  await subscription.close();
+  assert.equal(event?.type, 'interrupted');
+  assert.equal(event.error.code, 'UNAVAILABLE');
+  return event.error.message;
+}
+
+test('reports why TLS failed', async (t) => {
+  const valid = await startWithTLS(t, 2049);
+  const expired = await startWithTLS(t, 2020);
+  const plaintext = await Server.start(t);
+  const connect = (target: string, credentials: ChannelCredentials | undefined, name = 'localhost') =>
+    newClient(t, target, { credentials, connectTimeout: 60_000, channelOptions: { 'grpc.ssl_target_name_override': name } });
+
+  await connect(valid.target, valid.trusted).publish({ channel: 'c' });
+  assert.match(await firstFailure(connect(valid.target, credentials.createSsl())), /self.signed certificate/);
+  assert.match(await firstFailure(connect(expired.target, expired.trusted)), /certificate has expired/);
+  assert.match(await firstFailure(connect(valid.target, valid.trusted, 'other.test')), /does not match certificate.*other\.test/);
+  assert.match(await firstFailure(connect(valid.target, undefined)), /the server may require TLS/);
+  assert.match(await firstFailure(connect(plaintext.address, valid.trusted)), /the server may not use TLS/);
+});
+
+test('reports why each target is unreachable', async (t) => {
+  // A label of more than 63 characters fails without a DNS query.
+  const unresolvable = `${'x'.repeat(64)}.invalid:1`;
+  const message = await firstFailure(newClient(t, ['127.0.0.1:1', unresolvable], { connectTimeout: 60_000 }));
+  assert.match(message, /127\.0\.0\.1:1 \([^)]*ECONNREFUSED/);
+  assert.match(message, /invalid:1 \(Name resolution failed/);
+  assert.doesNotMatch(message, /TLS/);
+});
+
+test('reports a connection attempt that times out', async (t) => {
+  const silent = createServer((socket) => t.after(() => socket.destroy())).listen(0, '127.0.0.1');
+  t.after(() => silent.close());
+  await once(silent, 'listening');
+  const client = newClient(t, `127.0.0.1:${(silent.address() as AddressInfo).port}`, { connectTimeout: 50 });
+  assert.match(await firstFailure(client), /timed out/);
+});
