@@ -111,7 +111,8 @@ type reconnectState struct {
 
 func (r *reconnectState) update(child endpointsharding.ChildState, anyReady bool) {
 	wasIdle := r.idle
-	r.idle, r.exitIdle = child.State.ConnectivityState == connectivity.Idle, child.ExitIdle
+	r.idle = child.State.ConnectivityState == connectivity.Idle
+	r.exitIdle = child.ExitIdle
 	switch {
 	case r.idle && !anyReady:
 		child.ExitIdle()
@@ -121,7 +122,8 @@ func (r *reconnectState) update(child endpointsharding.ChildState, anyReady bool
 		}
 		wait := r.delay - rand.N(r.delay/2+1)
 		time.AfterFunc(wait, child.ExitIdle) // has no effect once the balancer is closed
-		r.attemptAt, r.delay = time.Now().Add(wait), min(max(2*r.delay, minReconnectDelay), maxReconnectDelay)
+		r.attemptAt = time.Now().Add(wait)
+		r.delay = min(max(2*r.delay, minReconnectDelay), maxReconnectDelay)
 	}
 }
 

@@ -85,7 +85,8 @@ func WithSession() Option { return func(c *config) { c.multiplexed = true } }
 // minDelay, minDelay is used for both.
 func WithBackoff(minDelay, maxDelay time.Duration) Option {
 	return func(c *config) {
-		c.minBackoff, c.maxBackoff = orDefault(minDelay, defaultMinBackoff), orDefault(maxDelay, defaultMaxBackoff)
+		c.minBackoff = orDefault(minDelay, defaultMinBackoff)
+		c.maxBackoff = orDefault(maxDelay, defaultMaxBackoff)
 		c.maxBackoff = max(c.maxBackoff, c.minBackoff)
 	}
 }

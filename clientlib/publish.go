@@ -68,7 +68,8 @@ func (c *Client) sendBatch(ctx context.Context, frames []FrameInput) ([]Publishe
 		if err != nil {
 			return nil, err
 		}
-		batch[i], request.Frames[i] = p, p.frame
+		batch[i] = p
+		request.Frames[i] = p.frame
 	}
 	results := make([]Published, len(frames))
 	err := c.retryPublish(ctx, batch, func(ctx context.Context, options ...grpc.CallOption) error {
@@ -116,7 +117,8 @@ func (c *Client) prepare(ctx context.Context, path string, f FrameInput) (prepar
 	f.Headers = c.telemetry.inject(ctx, f.Headers, f.IdempotencyKey)
 	frame := f.proto()
 	if f.IdempotencyKey == "" && !f.Ephemeral && !c.noIdempotencyKeys {
-		frame.IdempotencyKey, frame.GeneratedKey = rand.Text(), true
+		frame.IdempotencyKey = rand.Text()
+		frame.GeneratedKey = true
 	}
 	return preparedFrame{frame: frame, preparedAt: time.Now(), preparedAtWall: c.wallClock().Round(0)}, nil
 }
@@ -135,7 +137,8 @@ func batchIdempotent(batch []preparedFrame) bool {
 		if p.frame.GetEphemeral() {
 			continue
 		}
-		if hasDurable = true; !p.idempotent() {
+		hasDurable = true
+		if !p.idempotent() {
 			return false
 		}
 	}
@@ -215,8 +218,10 @@ func (c *Client) retry(ctx context.Context, kind callKind, try func(context.Cont
 	if c.isClosed() {
 		return ErrClosed
 	}
-	auth, backoff := authState{tokens: &c.tokenCache}, c.newBackoff()
-	idempotent, maybeStored := kind != nonIdempotentCall, false
+	auth := authState{tokens: &c.tokenCache}
+	backoff := c.newBackoff()
+	idempotent := kind != nonIdempotentCall
+	maybeStored := false
 	for {
 		rpcErr, tokenErr := c.attempt(ctx, idempotent, &auth, try)
 		if rpcErr == nil && tokenErr != nil && maybeStored {
@@ -231,9 +236,10 @@ func (c *Client) retry(ctx context.Context, kind callKind, try func(context.Cont
 			lastErr = rpcErr.outcomeUnknown()
 		}
 		delay := time.Duration(0)
+		refresh := ctx.Err() == nil && auth.requestRefresh(rpcErr)
 		switch {
 		case ctx.Err() != nil:
-		case auth.requestRefresh(rpcErr):
+		case refresh:
 			delay = rpcErr.RetryIn
 		case errors.Is(rpcErr, ErrCallLimit):
 			return lastErr
@@ -267,7 +273,8 @@ func (c *Client) attempt(ctx context.Context, idempotent bool, auth *authState, 
 	if ctx, err = auth.authorize(ctx); err != nil {
 		return nil, err
 	}
-	server, start := &peer.Peer{}, time.Now()
+	server := &peer.Peer{}
+	start := time.Now()
 	wasConnected := c.isConnected()
 	options := publishCallOptions(server)
 	if !idempotent && wasConnected {
@@ -360,7 +367,8 @@ func (c *Client) publishError(err error, server *peer.Peer) *Error {
 	e := toError(err)
 	_, reportsPeer := c.conn.(*grpc.ClientConn)
 	var unsentErr interface{ Unsent() }
-	if (reportsPeer && server.Addr == nil || errors.As(err, &unsentErr)) && e.Reason == "" {
+	neverConnected := reportsPeer && server.Addr == nil
+	if (neverConnected || errors.As(err, &unsentErr)) && e.Reason == "" {
 		switch e.Code {
 		case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled,
 			codes.Internal: // for example, headers above the server's size limit

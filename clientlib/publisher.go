@@ -618,7 +618,8 @@ func (p *Publisher) nextMessage() (frames []*Pending, finished bool) {
 		if len(p.inFlight) == 0 {
 			p.ackTimers.start()
 		}
-		p.inFlight[f.id], p.isolating = f, suspect
+		p.inFlight[f.id] = f
+		p.isolating = suspect
 		frames = append(frames, f)
 	}
 	return frames, p.closed && p.unresolved == 0
@@ -752,7 +753,8 @@ func (p *Publisher) handleAckLocked(r *fanfarev1.PublishPipelineResponse) {
 		p.failOvertakenLocked(state, f.id)
 		p.resolveLocked(f, f.toPublished(r.GetPublished()), nil)
 	} else if e := errorFromProto(r.GetError()); e.retryableWithoutKey() || f.idempotent() && e.mayHaveStored() {
-		f.rejection, f.maybeStored = e, f.maybeStored || e.mayHaveStored()
+		f.rejection = e
+		f.maybeStored = f.maybeStored || e.mayHaveStored()
 		state.rejected = append(state.rejected, f)
 	} else {
 		f.maybeStored = f.maybeStored || e.mayHaveStored()
@@ -866,7 +868,8 @@ func (p *Publisher) isolatePoisonFrameLocked(e *Error) {
 			p.lastSuspectID = max(p.lastSuspectID, id)
 			continue
 		}
-		if p.poisonAttempts++; p.poisonAttempts == maxPoisonAttempts {
+		p.poisonAttempts++
+		if p.poisonAttempts == maxPoisonAttempts {
 			p.poisonAttempts = 0
 			delete(p.inFlight, id)
 			p.resolveLocked(f, Published{}, f.rejectionError(e))
@@ -968,7 +971,8 @@ func (p *Publisher) resolveLocked(f *Pending, result Published, err error) {
 	close(f.done)
 	f.endSpan(err)
 	p.release(f.size)
-	if p.unresolved--; p.unresolved == 0 {
+	p.unresolved--
+	if p.unresolved == 0 {
 		signal(p.wake)
 	}
 }

@@ -142,7 +142,8 @@ func (q *queue) tryPop() (Event, error) {
 	}
 	entry := q.items[0]
 	q.items[0] = bufferedEvent{}
-	if q.items = q.items[1:]; len(q.items) == 0 {
+	q.items = q.items[1:]
+	if len(q.items) == 0 {
 		q.items = nil
 	}
 	q.bytes -= entry.size

@@ -84,7 +84,8 @@ func (s *resumeState) beginCall() *fanfarev1.SubscribeRequest {
 	if s.started {
 		start = After(s.position)
 	}
-	s.requested, s.resuming = start.position, start.kind == startAfter
+	s.requested = start.position
+	s.resuming = start.kind == startAfter
 	s.subscribed, s.expectGap, s.retryIn = false, false, 0
 	request := start.request(s.stream)
 	request.Join = s.join
@@ -115,7 +116,9 @@ func (s *resumeState) handleFrame(f *fanfarev1.Frame) error {
 	case s.expectGap:
 		return s.recordViolation("received frame %s without a Gap, although the server did not resume after %s", p, s.requested)
 	case p.Sequence == s.position.Sequence+1:
-		s.position, s.closedHead, s.violations = p, Position{}, 0
+		s.position = p
+		s.closedHead = Position{}
+		s.violations = 0
 	case p.Sequence <= s.position.Sequence && p.Epoch == s.position.Epoch:
 		s.items = append(s.items, bufferedEvent{size: size, position: s.position})
 		return nil

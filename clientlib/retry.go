@@ -93,7 +93,8 @@ func (r *retryPolicy) onFailure(e *Error) (delay time.Duration, permanent bool) 
 	if !r.acceptedAt.IsZero() && time.Since(r.acceptedAt) >= r.client.maxBackoff {
 		r.onProgress()
 	}
-	if r.resumeOn = e.resumeOn; r.resumeOn != "" {
+	r.resumeOn = e.resumeOn
+	if r.resumeOn != "" {
 		r.onProgress() // earlier failures say nothing about that replica
 	}
 	r.acceptedAt = time.Time{}

@@ -100,7 +100,8 @@ func (s *session) join(ctx context.Context, sub *Subscription) bool {
 		return false
 	}
 	if !s.running {
-		if s.running = s.client.spawn(context.Background(), s.run); !s.running {
+		s.running = s.client.spawn(context.Background(), s.run)
+		if !s.running {
 			return false
 		}
 	}
@@ -240,7 +241,8 @@ func (s *session) nextRequest() *fanfarev1.SessionRequest {
 func (s *session) subscribeLocked(m *member) *fanfarev1.SessionRequest {
 	// Find the next unused ID. IDs wrap around, and 0 is not a valid ID.
 	for inUse := true; inUse; _, inUse = s.byID[s.lastID] {
-		if s.lastID++; s.lastID == 0 {
+		s.lastID++
+		if s.lastID == 0 {
 			s.lastID++
 		}
 	}
@@ -258,8 +260,10 @@ func (s *session) subscribeLocked(m *member) *fanfarev1.SessionRequest {
 func (s *session) beginCall() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.connected, s.byID = true, map[uint32]*member{}
-	s.pendingToken, s.newTokenExpiry = "", make(chan time.Time, 1)
+	s.connected = true
+	s.byID = map[uint32]*member{}
+	s.pendingToken = ""
+	s.newTokenExpiry = make(chan time.Time, 1)
 	for m := range s.members {
 		s.enqueueLocked(m)
 	}
@@ -275,7 +279,9 @@ func (s *session) endCall() (interrupted []*member) {
 		}
 		m.phase, m.id, m.creditQueued = phaseIdle, 0, false
 	}
-	s.connected, s.byID, s.pendingSubscribes = false, nil, 0
+	s.connected = false
+	s.byID = nil
+	s.pendingSubscribes = 0
 	s.unsubscribes, s.credits, s.subscribes = nil, nil, nil
 	return interrupted
 }

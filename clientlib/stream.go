@@ -39,9 +39,11 @@ func (c *Client) CloseStream(ctx context.Context, stream Stream, options CloseOp
 	if e := stream.validateUTF8(); e != nil {
 		return Position{}, e
 	}
-	request, kind := &fanfarev1.CloseStreamRequest{Channel: stream.Channel, Scope: stream.Scope}, nonIdempotentCall
+	request := &fanfarev1.CloseStreamRequest{Channel: stream.Channel, Scope: stream.Scope}
+	kind := nonIdempotentCall
 	if options.ExpectedEpoch != 0 {
-		request.ExpectedEpoch, kind = &options.ExpectedEpoch, idempotentCall
+		request.ExpectedEpoch = &options.ExpectedEpoch
+		kind = idempotentCall
 	}
 	response, err := callUnary(ctx, c, kind, c.stub.CloseStream, request)
 	return positionFromProto(response.GetLast()), err

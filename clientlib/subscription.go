@@ -116,7 +116,10 @@ func (s *Subscription) All(ctx context.Context) iter.Seq2[Event, error] {
 	return func(yield func(Event, error) bool) {
 		for {
 			e, err := s.Next(ctx)
-			if errors.Is(err, io.EOF) || !yield(e, err) || err != nil {
+			if errors.Is(err, io.EOF) {
+				return
+			}
+			if !yield(e, err) || err != nil {
 				return
 			}
 		}

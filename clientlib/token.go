@@ -130,10 +130,14 @@ func (a *authState) authorize(ctx context.Context) (context.Context, error) {
 // A retry time means that the token was revoked so recently that its replacement may be
 // rejected too. Such a rejection does not use up the one refresh.
 func (a *authState) requestRefresh(e *Error) bool {
-	if e.Code != codes.Unauthenticated || a.tokens.source == nil || a.refreshRequested && e.RetryIn <= 0 {
+	if e.Code != codes.Unauthenticated || a.tokens.source == nil {
 		return false
 	}
-	a.rejected, a.refreshRequested = a.current, e.RetryIn <= 0
+	if a.refreshRequested && e.RetryIn <= 0 {
+		return false
+	}
+	a.rejected = a.current
+	a.refreshRequested = e.RetryIn <= 0
 	return true
 }
 

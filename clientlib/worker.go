@@ -350,7 +350,8 @@ func (w *worker) takeRequests() (requests []*fanfarev1.WorkRequest, last bool) {
 	defer w.mu.Unlock()
 	requests, w.sendQueue = w.sendQueue, nil
 	if len(requests) > 0 && w.acceptingLocked() {
-		requests[0].Credits, w.credits = uint32(w.freeSlots-w.credits), w.freeSlots
+		requests[0].Credits = uint32(w.freeSlots - w.credits)
+		w.credits = w.freeSlots
 	}
 	return requests, w.stopping && len(w.claims) == 0
 }

@@ -202,7 +202,8 @@ func (b *Bus) dispatch(ctx context.Context, sink backlog.Sink, items []item) {
 			flush()
 			b.reportMissed(sink)
 		}
-		if pending = append(pending, announcements...); len(pending) >= announceBatchSize {
+		pending = append(pending, announcements...)
+		if len(pending) >= announceBatchSize {
 			flush()
 		}
 	}
@@ -372,7 +373,8 @@ func (b *Bus) runDueCallbacks(sink backlog.Sink) time.Duration {
 	}
 	var wait time.Duration
 	wakeWithin := func(d time.Duration) {
-		if d = max(d, time.Millisecond); wait == 0 || d < wait {
+		d = max(d, time.Millisecond)
+		if wait == 0 || d < wait {
 			wait = d
 		}
 	}

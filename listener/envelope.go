@@ -103,7 +103,8 @@ func parseHeader(payload string) (header, error) {
 		return header{}, ErrMalformed
 	}
 	h := header{beforeDigest: payload[:len(versionPrefix)+len(id)+1]}
-	if h.digest, h.afterDigest, found = strings.Cut(after, "\t"); !found {
+	h.digest, h.afterDigest, found = strings.Cut(after, "\t")
+	if !found {
 		return header{}, ErrMalformed
 	}
 	line := h.afterDigest
@@ -112,7 +113,8 @@ func parseHeader(payload string) (header, error) {
 	}
 	var fields [4]string
 	for i := range fields {
-		if fields[i], line, found = strings.Cut(line, "\t"); !found && i < len(fields)-1 {
+		fields[i], line, found = strings.Cut(line, "\t")
+		if !found && i < len(fields)-1 {
 			return header{}, ErrMalformed
 		}
 	}
@@ -133,7 +135,8 @@ func versionError(payload string) error {
 	tag, _, found := strings.Cut(payload, "\t")
 	if found && len(tag) > 1 && len(tag) <= 6 && tag[0] == 'F' {
 		var n numberParser
-		if n.parse(tag[1:], 32); !n.failed {
+		n.parse(tag[1:], 32)
+		if !n.failed {
 			return ErrUnknownVersion
 		}
 	}

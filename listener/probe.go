@@ -154,7 +154,8 @@ func (s *session) awaitProbe(ctx, sendingCtx context.Context) error {
 	p := s.probe
 	for {
 		p.checkCommit(s.listener.config.ProbeTimeout)
-		waitCtx, cancel := sendingCtx, context.CancelFunc(func() {})
+		waitCtx := sendingCtx
+		cancel := context.CancelFunc(func() {})
 		switch {
 		case p.arrived || !p.deadline.IsZero() && p.err != nil:
 			return nil
@@ -193,7 +194,8 @@ func (s *session) diagnose(ctx context.Context) error {
 	if s.probe.arrived {
 		return nil // it arrived late
 	}
-	pid, handshakePID := string(row[0]), strconv.FormatUint(uint64(s.conn.PID()), 10)
+	pid := string(row[0])
+	handshakePID := strconv.FormatUint(uint64(s.conn.PID()), 10)
 	if pid != handshakePID || string(row[2]) != "1" {
 		return &ProbeError{
 			Cause: fmt.Sprintf("The connection appears to use a pooler in transaction mode, which does not support LISTEN "+
@@ -220,7 +222,8 @@ func (s *session) probeInBackground(ctx context.Context) error {
 	}
 	p := s.probe
 	p.checkCommit(s.listener.config.ProbeTimeout)
-	if !p.arrived && (p.deadline.IsZero() || p.err == nil && time.Now().Before(p.deadline)) {
+	mayStillArrive := p.deadline.IsZero() || (p.err == nil && time.Now().Before(p.deadline))
+	if !p.arrived && mayStillArrive {
 		return nil
 	}
 	if !p.arrived && p.err == nil {

@@ -354,7 +354,8 @@ func (s *session) receiveNotifications(ctx context.Context) error {
 // interruptReadsOn makes reads time out once ctx ends, until stop is called. The
 // connection remains usable, because pgconn keeps a partially read message.
 func (s *session) interruptReadsOn(ctx context.Context) (stop func()) {
-	socket, done := s.conn.Conn(), make(chan struct{})
+	socket := s.conn.Conn()
+	done := make(chan struct{})
 	unwatch := context.AfterFunc(ctx, func() {
 		defer close(done)
 		_ = socket.SetReadDeadline(time.Unix(1, 0)) // fails only on a closed socket

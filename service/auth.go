@@ -186,7 +186,8 @@ func authorizePublish(caller *auth.Identity, p *backlog.Publication) error {
 func toAuthError(err error) *rpcError {
 	if revoked, ok := errors.AsType[*auth.RevokedError](err); ok {
 		rpcErr := tokenExpiredError()
-		rpcErr.message, rpcErr.retryIn = "token revoked; reconnect with a new token", revoked.RetryIn
+		rpcErr.message = "token revoked; reconnect with a new token"
+		rpcErr.retryIn = revoked.RetryIn
 		return rpcErr
 	}
 	switch {
@@ -200,7 +201,8 @@ func toAuthError(err error) *rpcError {
 			cause:   err,
 		}
 		if errors.Is(err, errNoToken) {
-			rpcErr.message, rpcErr.cause = `missing token; expected the header "authorization: Bearer TOKEN"`, nil
+			rpcErr.message = `missing token; expected the header "authorization: Bearer TOKEN"`
+			rpcErr.cause = nil
 		}
 		return rpcErr
 	case errors.Is(err, auth.ErrNoKeys), errors.Is(err, auth.ErrRevocationsStale):
@@ -232,7 +234,8 @@ var permissionNames = map[auth.Action]string{
 
 func streamDeniedError(action auth.Action, stream backlog.StreamName) *rpcError {
 	if source, ok := strings.CutPrefix(stream.Channel, backlog.PresencePrefix); ok {
-		action, stream.Channel = auth.Presence, source
+		action = auth.Presence
+		stream.Channel = source
 	} else if stream.Channel == backlog.RevocationChannel {
 		action = auth.Edge
 	}

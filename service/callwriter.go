@@ -151,7 +151,8 @@ func (w *callWriter) drainAfter(delay time.Duration) {
 		return
 	}
 	now := time.Now()
-	w.closeAt, w.draining = now.Add(delay), true
+	w.closeAt = now.Add(delay)
+	w.draining = true
 	w.setTimerLocked(now)
 }
 
@@ -189,7 +190,10 @@ func (w *callWriter) Flush(now time.Time) {
 }
 
 func (w *callWriter) setMessageLocked(message proto.Message) {
-	w.pending.Encoded, w.pending.Proto, w.pending.Suffix, w.pendingBytes = nil, message, nil, 0
+	w.pending.Encoded = nil
+	w.pending.Proto = message
+	w.pending.Suffix = nil
+	w.pendingBytes = 0
 	w.hasPending = true
 }
 
@@ -203,7 +207,10 @@ func (w *callWriter) setFramesLocked(frames [][]byte) {
 }
 
 func (w *callWriter) clearPendingLocked() {
-	w.hasPending, w.pending.Encoded, w.pending.Proto, w.pending.Suffix = false, nil, nil, nil
+	w.hasPending = false
+	w.pending.Encoded = nil
+	w.pending.Proto = nil
+	w.pending.Suffix = nil
 }
 
 // canSendLocked reports whether the pending message can be sent without blocking. If
@@ -267,7 +274,8 @@ func (w *callWriter) startClosingLocked(now time.Time) {
 		w.closeErr = maxAgeError(reconnectDelay())
 		return
 	}
-	w.closeErr, w.closingForDrain = drainingError(reconnectDelay()), true
+	w.closeErr = drainingError(reconnectDelay())
+	w.closingForDrain = true
 	if !w.blockedAt.IsZero() {
 		w.blockedAt = now
 	}
@@ -353,7 +361,8 @@ func (w *callWriter) setTimerLocked(now time.Time) {
 	switch {
 	case !hasDeadline, w.timerDeadline.After(now) && !w.timerDeadline.After(earliestDeadline): // no deadline, or the timer already fires in time
 	case w.timer == nil:
-		w.timerDeadline, w.timer = earliestDeadline, time.AfterFunc(earliestDeadline.Sub(now), w.onTimer)
+		w.timerDeadline = earliestDeadline
+		w.timer = time.AfterFunc(earliestDeadline.Sub(now), w.onTimer)
 	default:
 		w.timerDeadline = earliestDeadline
 		w.timer.Reset(earliestDeadline.Sub(now))

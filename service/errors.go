@@ -358,7 +358,8 @@ func trimCause(err, sentinel error, message string) error {
 		return err
 	}
 	text := strings.ReplaceAll(err.Error(), sentinelText+": ", "")
-	if text = strings.TrimSuffix(text, sentinelText); text == "" {
+	text = strings.TrimSuffix(text, sentinelText)
+	if text == "" {
 		return nil
 	}
 	return errors.New(strings.TrimSuffix(text, ": "))

@@ -133,7 +133,8 @@ func (s *Server) listVisibleStreams(ctx context.Context, channel string, after b
 			if !caller.Allows(auth.Subscribe, state.Stream.Channel, state.Stream.Scope) {
 				continue
 			}
-			if visible = append(visible, state); len(visible) == size {
+			visible = append(visible, state)
+			if len(visible) == size {
 				return visible, false, nil
 			}
 		}

@@ -142,7 +142,8 @@ func parseDuration(field string, d *durationpb.Duration) (*time.Duration, error)
 	}
 	const nanosPerSecond = int32(time.Second)
 	seconds, nanos := d.GetSeconds(), d.GetNanos()
-	if nanos <= -nanosPerSecond || nanos >= nanosPerSecond || seconds > 0 && nanos < 0 || seconds < 0 && nanos > 0 {
+	signsDiffer := (seconds > 0 && nanos < 0) || (seconds < 0 && nanos > 0)
+	if nanos <= -nanosPerSecond || nanos >= nanosPerSecond || signsDiffer {
 		return nil, &backlog.LimitError{Field: field, Message: "must have nanos below one second and with the same sign as seconds"}
 	}
 	value := d.AsDuration()

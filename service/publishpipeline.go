@@ -120,14 +120,16 @@ func (p *publishPipeline) sendAcks(ctx context.Context, w *responseSender, close
 			if acksTotal >= 0 {
 				break
 			}
-			acksTotal, result = p.stopAdmitting(), err
+			acksTotal = p.stopAdmitting()
+			result = err
 			if closeErr := closeCause(closeCtx); err != nil && closeErr != nil && ctx.Err() == nil {
 				result = closeErr // closing interrupted a request that was waiting for a slot
 			}
 		case <-closeRequested:
 			closeRequested = nil
 			if closeErr := closeCause(closeCtx); acksTotal < 0 && closeErr != nil && ctx.Err() == nil {
-				acksTotal, result = p.stopAdmitting(), closeErr
+				acksTotal = p.stopAdmitting()
+				result = closeErr
 			}
 		case <-ctx.Done():
 			return toRPCError(ctx.Err())

@@ -36,7 +36,8 @@ func quotaFromContext(ctx context.Context) *callQuota {
 // acquireQuota counts an authenticated call against its identity's quota. On success, the
 // caller must pass the returned context to releaseQuota.
 func (s *Server) acquireQuota(ctx context.Context, method string) (context.Context, error) {
-	m, limit := methods[method], limits.QuotaCalls
+	m := methods[method]
+	limit := limits.QuotaCalls
 	if method == fanfarev1.FanfareService_ReadFrames_FullMethodName && auth.FromContext(ctx).AllowsAny(auth.Edge) {
 		// An edge calls ReadFrames only for revocations, which its browsers must not be able to
 		// delay by using up its quota. The request, with the channel, has not been read yet.
@@ -84,7 +85,8 @@ func waitUnthrottled(ctx context.Context, method string) error {
 // throttle applies the identity's limits on large queries and on the publish rate to unary
 // calls. Invalid requests also count toward the limits.
 func throttle(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (_ any, err error) {
-	q, done := quotaFromContext(ctx), func() {}
+	q := quotaFromContext(ctx)
+	done := func() {}
 	switch m := methods[info.FullMethod]; {
 	case m.largeResponse:
 		done, err = q.account.BeginRead(ctx)
@@ -104,7 +106,8 @@ func (q *callQuota) waitToPublish(ctx context.Context, request proto.Message) (d
 	if q.account == nil {
 		return func() {}, nil
 	}
-	count, size := 1, proto.Size(request)
+	count := 1
+	size := proto.Size(request)
 	var frames []*fanfarev1.FrameInput
 	switch r := request.(type) {
 	case *fanfarev1.FrameInput:

@@ -85,7 +85,8 @@ const originRefreshTimeout = 5 * time.Second
 // reconnects. Harmless operations such as VACUUM FULL also change the origin, so the read
 // is retried once after the reconnect.
 func (s *Server) loadStream(ctx context.Context, request backlog.LoadRequest) (backlog.LoadResult, error) {
-	session, requests := s.bus.Current(), []backlog.LoadRequest{request}
+	session := s.bus.Current()
+	requests := []backlog.LoadRequest{request}
 	result, err := s.store.Load(ctx, session.Origin, requests)
 	if !errors.Is(err, backlog.ErrOriginMismatch) {
 		return result, err
@@ -128,7 +129,8 @@ func (s *Server) readFramesOnce(ctx context.Context, r readFramesParams) (*fanfa
 			response.Gap = gapProto(hub.Gap{Reason: hub.GapTrimmed, Requested: resolved.After, Oldest: loaded.State.Base.Sequence + 1, Head: loaded.State.Head})
 		}
 		request.After = hole.Last
-		response.Gap.ResumeAfter, response.Next = positionProto(hole.Last), positionProto(hole.Last)
+		response.Gap.ResumeAfter = positionProto(hole.Last)
+		response.Next = positionProto(hole.Last)
 		page, err = s.store.ReadPage(ctx, result.Origin, request)
 	}
 	if err != nil {

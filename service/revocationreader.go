@@ -43,7 +43,8 @@ type RevocationReader struct {
 
 // Run reads until ctx is canceled, and then returns nil.
 func (r *RevocationReader) Run(ctx context.Context) error {
-	interval, wakeup := r.Revocations.MaxAge()/revocationReadsPerMaxAge, make(chan struct{}, 1)
+	interval := r.Revocations.MaxAge() / revocationReadsPerMaxAge
+	wakeup := make(chan struct{}, 1)
 	var watching sync.WaitGroup
 	defer watching.Wait()
 	watching.Go(func() {
@@ -64,7 +65,8 @@ func (r *RevocationReader) Run(ctx context.Context) error {
 			r.Logger.Warn("cannot read revocations; retrying", "error", err)
 		}
 		r.OnResult(err)
-		if failing = err != nil; failing {
+		failing = err != nil
+		if failing {
 			sleep(ctx, revocationRetryDelay)
 			continue
 		}

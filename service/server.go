@@ -152,7 +152,8 @@ type Config struct {
 
 func (c Config) withDefaults() Config {
 	c.Logger = cmp.Or(c.Logger, slog.Default())
-	c.Presence.Logger, c.Presence.Loops = c.Logger, c.Loops
+	c.Presence.Logger = c.Logger
+	c.Presence.Loops = c.Loops
 	c.Quotas = cmp.Or(c.Quotas, limits.NewQuotas(limits.Quota{}))
 	c.Rejections = cmp.Or(c.Rejections, limits.NewRecorder(c.Logger))
 	c.Budgets = cmp.Or(c.Budgets, limits.NewBudgets(c.Rejections))
@@ -281,16 +282,16 @@ func (s *Server) isClosing() bool {
 // connection. The caller must release the slot with releaseCall.
 func (s *Server) admitCall(ctx context.Context) (*grpcsend.Conn, error) {
 	conn, err := grpcsend.FromContext(ctx)
-	switch {
-	case err != nil:
+	if err != nil {
 		return nil, err
-	case s.isClosing():
-		return nil, drainingError(reconnectDelay())
-	case !s.tryAcquireSlot():
-		return nil, serverLimitError(s.cfg.MaxSubscriptions)
-	default:
-		return conn, nil
 	}
+	if s.isClosing() {
+		return nil, drainingError(reconnectDelay())
+	}
+	if !s.tryAcquireSlot() {
+		return nil, serverLimitError(s.cfg.MaxSubscriptions)
+	}
+	return conn, nil
 }
 
 // releaseCall frees a finished call's slot once grpc-go no longer holds its messages.

@@ -110,7 +110,9 @@ func (s *session) closeAll() {
 		m.membership.Leave()
 		m.account.Release(limits.QuotaSubscriptions)
 	}
-	s.members, s.control, s.current = shrinkingMap[uint32, *member]{}, nil, memberDelivery{}
+	s.members = shrinkingMap[uint32, *member]{}
+	s.control = nil
+	s.current = memberDelivery{}
 }
 
 func (s *session) fail(err error) {
@@ -268,7 +270,8 @@ func (s *session) onSentLocked() bool {
 	case kindControl:
 		s.controlQueueSize -= responseWeight(s.control[0])
 		s.control[0] = nil
-		if s.control = s.control[1:]; len(s.control) == 0 {
+		s.control = s.control[1:]
+		if len(s.control) == 0 {
 			s.control = nil
 		}
 		signal(s.controlSent)

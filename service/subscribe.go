@@ -107,7 +107,8 @@ func (c *subscribeCall) prepareNextLocked() bool {
 
 // setResumeLocked adds a resume token to the pending message.
 func (c *subscribeCall) setResumeLocked(resume backlog.Position) {
-	c.pendingResume, c.pending.Suffix = resume, encodeSuffix(resume, nil)
+	c.pendingResume = resume
+	c.pending.Suffix = encodeSuffix(resume, nil)
 }
 
 // tryNext returns sub's next delivery, which can only be a notice if noticesOnly is true.

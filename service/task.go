@@ -221,7 +221,9 @@ func parseGroupName(channel, group string) (backlog.GroupName, error) {
 // between minimum and maximum, inclusive.
 func parseOptionalDuration(field string, value *durationpb.Duration, minimum, maximum time.Duration) (time.Duration, error) {
 	d := value.AsDuration()
-	if value != nil && !value.IsValid() || d != 0 && (d < minimum || d > maximum) {
+	malformed := value != nil && !value.IsValid()
+	outOfRange := d != 0 && (d < minimum || d > maximum)
+	if malformed || outOfRange {
 		return 0, &backlog.LimitError{Field: field, Message: fmt.Sprintf("must be a duration from %s to %.0fh", minimum, maximum.Hours())}
 	}
 	return d, nil

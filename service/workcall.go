@@ -161,7 +161,8 @@ func (c *workCall) serve(ctx context.Context) (err error) {
 
 // handle processes one request. An error ends the call.
 func (c *workCall) handle(ctx context.Context, request workRequest) error {
-	hasStart, isFirst := request.GetStart() != nil, c.sub == nil
+	hasStart := request.GetStart() != nil
+	isFirst := c.sub == nil
 	if hasStart != isFirst {
 		request.releaseQuota()
 		return &backlog.LimitError{Field: "start", Message: "must be set in the first request and in no other"}
@@ -198,7 +199,10 @@ func (c *workCall) start(ctx context.Context, start *fanfarev1.WorkStart) error 
 	if err != nil {
 		return err
 	}
-	c.group, c.lease, c.sub, c.claimsReady = group, lease, sub, sub.Ready()
+	c.group = group
+	c.lease = lease
+	c.sub = sub
+	c.claimsReady = sub.Ready()
 	c.heartbeatDue = time.Tick(c.server.cfg.Heartbeat)
 	err = c.sender.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Started{Started: &fanfarev1.WorkStarted{
 		Lease:        durationpb.New(lease),
@@ -231,7 +235,8 @@ func (c *workCall) submit(ctx context.Context, request workRequest, update backl
 		if err != nil {
 			rpcErr := toTaskError(err)
 			c.server.callLog.logInBandError(ctx, "Work request rejected", rpcErr)
-			result.Error, result.State = rpcErr.toProto(), taskStateToProto[rpcErr.taskState]
+			result.Error = rpcErr.toProto()
+			result.State = taskStateToProto[rpcErr.taskState]
 		}
 		c.results <- result
 	}

@@ -273,7 +273,8 @@ func privilegeError(ctx context.Context, q querier, schema string, missing []str
 	role := "the role"
 	// If the query fails, the message uses the placeholder above instead of the role's name.
 	_ = q.QueryRow(ctx, `select current_user`).Scan(&role)
-	quotedSchema, quotedRole := pgx.Identifier{schema}.Sanitize(), pgx.Identifier{role}.Sanitize()
+	quotedSchema := pgx.Identifier{schema}.Sanitize()
+	quotedRole := pgx.Identifier{role}.Sanitize()
 	return fmt.Errorf("%w: role %q lacks %s in schema %q; as the schema's owner run: "+
 		"GRANT USAGE ON SCHEMA %s TO %s; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA %s TO %s; GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA %s TO %s",
 		errPermissionDenied, role, strings.Join(missing, ", "), schema, quotedSchema, quotedRole, quotedSchema, quotedRole, quotedSchema, quotedRole)

@@ -176,8 +176,10 @@ func newCommitter(pool *pool, cfg committerConfig, logger *slog.Logger) *committ
 		lockedUntil:    make(map[backlog.StreamName]time.Time),
 	}
 	c.runTx = c.runPublish
-	c.items.Route, c.items.OnRelease = c.routeLocked, c.releaseUsageLocked
-	c.mu, c.shared.waiting = &c.items.Mutex, &c.items.Waiting
+	c.items.Route = c.routeLocked
+	c.items.OnRelease = c.releaseUsageLocked
+	c.mu = &c.items.Mutex
+	c.shared.waiting = &c.items.Waiting
 	c.laneWork.L = c.mu
 	return c
 }

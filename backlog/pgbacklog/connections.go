@@ -211,7 +211,8 @@ func applyUserTimeout(config *pgconn.Config) error {
 	if err != nil || millis < 0 {
 		return fmt.Errorf("tcp_user_timeout in the database URL is %q, it must be 0 to %d milliseconds", value, math.MaxInt32)
 	}
-	timeout, dial := time.Duration(millis)*time.Millisecond, config.DialFunc
+	timeout := time.Duration(millis) * time.Millisecond
+	dial := config.DialFunc
 	config.DialFunc = func(ctx context.Context, network, address string) (net.Conn, error) {
 		conn, err := dial(ctx, network, address)
 		if tcp, ok := conn.(*net.TCPConn); ok && timeout > 0 {

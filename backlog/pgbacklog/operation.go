@@ -146,7 +146,9 @@ func (c *committer) runInLane(ctx context.Context, conn *pgxpool.Conn, opItem *i
 	timeouts := lockTimeouts{maxWait: maxWait, rowLock: c.laneLockTimeout()}
 	if len(opItem.op.streams) > 1 {
 		stream := opItem.lane.stream
-		timeouts.firstStream, timeouts.firstRowLock, timeouts.rowLock = &stream, timeouts.rowLock, c.nextRowLockTimeout(opItem)
+		timeouts.firstStream = &stream
+		timeouts.firstRowLock = timeouts.rowLock
+		timeouts.rowLock = c.nextRowLockTimeout(opItem)
 	}
 	return c.runOnce(ctx, conn, opItem.op, timeouts)
 }
@@ -183,7 +185,8 @@ func (c *committer) identifyLockedStream(ctx context.Context, conn *pgxpool.Conn
 	}
 	var lockedIndex int // 1-based index into op.streams, or 0 if no stream is locked
 	// An error is safe to ignore: the operation is retried and this query runs again.
-	if c.transact(ctx, conn, lockTimeouts{maxWait: timeouts.maxWait}, []any{&lockedIndex}, c.firstLockedSQL, channels, scopes) != nil || lockedIndex == 0 {
+	queryErr := c.transact(ctx, conn, lockTimeouts{maxWait: timeouts.maxWait}, []any{&lockedIndex}, c.firstLockedSQL, channels, scopes)
+	if queryErr != nil || lockedIndex == 0 {
 		return nil
 	}
 	return &op.streams[lockedIndex-1]

@@ -195,7 +195,8 @@ func (q *sequencer) round(ctx context.Context) (state string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.TxTimeout)
 	defer cancel()
 
-	cursor, start := q.cursor, time.Now()
+	cursor := q.cursor
+	start := time.Now()
 	if start.After(q.rescanAt) {
 		cursor = ""
 		defer func() {
@@ -218,7 +219,9 @@ func (q *sequencer) round(ctx context.Context) (state string, err error) {
 		results, err := conn.Conn().PgConn().Exec(ctx, sql).ReadAll()
 		if err == nil {
 			row := results[len(results)-1].Rows[0]
-			q.cursor, state, q.skipped = string(row[0]), string(row[1]), string(row[2]) == "t"
+			q.cursor = string(row[0])
+			state = string(row[1])
+			q.skipped = string(row[2]) == "t"
 		}
 		return err
 	})
@@ -277,7 +280,8 @@ func (f *outboxFlusher) flushSkipped(ctx context.Context, cursor string) {
 		return
 	}
 	previous := f.skipped
-	f.checkedAt, f.skipped = time.Now(), current.Locked
+	f.checkedAt = time.Now()
+	f.skipped = current.Locked
 	for key := range current.Locked {
 		if _, ok := previous[key]; !ok || len(f.slots) == cap(f.slots) {
 			continue

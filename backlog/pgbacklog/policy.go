@@ -88,7 +88,8 @@ func scanPolicy(row pgx.CollectableRow) (backlog.Policy, error) {
 		n := uint64(*backlogFrames)
 		p.Backlog = &n
 	}
-	p.RetentionAge, p.StreamRetention = optionalDuration(age), optionalDuration(retention)
+	p.RetentionAge = optionalDuration(age)
+	p.StreamRetention = optionalDuration(retention)
 	return p, nil
 }
 

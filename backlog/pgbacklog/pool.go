@@ -196,7 +196,9 @@ func (p *pool) recordRefusal(err error) {
 	}
 	now := time.Now()
 	p.mu.Lock()
-	p.refusal, p.refusedAt, p.growAt = err, now, now.Add(growInterval)
+	p.refusal = err
+	p.refusedAt = now
+	p.growAt = now.Add(growInterval)
 	logDue := now.Sub(p.loggedAt) >= refusalLogInterval
 	if logDue {
 		p.loggedAt = now

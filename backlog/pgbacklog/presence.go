@@ -35,7 +35,10 @@ func (s *Store) ReportPresence(ctx context.Context, batch backlog.PresenceBatch)
 		return nil, err
 	}
 	n := len(batch.Changes)
-	channels, scopes, names, infos := make([]string, n), make([]string, n), make([]string, n), make([]*string, n)
+	channels := make([]string, n)
+	scopes := make([]string, n)
+	names := make([]string, n)
+	infos := make([]*string, n)
 	for i, c := range batch.Changes {
 		channels[i], scopes[i], names[i] = c.Stream.Channel, c.Stream.Scope, c.Member.Name
 		if !c.Left {

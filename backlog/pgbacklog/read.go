@@ -261,12 +261,17 @@ func (s *Store) loadAroundUnreadable(ctx context.Context, origin uint64, request
 func loadArguments(requests []backlog.LoadRequest) []any {
 	n := len(requests)
 	channels, scopes := make([]string, n), make([]string, n)
-	after, maxFrames, maxBytes := make([]int64, n), make([]int64, n), make([]int64, n)
-	lookupFirst, lookupLast, lookups := make([]int64, n), make([]int64, n), []int64{}
+	after := make([]int64, n)
+	maxFrames := make([]int64, n)
+	maxBytes := make([]int64, n)
+	lookupFirst := make([]int64, n)
+	lookupLast := make([]int64, n)
+	lookups := []int64{}
 	for i, r := range requests {
 		channels[i], scopes[i] = r.Stream.Channel, r.Stream.Scope
 		after[i] = clampToBigint(r.After)
-		maxFrames[i], maxBytes[i] = int64(max(r.MaxFrames, 0)), int64(max(r.MaxBytes, 0))
+		maxFrames[i] = int64(max(r.MaxFrames, 0))
+		maxBytes[i] = int64(max(r.MaxBytes, 0))
 		lookupFirst[i] = int64(len(lookups) + 1)
 		for _, sequence := range r.LookupSequences {
 			lookups = append(lookups, clampToBigint(sequence))
@@ -296,7 +301,8 @@ func collectLoad(rows pgx.Rows, requests []backlog.LoadRequest) (serverIdentity,
 		switch n := r.request.Int64; {
 		case r.kind == rowServer:
 			identity = r.serverIdentity()
-			result.Origin, now = uint64(identity.origin), r.created.Time.UTC()
+			result.Origin = uint64(identity.origin)
+			now = r.created.Time.UTC()
 		case n < 1 || n > int64(len(requests)):
 			return fmt.Errorf("request index %d out of range [1, %d]", n, len(requests))
 		case r.kind == rowState:

@@ -182,7 +182,8 @@ func (s *Store) prepare(ctx context.Context) error {
 	if err := s.saveSettings(ctx, conn); err != nil {
 		return fmt.Errorf("save the settings of schema %q: %w", s.cfg.Schema, err)
 	}
-	if s.maxFrameBytes = s.cfg.MaxFrameBytes; s.maxFrameBytes == 0 {
+	s.maxFrameBytes = s.cfg.MaxFrameBytes
+	if s.maxFrameBytes == 0 {
 		if err := conn.QueryRow(ctx, qualify(s.cfg.Schema, `select max_frame_bytes from fanfare.settings`)).Scan(&s.maxFrameBytes); err != nil {
 			return fmt.Errorf("read the settings of schema %q: %w", s.cfg.Schema, err)
 		}

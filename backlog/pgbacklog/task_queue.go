@@ -119,12 +119,25 @@ func (s *Store) Enqueue(ctx context.Context, task backlog.NewTask) (result backl
 
 func (s *Store) commitEnqueues(ctx context.Context, conn *pgxpool.Conn, batch []*enqueueRequest) error {
 	n := len(batch)
-	channels, groups, contentTypes, headers, keys := make([]string, n), make([]string, n), make([]string, n), make([]string, n), make([]string, n)
-	payloads, delays, attempts, releaseKeys := make([][]byte, n), make([]time.Duration, n), make([]int32, n), make([]bool, n)
+	channels := make([]string, n)
+	groups := make([]string, n)
+	contentTypes := make([]string, n)
+	headers := make([]string, n)
+	keys := make([]string, n)
+	payloads := make([][]byte, n)
+	delays := make([]time.Duration, n)
+	attempts := make([]int32, n)
+	releaseKeys := make([]bool, n)
 	for i, r := range batch {
 		t := &r.input
-		channels[i], groups[i], contentTypes[i], keys[i], releaseKeys[i] = t.Group.Channel, t.Group.Group, t.ContentType, t.UniqueKey, t.ReleaseKeyOnClaim
-		payloads[i], delays[i], attempts[i] = t.Payload, t.Delay, int32(cmp.Or(t.MaxAttempts, backlog.DefaultMaxAttempts))
+		channels[i] = t.Group.Channel
+		groups[i] = t.Group.Group
+		contentTypes[i] = t.ContentType
+		keys[i] = t.UniqueKey
+		releaseKeys[i] = t.ReleaseKeyOnClaim
+		payloads[i] = t.Payload
+		delays[i] = t.Delay
+		attempts[i] = int32(cmp.Or(t.MaxAttempts, backlog.DefaultMaxAttempts))
 		if len(t.Headers) > 0 {
 			text, _ := json.Marshal(t.Headers) // Maps of strings always marshal.
 			headers[i] = string(text)
@@ -209,11 +222,20 @@ func (q *taskQueues) serializeUpdate(key claimKey, limit int) (previous <-chan s
 
 func (s *Store) commitUpdates(ctx context.Context, conn *pgxpool.Conn, batch []*updateRequest) error {
 	n := len(batch)
-	channels, groups, tokens, actions, messages := make([]string, n), make([]string, n), make([]string, n), make([]string, n), make([]string, n)
-	ids, durations := make([]int64, n), make([]time.Duration, n)
+	channels := make([]string, n)
+	groups := make([]string, n)
+	tokens := make([]string, n)
+	actions := make([]string, n)
+	messages := make([]string, n)
+	ids := make([]int64, n)
+	durations := make([]time.Duration, n)
 	for i, r := range batch {
 		u := &r.input
-		channels[i], groups[i], tokens[i], actions[i], messages[i] = u.Group.Channel, u.Group.Group, u.LeaseToken, string(u.Action), u.Error
+		channels[i] = u.Group.Channel
+		groups[i] = u.Group.Group
+		tokens[i] = u.LeaseToken
+		actions[i] = string(u.Action)
+		messages[i] = u.Error
 		ids[i], durations[i] = u.ID, u.Duration
 	}
 	args := []any{ids, channels, groups, tokens, actions, durations, messages}
@@ -223,7 +245,8 @@ func (s *Store) commitUpdates(ctx context.Context, conn *pgxpool.Conn, batch []*
 	}
 	for _, r := range batch {
 		u := &r.input
-		if r.Err == nil && (u.Action == backlog.ActionRelease || u.Action == backlog.ActionRetryAfter && u.Duration == 0) {
+		retriesNow := u.Action == backlog.ActionRetryAfter && u.Duration == 0
+		if r.Err == nil && (u.Action == backlog.ActionRelease || retriesNow) {
 			s.notifyGroup(u.Group)
 		}
 	}
@@ -264,7 +287,8 @@ func (s *Store) notifyGroup(group backlog.GroupName) {
 }
 
 func (s *Store) runTaskNotifier(ctx context.Context) {
-	loop, lastAttemptFailed := s.loops.Add("task_notifier"), false
+	loop := s.loops.Add("task_notifier")
+	lastAttemptFailed := false
 	for sleep(ctx, minNotifyInterval) {
 		select {
 		case <-ctx.Done():

@@ -309,8 +309,12 @@ func newPublishParams(items []*item) publishParams {
 	}
 	for i, it := range items {
 		pub := &it.publication
-		p.channel[i], p.scope[i], p.contentType[i], p.eventType[i] = pub.Stream.Channel, pub.Stream.Scope, pub.ContentType, pub.EventType
-		p.payload[i], p.digest[i] = it.payload(), it.digest
+		p.channel[i] = pub.Stream.Channel
+		p.scope[i] = pub.Stream.Scope
+		p.contentType[i] = pub.ContentType
+		p.eventType[i] = pub.EventType
+		p.payload[i] = it.payload()
+		p.digest[i] = it.digest
 		setOptional(&p.headers, n, i, it.headers)
 		setOptional(&p.keyHash, n, i, it.keyHash)
 		setOptional(&p.expected, n, i, it.expected)

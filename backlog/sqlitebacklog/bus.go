@@ -218,7 +218,8 @@ func (b *Bus) deliver(sink backlog.Sink) bool {
 	b.mu.Lock()
 	n := min(len(b.queue), maxDeliveryBatch)
 	batch := b.queue[:n:n]
-	if b.queue = b.queue[n:]; len(b.queue) == 0 {
+	b.queue = b.queue[n:]
+	if len(b.queue) == 0 {
 		b.queue = nil // do not reuse the backing array, which now belongs to the sink
 	}
 	b.mu.Unlock()

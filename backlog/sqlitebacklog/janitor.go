@@ -199,7 +199,8 @@ func (j *janitor) sweepTasks(ctx context.Context) error {
 	if err := s.reader.QueryRowContext(ctx, selectTaskRetentionSQL).Scan(&retention, &deadRetention); err != nil {
 		return err
 	}
-	cutoff, deadCutoff := s.clock.cutoff(durationFromMicros(retention)), s.clock.cutoff(durationFromMicros(deadRetention))
+	cutoff := s.clock.cutoff(durationFromMicros(retention))
+	deadCutoff := s.clock.cutoff(durationFromMicros(deadRetention))
 	return j.runBatches(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
 		result, err := conn.ExecContext(ctx, sweepTasksSQL, cutoff, deadCutoff, taskBatchSize, sweepBudget.bytes)
 		if err != nil {
@@ -224,7 +225,8 @@ func (j *janitor) sweepRetired(ctx context.Context) error {
 		budget := sweepBudget
 		for i := 0; i < len(retired) && !budget.exhausted() && err == nil; i++ {
 			t := &retired[i]
-			t.conn, t.budget = conn, &budget
+			t.conn = conn
+			t.budget = &budget
 			err = t.deleteRetired(ctx)
 		}
 		return len(retired) > 0, err

@@ -95,7 +95,9 @@ func clonePolicies(policies []backlog.Policy) []backlog.Policy {
 	cloned := slices.Clone(policies)
 	for i := range cloned {
 		p := &cloned[i]
-		p.Backlog, p.RetentionAge, p.StreamRetention = clonePointer(p.Backlog), clonePointer(p.RetentionAge), clonePointer(p.StreamRetention)
+		p.Backlog = clonePointer(p.Backlog)
+		p.RetentionAge = clonePointer(p.RetentionAge)
+		p.StreamRetention = clonePointer(p.StreamRetention)
 		p.FeedBacklog = clonePointer(p.FeedBacklog)
 	}
 	return cloned

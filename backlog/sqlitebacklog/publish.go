@@ -149,14 +149,16 @@ type sealRequest struct {
 // frame stays in memory for subscribers after the commit.
 func newPublication(p backlog.Publication) publication {
 	clone := publication{Publication: p}
-	if clone.Expected = clonePointer(p.Expected); clone.Expected != nil {
+	clone.Expected = clonePointer(p.Expected)
+	if clone.Expected != nil {
 		clone.Expected.Epoch = clonePointer(clone.Expected.Epoch)
 	}
 	clone.Payload = append(make([]byte, 0, len(p.Payload)), p.Payload...) // nil would be stored as NULL
 	clone.Headers = p.FrameHeaders()
 	clone.headersJSON = encodeHeaders(clone.Headers)
 	if p.IdempotencyKey != "" {
-		clone.keyHash, clone.digest = hashKey(p.Stream, p.IdempotencyKey), clone.computeDigest()
+		clone.keyHash = hashKey(p.Stream, p.IdempotencyKey)
+		clone.digest = clone.computeDigest()
 	}
 	return clone
 }
@@ -168,7 +170,8 @@ type keyHash [16]byte
 // stored, so the format must not change.
 func hashKey(stream backlog.StreamName, key string) keyHash {
 	name := stream.Channel + "\n" + stream.Scope
-	prefix, rest := sha256.Sum256([]byte(name)), sha256.Sum256([]byte(name+"\n"+key))
+	prefix := sha256.Sum256([]byte(name))
+	rest := sha256.Sum256([]byte(name + "\n" + key))
 	return keyHash(append(prefix[:2], rest[:14]...))
 }
 

@@ -227,7 +227,8 @@ func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.Pag
 	}
 	var page backlog.Page
 	// See PageRequest.Resolve. resolveEpochs fills in the stored epochs.
-	after, beforeNext := backlog.Position{Sequence: request.After.Sequence}, backlog.Position{}
+	after := backlog.Position{Sequence: request.After.Sequence}
+	beforeNext := backlog.Position{}
 	limit := s.reads.limits.bulkReads
 	if request.Stream.Channel == backlog.RevocationChannel {
 		limit = s.reads.limits.revocations
@@ -241,7 +242,8 @@ func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.Pag
 		if err != nil {
 			return err
 		}
-		if beforeNext.Sequence = uint64(row.head); next > 0 {
+		beforeNext.Sequence = uint64(row.head)
+		if next > 0 {
 			beforeNext.Sequence = uint64(next - 1)
 		}
 		lookups = append(lookups, positionLookup{row: row, position: &after}, positionLookup{row: row, position: &beforeNext})

@@ -107,7 +107,8 @@ func (j *janitor) scheduleOf(c *candidate) schedule {
 	empty := c.floor == c.head
 	switch {
 	case c.head > s.maxHead:
-		s.trimAt, s.maxHead = c.oldestCreated+c.grace+1, math.MaxInt64
+		s.trimAt = c.oldestCreated + c.grace + 1
+		s.maxHead = math.MaxInt64
 	case bounds.RetentionAge > 0 && empty:
 		s.maxHead = c.head
 	case bounds.RetentionAge > 0:
@@ -140,7 +141,8 @@ func (c *candidate) idleSince() int64 {
 // sweepStreams trims, removes or reschedules the streams that are due.
 func (j *janitor) sweepStreams(ctx context.Context) error {
 	return j.runBatches(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
-		now, budget := j.store.clock.now().UnixMicro(), sweepBudget
+		now := j.store.clock.now().UnixMicro()
+		budget := sweepBudget
 		due, err := findCandidates(ctx, conn, dueStreamsSQL, now, trimBatchSize)
 		for i := 0; i < len(due) && !budget.exhausted() && err == nil; i++ {
 			err = j.cleanStream(ctx, conn, &due[i], now, &budget)

@@ -196,11 +196,13 @@ func (s *Store) ListTasks(ctx context.Context, filter backlog.TaskFilter) (tasks
 	bytes := 0
 	err = s.read(ctx, s.reads.limits.bulkReads, "list tasks", func(snap *snapshot) error {
 		return snap.forEachRow(ctx, statement, []any{filter.Channel, filter.Group, filter.State, filter.AfterID, filter.Retrying}, scanned.columns(), func() error {
-			if more = len(tasks) == filter.Limit || bytes >= backlog.MaxClaimBytes; more {
+			more = len(tasks) == filter.Limit || bytes >= backlog.MaxClaimBytes
+			if more {
 				return errPageFull
 			}
 			row, err := scanned.decode()
-			tasks, bytes = append(tasks, row.Task), bytes+row.size()
+			tasks = append(tasks, row.Task)
+			bytes += row.size()
 			return err
 		})
 	})
@@ -219,7 +221,8 @@ func (s *Store) TaskSummary(ctx context.Context) (summary backlog.TaskSummary, e
 		for n, found := 0, true; found && n < backlog.MaxSummaryGroups; n++ {
 			found = false
 			err := snap.forEachRow(ctx, snap.statements.nextGroupDue, []any{channel, group}, []any{&channel, &group, &due}, func() error {
-				found, summary.OldestDueAge = true, max(summary.OldestDueAge, durationFromMicros(now-due))
+				found = true
+				summary.OldestDueAge = max(summary.OldestDueAge, durationFromMicros(now-due))
 				return nil
 			})
 			if err != nil {

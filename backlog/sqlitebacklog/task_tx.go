@@ -135,7 +135,8 @@ func (tx taskTx) claimDue(ctx context.Context, group backlog.GroupName, limit in
 			return nil, false, err
 		}
 		if rejection == nil {
-			claims, bytes = append(claims, backlog.Claim(row)), bytes+row.size()
+			claims = append(claims, backlog.Claim(row))
+			bytes += row.size()
 		}
 	}
 	return claims, true, nil
@@ -162,7 +163,9 @@ func (tx taskTx) claim(ctx context.Context, row *taskRow, lease time.Duration) (
 		}
 	}
 	row.Attempt++
-	row.State, row.Due, row.LeaseToken = backlog.TaskRunning, tx.now.Add(lease), cryptorand.Text()
+	row.State = backlog.TaskRunning
+	row.Due = tx.now.Add(lease)
+	row.LeaseToken = cryptorand.Text()
 	return nil, tx.save(ctx, row)
 }
 

@@ -57,16 +57,23 @@ const trimEvery = 64
 
 // begin resets t for reuse.
 func (t *transaction) begin(s *Store, conn *sql.Conn) {
-	t.store, t.conn, t.now = s, conn, s.clock.now().UnixMicro()
+	t.store = s
+	t.conn = conn
+	t.now = s.clock.now().UnixMicro()
 	if t.rows == nil {
-		t.rows, t.keys = map[backlog.StreamName]*streamRow{}, map[keyHash]keyRow{}
+		t.rows = map[backlog.StreamName]*streamRow{}
+		t.keys = map[keyHash]keyRow{}
 	}
 	clear(t.rows)
 	clear(t.keys)
 	clear(t.orderedRows)
 	clear(t.frames)
 	clear(t.newKeys)
-	t.orderedRows, t.frames, t.newKeys, t.retired, t.undo = t.orderedRows[:0], t.frames[:0], t.newKeys[:0], t.retired[:0], t.undo[:0]
+	t.orderedRows = t.orderedRows[:0]
+	t.frames = t.frames[:0]
+	t.newKeys = t.newKeys[:0]
+	t.retired = t.retired[:0]
+	t.undo = t.undo[:0]
 	t.changedTasks = false
 	t.announcements = nil // not reused, because the bus may still hold the previous slice
 }
@@ -129,8 +136,11 @@ func (t *transaction) applyPublication(ctx context.Context, p *publication) (rej
 		return nil, nil
 	}
 	head := row.headForExpectation()
-	if e := p.Expected; e != nil && (e.Sequence != head.Sequence || e.Epoch != nil && *e.Epoch != head.Epoch) {
-		return &backlog.ExpectationError{Head: head}, nil
+	if e := p.Expected; e != nil {
+		wrongEpoch := e.Epoch != nil && *e.Epoch != head.Epoch
+		if e.Sequence != head.Sequence || wrongEpoch {
+			return &backlog.ExpectationError{Head: head}, nil
+		}
 	}
 	if head.Sequence == backlog.MaxPositionValue {
 		return backlog.ErrSequenceExhausted, nil
@@ -252,8 +262,10 @@ func (t *transaction) rollbackTo(to savepoint) {
 	for _, hash := range t.newKeys[to.newKeys:] {
 		t.keys[hash] = keyRow{}
 	}
-	t.frames, t.newKeys = t.frames[:to.frames], t.newKeys[:to.newKeys]
-	t.retired, t.announcements = t.retired[:to.retired], t.announcements[:to.announcements]
+	t.frames = t.frames[:to.frames]
+	t.newKeys = t.newKeys[:to.newKeys]
+	t.retired = t.retired[:to.retired]
+	t.announcements = t.announcements[:to.announcements]
 }
 
 // saveUndo saves a copy of row for rollbackTo. It must be called before a publication
@@ -440,8 +452,12 @@ func readRow(ctx context.Context, conn *sql.Conn, name backlog.StreamName) (*str
 	found, err := scanOptional(conn.QueryRowContext(ctx, selectStreamSQL, name.Channel, name.Scope),
 		&r.streamID, &r.epoch, &previousEpoch, &r.head, &r.headOrigin, &r.floor, &r.floorOrigin,
 		&r.closed, &r.everClosed, &r.ephemeral, &r.storedBytes, &r.created, &r.updated, &closedAt, &r.sealed, &r.cleanupHead)
-	r.exists, r.stored, r.initialHead = found, found, r.head
-	r.previousEpoch, r.hasPreviousEpoch, r.closedAt = previousEpoch.Int64, previousEpoch.Valid, closedAt.Int64
+	r.exists = found
+	r.stored = found
+	r.initialHead = r.head
+	r.previousEpoch = previousEpoch.Int64
+	r.hasPreviousEpoch = previousEpoch.Valid
+	r.closedAt = closedAt.Int64
 	return r, err
 }
 

@@ -79,7 +79,8 @@ func (b *budget) release(data any) {
 		b.parent.release(data)
 	}
 	held := b.held[data]
-	if held.refs--; held.refs > 0 {
+	held.refs--
+	if held.refs > 0 {
 		b.held[data] = held
 		return
 	}
@@ -173,8 +174,11 @@ func (h *Handler) evictStalled(b *budget, now time.Time) (recheck time.Duration)
 	var oldest *conn
 	var oldestStart int64
 	for c := range h.conns {
-		if s := c.writingSince.Load(); s != 0 && (b == h.budget || b == c.budget) && (oldest == nil || s < oldestStart) {
-			oldest, oldestStart = c, s
+		if b != h.budget && b != c.budget {
+			continue
+		}
+		if start := c.writingSince.Load(); start != 0 && (oldest == nil || start < oldestStart) {
+			oldest, oldestStart = c, start
 		}
 	}
 	if oldest == nil {

@@ -24,7 +24,8 @@ func (r *relay) confirmUpToDate(c *cursor) bool {
 			c.fail(errHandlerClosed)
 			return false
 		}
-		r.unconfirmed, r.cancelConfirmations = map[*cursor]struct{}{}, cancel
+		r.unconfirmed = map[*cursor]struct{}{}
+		r.cancelConfirmations = cancel
 	}
 	r.unconfirmed[c] = struct{}{}
 	return false
@@ -54,22 +55,29 @@ func (r *relay) stopConfirmations() {
 // only after a failure.
 func (r *relay) runConfirmations(ctx context.Context) {
 	for ctx.Err() == nil && r.continueConfirming() {
-		lastRequest, epoch, start := r.handler.requests.Load(), r.epoch(), time.Now()
-		switch state, err := r.fetchState(ctx); {
-		case err != nil:
+		lastRequest := r.handler.requests.Load()
+		epoch := r.epoch()
+		start := time.Now()
+		state, err := r.fetchState(ctx)
+		if err != nil {
 			r.handler.logError(ctx, slog.LevelWarn, "SSE stream state check failed", err, "stream", r.stream.String())
 			select {
 			case <-time.After(min(relayLagTimeout, r.handler.config.SubscribeTimeout) - time.Since(start)):
 			case <-ctx.Done():
 			}
-		case r.expireIfUnsealed(state):
+			continue
+		}
+		if r.expireIfUnsealed(state) {
 			// The relay held a sealed stream that has since been closed or removed. The
 			// waiting cursors move to a new relay.
 			return
-		case r.epoch() != epoch && !r.hasReached(state):
+		}
+		if r.epoch() != epoch && !r.hasReached(state) {
 			// The relay's epoch changed during the fetch, so the fetched head may be
 			// stale. Fetch it again instead of waiting.
-		case r.awaitState(ctx, state):
+			continue
+		}
+		if r.awaitState(ctx, state) {
 			r.markConfirmed(lastRequest, state)
 		}
 	}

@@ -162,7 +162,10 @@ func (c *conn) serve(r *http.Request) {
 	if c.grant.Watch != nil {
 		c.onRelease(c.grant.Watch(c.revoke))
 	}
-	if !c.begin(ctx) || c.handler.config.OnHijackedClose != nil && c.hijack(r) {
+	if !c.begin(ctx) {
+		return
+	}
+	if c.handler.config.OnHijackedClose != nil && c.hijack(r) {
 		return
 	}
 	for c.writePending(ctx) {
@@ -245,7 +248,10 @@ func (c *conn) attach(ctx context.Context) error {
 	}
 	requestNumber := c.handler.requests.Load()
 	for i, s := range c.request.streams {
-		if err := c.request.refusals[i]; c.id[i].sealed || err != nil && c.endStream(i, err) {
+		if c.id[i].sealed {
+			continue
+		}
+		if err := c.request.refusals[i]; err != nil && c.endStream(i, err) {
 			continue
 		}
 		r, err := c.handler.acquire(s)
@@ -302,7 +308,8 @@ func (c *conn) endStream(i int, err error) bool {
 	}
 	c.detach(i)
 	c.wake() // begin may have been waiting for this stream only
-	if c.request.refusals[i] = err; err != nil {
+	c.request.refusals[i] = err
+	if err != nil {
 		c.handler.logError(context.Background(), slog.LevelWarn, "SSE stream failed", err)
 		c.errorEvents = insertIndex(append(c.errorEvents, encodeError(c.request.streams[i], streamErrorBody(err))...), i)
 	}
@@ -360,8 +367,9 @@ func (c *conn) open() bool {
 			b = insertID(b, c.id)
 		}
 	}
-	b, c.errorEvents = append(b, c.errorEvents...), nil
-	return c.write(c.appendHeartbeatEvent(b)) && c.flush()
+	b = append(b, c.errorEvents...)
+	c.errorEvents = nil
+	return c.writeAndFlush(c.appendHeartbeatEvent(b))
 }
 
 // appendHeartbeatEvent appends a fanfare.heartbeat event if the client asked for them.
@@ -376,7 +384,10 @@ func (c *conn) appendHeartbeatEvent(b []byte) []byte {
 func (c *conn) writeErrorEvents() bool {
 	b := c.errorEvents
 	c.errorEvents = nil
-	return len(b) == 0 || c.write(b) && c.flush()
+	if len(b) == 0 {
+		return true
+	}
+	return c.writeAndFlush(b)
 }
 
 func (c *conn) writeHeader() {
@@ -403,7 +414,15 @@ func (c *conn) respondWithReconnectMessage(reason, message string) {
 	if c.request.resuming {
 		b = insertID(b, c.id)
 	}
-	_ = c.write(b) && c.flush()
+	c.writeAndFlush(b)
+}
+
+// writeAndFlush reports whether p was sent.
+func (c *conn) writeAndFlush(p []byte) bool {
+	if !c.write(p) {
+		return false
+	}
+	return c.flush()
 }
 
 func (c *conn) handleSubscribeError(ctx context.Context, err error) {
@@ -433,20 +452,27 @@ func (c *conn) writePending(ctx context.Context) bool {
 		case joinErr != nil:
 			return c.sendReconnect(reasonLimitReached) // a full stream or, rarely, a rejection that the next request reports
 		}
-		if !c.writeErrorEvents() || !c.heartbeatIfDue() {
+		if !c.writeErrorEvents() {
+			return false
+		}
+		if !c.heartbeatIfDue() {
 			return false
 		}
 		if c.reachedMaxAge() {
 			return c.sendReconnect(reasonMaxAge)
 		}
 		done, err := c.collect(b)
-		switch {
-		case len(b.events) > 0:
+		if len(b.events) > 0 {
 			if !c.writeBatch(b) {
 				return false
 			}
 			c.endFinishedStreams()
-		case c.endFinishedStreams(): // the next iteration writes their errors
+			continue
+		}
+		if c.endFinishedStreams() {
+			continue // the next iteration writes their errors
+		}
+		switch {
 		case err != nil:
 			return c.sendReconnect(reconnectReason(err))
 		case done:
@@ -494,7 +520,7 @@ func (c *conn) heartbeatIfDue() bool {
 	}
 	// A line that starts with a colon is an SSE comment. No blank line follows it, because
 	// some clients would report an empty event.
-	return c.write(c.appendHeartbeatEvent([]byte(":\n"))) && c.flush()
+	return c.writeAndFlush(c.appendHeartbeatEvent([]byte(":\n")))
 }
 
 // nextHeartbeat returns when a heartbeat is due. Heartbeat comments keep proxies from
@@ -558,7 +584,7 @@ func (c *conn) reconnectDelay(reason string) time.Duration {
 // sendReconnect writes a final fanfare.reconnect event. It always returns false.
 func (c *conn) sendReconnect(reason string) bool {
 	b := appendReconnect(nil, reason, "", c.reconnectDelay(reason))
-	_ = c.write(insertID(b, c.id)) && c.flush()
+	c.writeAndFlush(insertID(b, c.id))
 	return false
 }
 
@@ -593,7 +619,7 @@ func (c *conn) writeBatch(b *batch) bool {
 		}
 	}
 	c.handler.frames.Add(frames)
-	if !c.write(b.buf) || !c.flush() {
+	if !c.writeAndFlush(b.buf) {
 		return false
 	}
 	b.reset()
@@ -716,7 +742,10 @@ func (b *batch) reset() {
 }
 
 // hold takes over a reference to data in the connection's budget.
-func (b *batch) hold(memory *budget, data any) { b.held, b.budget = append(b.held, data), memory }
+func (b *batch) hold(memory *budget, data any) {
+	b.held = append(b.held, data)
+	b.budget = memory
+}
 
 // release returns the batch to the pool, so that idle connections hold no buffers.
 func (b *batch) release() {

@@ -132,16 +132,20 @@ func (c *cursor) resolveStartInRing() (found, ready bool) {
 		}
 	case c.start.kind == fromAfter:
 		position = c.start.position
-		if index, found = r.ring.find(position, false); !found {
+		index, found = r.ring.find(position, false)
+		if !found {
 			return false, true
 		}
 	default:
 		position = r.replayStartLocked(c.start)
-		if index, found = r.ring.find(position, false); !found {
+		index, found = r.ring.find(position, false)
+		if !found {
 			return false, true
 		}
 	}
-	c.position, c.started, c.trimmed = position, true, r.confirmedState.Trimmed
+	c.position = position
+	c.started = true
+	c.trimmed = r.confirmedState.Trimmed
 	c.seekLocked(index)
 	return true, true
 }
@@ -156,8 +160,10 @@ func (c *cursor) attachLocked() bool {
 	if !r.readyLocked() {
 		return false
 	}
-	c.attached, c.ephemeralFrom = true, r.ring.end
-	c.ephemeralGapChecked, c.resubscribesAtAttach = false, r.resubscribes
+	c.attached = true
+	c.ephemeralFrom = r.ring.end
+	c.ephemeralGapChecked = false
+	c.resubscribesAtAttach = r.resubscribes
 	c.checkEphemeralGapLocked()
 	return true
 }
@@ -234,8 +240,10 @@ func (c *cursor) advance(b *batch) {
 			if !c.finishRead() {
 				return
 			}
-		case !c.emitRing(b):
-			return
+		default:
+			if !c.emitRing(b) {
+				return
+			}
 		}
 	}
 }
@@ -262,12 +270,14 @@ func (c *cursor) emitPage(b *batch) {
 		if !b.hasSpace() {
 			return
 		}
-		if c.emit(b, c.page.entries[c.pageIndex]); c.done {
+		c.emit(b, c.page.entries[c.pageIndex])
+		if c.done {
 			return
 		}
 	}
 	c.nextFrame = c.page.nextFrame
-	c.awaitingRelay, c.awaitDeadline = c.page.caughtUp || c.page.aheadOfRelay, time.Time{}
+	c.awaitingRelay = c.page.caughtUp || c.page.aheadOfRelay
+	c.awaitDeadline = time.Time{}
 	if c.page.caughtUp && !c.caughtUp {
 		c.caughtUp = true
 		b.add(c, outNotice, encodeCaughtUp(c.relay.stream, c.position))
@@ -313,11 +323,13 @@ func (c *cursor) emitRing(b *batch) bool {
 		return c.catchUp(relayEnded, ringEnd)
 	}
 	defer r.mu.RUnlock()
-	if c.checkEphemeralGapLocked(); c.ephemeralGapDue {
+	c.checkEphemeralGapLocked()
+	if c.ephemeralGapDue {
 		return true
 	}
 	for c.nextIndex < r.ring.end && b.hasSpace() {
-		e, index := r.ring.at(c.nextIndex), c.nextIndex
+		e := r.ring.at(c.nextIndex)
+		index := c.nextIndex
 		from := c.ephemeralFrom
 		if e.kind.replayable() {
 			from = c.replayableFrom
@@ -346,10 +358,12 @@ func (c *cursor) emitRing(b *batch) bool {
 		c.caughtUp = true
 		b.add(c, outNotice, encodeCaughtUp(r.stream, c.position))
 	}
-	if c.nextIndex < r.ring.end || !r.ended && !r.sealedLocked() || !b.hasSpace() {
+	streamOpen := !r.ended && !r.sealedLocked()
+	if c.nextIndex < r.ring.end || streamOpen || !b.hasSpace() {
 		return false
 	}
-	if c.fail(r.err); r.err == nil {
+	c.fail(r.err)
+	if r.err == nil {
 		c.emit(b, r.closedEvent)
 	}
 	return false
@@ -364,7 +378,8 @@ func (c *cursor) joinRingLocked() bool {
 	if !ok && !c.nextFrame.IsZero() {
 		index, ok = c.relay.ring.findFrame(c.nextFrame)
 	}
-	if c.nextFrame = (clientlib.Position{}); ok {
+	c.nextFrame = clientlib.Position{}
+	if ok {
 		c.seekLocked(index)
 	}
 	return ok
@@ -376,7 +391,9 @@ func (c *cursor) joinRingLocked() bool {
 func (c *cursor) seekLocked(index uint64) {
 	ring := &c.relay.ring
 	c.skipLostEphemeralLocked(c.ephemeralFrom)
-	c.onRing, c.replayableFrom, c.caughtUpIndex = true, index, ring.end
+	c.onRing = true
+	c.replayableFrom = index
+	c.caughtUpIndex = ring.end
 	c.awaitingRelay = false
 	c.nextIndex = min(index, c.ephemeralFrom)
 }
@@ -414,7 +431,8 @@ func (c *cursor) catchUp(relayEnded bool, ringEnd uint64) bool {
 	switch now := time.Now(); {
 	case !c.awaitingRelay:
 	case c.awaitDeadline.IsZero():
-		c.ringEndAtWait, c.awaitDeadline = ringEnd, now.Add(relayLagTimeout)
+		c.ringEndAtWait = ringEnd
+		c.awaitDeadline = now.Add(relayLagTimeout)
 		return false
 	case c.ringEndAtWait == ringEnd && now.Before(c.awaitDeadline):
 		return false
@@ -458,7 +476,9 @@ func (c *cursor) finishRead() bool {
 	// unverified. The ring does not hold that backlog, but ring.find can match a verified
 	// position with sequence 0 to the start of the ring. The cursor would then join the ring
 	// and skip the backlog.
-	c.positionVerified, c.page, c.pageIndex = !result.resumesInClosedStream, result, 0
+	c.positionVerified = !result.resumesInClosedStream
+	c.page = result
+	c.pageIndex = 0
 	return true
 }
 

@@ -179,7 +179,8 @@ func (h *Handler) addConn(c *conn) bool {
 	if h.isClosed() || len(h.conns) >= h.config.MaxConnections {
 		return false
 	}
-	h.conns[c], c.budget = struct{}{}, h.budget
+	h.conns[c] = struct{}{}
+	c.budget = h.budget
 	if id := c.grant.Identity; id != "" {
 		if h.shares[id] == nil {
 			h.shares[id] = newBudget(h.config.MaxReplayBytes/identityBytesDivisor, h.config.MaxReplays/identityReadsDivisor, h.budget)
@@ -194,7 +195,8 @@ func (h *Handler) removeConn(c *conn) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	delete(h.conns, c)
-	if c.budget.conns--; c.budget.conns == 0 {
+	c.budget.conns--
+	if c.budget.conns == 0 {
 		delete(h.shares, c.grant.Identity)
 	}
 	h.signalDrainedLocked()
@@ -299,13 +301,15 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 		c.writeHeader()
 	case h.config.Unavailable != nil && h.config.Unavailable():
 		c.respondWithReconnect(reasonUnavailable)
-	case !h.addConn(c):
-		reason := reasonLimitReached
-		if h.draining() {
-			reason = reasonDraining
-		}
-		c.respondWithReconnect(reason)
 	default:
+		if !h.addConn(c) {
+			reason := reasonLimitReached
+			if h.draining() {
+				reason = reasonDraining
+			}
+			c.respondWithReconnect(reason)
+			return
+		}
 		c.serve(r)
 	}
 }
@@ -382,7 +386,8 @@ func (h *Handler) logError(ctx context.Context, level slog.Level, msg string, er
 }
 
 func (h *Handler) writeRejection(w http.ResponseWriter, r *http.Request, rejection *Rejection) {
-	status, body := http.StatusForbidden, errorBody{Message: rejection.Message, Reason: rejection.Reason, RetryIn: rejection.RetryIn.Milliseconds()}
+	status := http.StatusForbidden
+	body := errorBody{Message: rejection.Message, Reason: rejection.Reason, RetryIn: rejection.RetryIn.Milliseconds()}
 	if rejection.Status == http.StatusUnauthorized {
 		status = http.StatusUnauthorized
 		w.Header().Set("WWW-Authenticate", "Bearer")
@@ -397,7 +402,8 @@ func (h *Handler) writeRejection(w http.ResponseWriter, r *http.Request, rejecti
 	// Logging is rate-limited per key. Rejections that have a Cause get a separate key, so
 	// that a flood of anonymous requests does not suppress log records about invalid
 	// credentials.
-	key, err := body.Reason, error(rejection)
+	key := body.Reason
+	err := error(rejection)
 	if rejection.Cause != nil {
 		key, err = key+" with cause", rejection.Cause
 	}

@@ -89,7 +89,8 @@ func (g Grant) authorizeJoins(req *streamRequest) error {
 		if g.Presence != nil {
 			err = g.Presence.Authorize(join)
 		}
-		if err != nil && (!req.perStream || !isForbidden(err) && asInvalidField(err) == nil) {
+		refusesOnlyStream := req.perStream && (isForbidden(err) || asInvalidField(err) != nil)
+		if err != nil && !refusesOnlyStream {
 			return err
 		}
 		req.refusals[join.index] = err

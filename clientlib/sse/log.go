@@ -20,7 +20,8 @@ type logSampler struct {
 // since the previous one. Keys are never evicted, so they must not come from client input.
 func (h *Handler) log(ctx context.Context, level slog.Level, key, msg string, args ...any) {
 	value, _ := h.logSamplers.LoadOrStore(key, &logSampler{Sometimes: rate.Sometimes{Interval: logInterval}})
-	sampler, due := value.(*logSampler), false
+	sampler := value.(*logSampler)
+	due := false
 	sampler.Do(func() { due = true }) // Do holds a lock, and the logger may block
 	if !due {
 		sampler.suppressed.Add(1)

@@ -82,7 +82,8 @@ type readKey struct {
 func (r *relay) readPage(c *cursor, from start) (*pageRead, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	key, hasShare := readKey{from: from}, c.budget.parent != nil
+	key := readKey{from: from}
+	hasShare := c.budget.parent != nil
 	if hasShare && !c.budget.tryBeginRead() {
 		key.throttled = c.budget
 	}

@@ -163,7 +163,9 @@ func (r *relay) end(ctx context.Context, err error) {
 	}
 	unused := r.handler.retire(r)
 	r.mu.Lock()
-	r.ended, r.err, r.subscribed = true, err, false
+	r.ended = true
+	r.err = err
+	r.subscribed = false
 	r.mu.Unlock()
 	if unused {
 		r.clear()
@@ -212,12 +214,14 @@ func (r *relay) handleSubscribedLocked(e *clientlib.Subscribed) {
 	r.ephemeral = r.ephemeral || e.Ephemeral
 	switch {
 	case !r.started:
-		r.started, r.confirmedState = true, e
+		r.started = true
+		r.confirmedState = e
 		r.startSegmentLocked(e.ResumeAfter, e.Head)
 	case !r.ephemeral:
 		r.resubscribes++
 	}
-	r.subscribed, r.oldest = true, e.Oldest
+	r.subscribed = true
+	r.oldest = e.Oldest
 	r.setListeningLocked(true)
 }
 

@@ -293,7 +293,8 @@ func (req *streamRequest) parseStarts(lastEventID []string, query url.Values) (e
 	if len(lastEventID) > 1 {
 		return badField("Last-Event-ID", "appears %d times; send it once", len(lastEventID))
 	}
-	if req.resuming = len(lastEventID) == 1 && lastEventID[0] != ""; req.resuming {
+	req.resuming = len(lastEventID) == 1 && lastEventID[0] != ""
+	if req.resuming {
 		req.starts, err = parsePositions("Last-Event-ID", lastEventID[0], len(req.streams))
 		return err
 	}

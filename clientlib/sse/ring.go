@@ -111,7 +111,10 @@ type ring struct {
 
 // startSegment begins a new segment after the given position.
 func (r *ring) startSegment(position clientlib.Position, awaitsReopen bool) {
-	r.segmentStart, r.basePosition, r.awaitsReopen, r.lostEphemeralEnd = r.end, position, awaitsReopen, r.ephemeralEnd
+	r.segmentStart = r.end
+	r.basePosition = position
+	r.awaitsReopen = awaitsReopen
+	r.lostEphemeralEnd = r.ephemeralEnd
 }
 
 func (r *ring) add(e *entry) {
@@ -139,7 +142,8 @@ func (r *ring) clear() {
 func (r *ring) evictOldest() {
 	e := r.entries[0]
 	r.entries[0] = nil
-	if r.entries = r.entries[1:]; len(r.entries) == 0 {
+	r.entries = r.entries[1:]
+	if len(r.entries) == 0 {
 		r.entries = nil
 	}
 	switch {
@@ -171,7 +175,9 @@ func (r *ring) isBasePosition(p clientlib.Position, verified bool) bool {
 	if p == r.basePosition {
 		return verified || !r.awaitsReopen
 	}
-	return verified && p.Sequence == 0 && r.basePosition.Sequence == 0 && (p.Epoch == 0 || r.basePosition.Epoch == 0)
+	bothEmpty := p.Sequence == 0 && r.basePosition.Sequence == 0
+	eitherLacksEpoch := p.Epoch == 0 || r.basePosition.Epoch == 0
+	return verified && bothEmpty && eitherLacksEpoch
 }
 
 // findFrame returns the index of the durable frame at p.

@@ -154,7 +154,8 @@ func (s *Signer) Verify(r *http.Request, streams []clientlib.Stream) (Grant, err
 	if err != nil {
 		return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: err.Error()}
 	}
-	expiry, gotSignature := query.Get(expiresField), []byte(query.Get(signatureField))
+	expiry := query.Get(expiresField)
+	gotSignature := []byte(query.Get(signatureField))
 	valid := false
 	for _, k := range s.keys { // try all keys, so that timing does not reveal which matched
 		valid = hmac.Equal([]byte(signature(k, streams, joins, query)), gotSignature) || valid

@@ -97,7 +97,8 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	}
 
 	registry := metrics.NewRegistry("edge", cfg.Version)
-	cfg.Gateway.Quotas, cfg.Gateway.Rejections = limits.NewQuotas(cfg.Quota), limits.NewRecorder(cfg.Logger)
+	cfg.Gateway.Quotas = limits.NewQuotas(cfg.Quota)
+	cfg.Gateway.Rejections = limits.NewRecorder(cfg.Logger)
 	registry.AddRejections(cfg.Gateway.Rejections)
 	cfg.Gateway.Metrics = cfg.Monitoring.publicHandler(registry)
 	if cfg.Gateway.Verifier != nil || cfg.Gateway.Signer != nil {
@@ -110,7 +111,8 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	e.gateway = newGateway(lis, cfg.Gateway, cfg.Logger)
 	client := clientlib.New(conn, clientlib.WithTokenSource(cfg.Token), clientlib.WithSession(), clientlib.WithLogger(cfg.Logger))
 	lifecycle.OnStop(func() { _ = client.Close() })
-	cfg.Presence.Logger, cfg.Presence.Loops = cfg.Logger, &e.loops
+	cfg.Presence.Logger = cfg.Logger
+	cfg.Presence.Loops = &e.loops
 	holder := presence.New(presence.RemoteStore{Conn: conn, Token: cfg.Token}, cfg.Presence)
 	lifecycle.Start("presence", holder.Run)
 	registry.AddPresence(holder)
@@ -247,10 +249,11 @@ func (e *edge) watchToken(ctx context.Context) error {
 			e.cfg.Logger.Warn("cannot reach a server", "error", err)
 		}
 		lastCheckCompleted = checkCompleted
-		if checkCompleted && ctx.Err() == nil && e.updateState(func(s *edgeState) { s.tokenProblem = problem }) {
-			if err != nil {
+		if checkCompleted && ctx.Err() == nil {
+			changed := e.updateState(func(s *edgeState) { s.tokenProblem = problem })
+			if changed && err != nil {
 				e.cfg.Logger.Warn("edge token is unusable; cannot serve streams", "reason", problem, "error", err)
-			} else {
+			} else if changed {
 				e.cfg.Logger.Info("edge token accepted")
 			}
 		}

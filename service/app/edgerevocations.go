@@ -46,7 +46,9 @@ func (e *edge) followRevocations(ctx context.Context, onAnswer func()) error {
 		},
 		OnResult: func(err error) {
 			code := status.Code(err)
-			if e.updateState(func(s *edgeState) { s.revocationsDenied = code == codes.PermissionDenied }) && code == codes.PermissionDenied {
+			denied := code == codes.PermissionDenied
+			changed := e.updateState(func(s *edgeState) { s.revocationsDenied = denied })
+			if changed && denied {
 				e.cfg.Logger.Error(revocationsDeniedMessage, "error", err)
 			}
 			if code != codes.Unavailable && code != codes.DeadlineExceeded {

@@ -89,9 +89,12 @@ func Serve(ctx context.Context, cfg ServeConfig) error {
 
 func runServe(ctx context.Context, cfg ServeConfig) error {
 	cfg.Service.DrainDelay = cmp.Or(cfg.DrainDelay, -1) // the service treats 0 as its default and -1 as no delay
-	cfg.Service.Quotas, cfg.Service.Rejections = limits.NewQuotas(cfg.Quota), limits.NewRecorder(cfg.Logger)
+	cfg.Service.Quotas = limits.NewQuotas(cfg.Quota)
+	cfg.Service.Rejections = limits.NewRecorder(cfg.Logger)
 	cfg.Service.Budgets = limits.NewBudgets(cfg.Service.Rejections)
-	cfg.Gateway.Quotas, cfg.Gateway.Budgets, cfg.Gateway.Rejections = cfg.Service.Quotas, cfg.Service.Budgets, cfg.Service.Rejections
+	cfg.Gateway.Quotas = cfg.Service.Quotas
+	cfg.Gateway.Budgets = cfg.Service.Budgets
+	cfg.Gateway.Rejections = cfg.Service.Rejections
 	cfg.Gateway.MaxAge = cfg.Service.MaxCallAge
 	if fileLimit, known := openFileLimit(); known {
 		cfg.Service.MaxConnections = cfg.maxGRPCConnections(fileLimit)

@@ -84,7 +84,8 @@ func (f TLSFiles) load() (tlsMaterial, error) {
 		if err != nil {
 			return m, fmt.Errorf("cannot load TLS CA file: %w", err)
 		}
-		if m.authorities = x509.NewCertPool(); !m.authorities.AppendCertsFromPEM(text) {
+		m.authorities = x509.NewCertPool()
+		if !m.authorities.AppendCertsFromPEM(text) {
 			return m, fmt.Errorf("TLS CA file %s contains no PEM certificate", f.CA)
 		}
 	}

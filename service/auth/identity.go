@@ -141,7 +141,9 @@ func (i *Identity) AllowsAny(a Action) bool {
 	switch {
 	case a == Admin, a == Edge:
 		return i.Allows(a, "", "")
-	case a == Subscribe && (i.AllowsAny(Presence) || i.AllowsAny(Edge)), a == Ephemeral && i.AllowsAny(Publish):
+	case a == Subscribe && (i.AllowsAny(Presence) || i.AllowsAny(Edge)):
+		return true
+	case a == Ephemeral && i.AllowsAny(Publish):
 		return true
 	default:
 		return len(i.patternsFor(a)) > 0

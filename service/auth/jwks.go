@@ -185,7 +185,9 @@ func (j *jwks) fetch(ctx context.Context) {
 	defer j.mu.Unlock()
 	j.lastFinished = j.lastStarted
 	if err == nil {
-		j.keys, j.lastSuccessful, j.fetchedAt = keys, j.lastFinished, time.Now()
+		j.keys = keys
+		j.lastSuccessful = j.lastFinished
+		j.fetchedAt = time.Now()
 	}
 	close(j.inFlight)
 	j.inFlight = nil
@@ -300,7 +302,10 @@ func parseKey(raw json.RawMessage) (Key, bool) {
 	if err != nil {
 		return Key{}, false
 	}
-	if jwk.USE != "" && jwk.USE != jwkset.UseSig || len(jwk.KEYOPS) > 0 && !slices.Contains(jwk.KEYOPS, jwkset.KeyOpsVerify) {
+	if jwk.USE != "" && jwk.USE != jwkset.UseSig {
+		return Key{}, false
+	}
+	if len(jwk.KEYOPS) > 0 && !slices.Contains(jwk.KEYOPS, jwkset.KeyOpsVerify) {
 		return Key{}, false
 	}
 	key, err := newPublicKey(jwk.KID, parsed.Key())

@@ -62,7 +62,8 @@ func ParsePublicKeys(id string, text []byte) ([]Key, error) {
 	var keys []Key
 	for rest := text; ; {
 		var block *pem.Block
-		if block, rest = pem.Decode(rest); block == nil {
+		block, rest = pem.Decode(rest)
+		if block == nil {
 			break
 		}
 		publicKey, err := parseBlock(block)

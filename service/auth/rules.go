@@ -61,7 +61,8 @@ func ParseRules(text []byte) ([]Rule, error) {
 func separatorsByClaim(rules []Rule) map[string]string {
 	// A place is the text before a placeholder, without the names of earlier claims. In
 	// "orgs/{member_of}" and "orgs/{admin_of}/*", both claims are at the place "orgs/".
-	separatorsByPlace, placesByClaim := make(map[string]string), make(map[string][]string)
+	separatorsByPlace := make(map[string]string)
+	placesByClaim := make(map[string][]string)
 	for _, r := range rules {
 		for _, template := range r.templates() {
 			var place string
@@ -126,7 +127,8 @@ func (r *Rule) parseConditions(text []byte) error {
 	r.when = make(map[string]string)
 	for _, name := range names {
 		value, _ := objectField(text, name) // the object was validated above
-		if r.when[name] = scalarText(value); r.when[name] == "" {
+		r.when[name] = scalarText(value)
+		if r.when[name] == "" {
 			return fmt.Errorf(`"when": %q must be a nonempty string, a number or a boolean`, name)
 		}
 	}
@@ -205,7 +207,8 @@ func extendCombinations(combinations []map[string]string, name string, values []
 	for _, combination := range combinations {
 		for _, value := range values {
 			combination[name] = value
-			if result = append(result, maps.Clone(combination)); len(result) > maxExpansions {
+			result = append(result, maps.Clone(combination))
+			if len(result) > maxExpansions {
 				return result
 			}
 		}

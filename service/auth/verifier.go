@@ -144,7 +144,8 @@ func (v *Verifier) Verify(ctx context.Context, token string) (*Identity, error) 
 		// line break could still pass verification.
 		return nil, fmt.Errorf("%w: contains a line break", ErrInvalid)
 	}
-	now, hash := time.Now(), tokenHash(sha256.Sum256([]byte(token)))
+	now := time.Now()
+	hash := tokenHash(sha256.Sum256([]byte(token)))
 	if cachedIdentity := v.cache.get(hash, now); cachedIdentity != nil {
 		if cachedIdentity.Expired(now) {
 			return nil, ErrExpired

@@ -121,7 +121,8 @@ func (c *Conn) usesHubLocked() bool { return c.cfg.Hub != NoHub && c.route.hub !
 func (c *Conn) Close() error {
 	c.mu.Lock()
 	c.closed = true
-	routes, s := slices.Collect(maps.Keys(c.routes)), c.startup
+	routes := slices.Collect(maps.Keys(c.routes))
+	s := c.startup
 	c.mu.Unlock()
 	if s != nil {
 		s.cancel()

@@ -195,7 +195,8 @@ func (c *Conn) finishStartup(s *startup, local *localServer, err error, oldRoute
 	}
 	r := c.localRoute(local)
 	c.mu.Lock()
-	c.startup, c.backoff = nil, newStartBackoff()
+	c.startup = nil
+	c.backoff = newStartBackoff()
 	c.setRouteLocked(r)
 	c.since, c.reason, c.cause = time.Now(), reason, cause
 	closed := c.closed
@@ -231,7 +232,8 @@ func (c *Conn) recordStartupFailure(err, cause error) error {
 		return c.backoff.err
 	}
 	wait := c.backoff.retries.NextBackOff()
-	c.backoff.retryAt, c.backoff.err = time.Now().Add(wait), unavailableError(err, cause, wait)
+	c.backoff.retryAt = time.Now().Add(wait)
+	c.backoff.err = unavailableError(err, cause, wait)
 	return c.backoff.err
 }
 

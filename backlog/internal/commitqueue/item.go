@@ -84,10 +84,16 @@ type Size struct {
 }
 
 // Add increases s by other.
-func (s *Size) Add(other Size) { s.Count += other.Count; s.Bytes += other.Bytes }
+func (s *Size) Add(other Size) {
+	s.Count += other.Count
+	s.Bytes += other.Bytes
+}
 
 // Sub decreases s by other.
-func (s *Size) Sub(other Size) { s.Count -= other.Count; s.Bytes -= other.Bytes }
+func (s *Size) Sub(other Size) {
+	s.Count -= other.Count
+	s.Bytes -= other.Bytes
+}
 
 // Fits reports whether s plus item stays within limit. If s is empty, an item of any size
 // fits.

@@ -45,7 +45,8 @@ func Run(ctx context.Context, cfg Config) {
 	w := watcher{Config: cfg, maxPause: cfg.Lease / 3}
 	timer := time.NewTimer(interval)
 	defer timer.Stop()
-	loop, failing := cfg.Loops.Add("presence_expiry"), false
+	loop := cfg.Loops.Add("presence_expiry")
+	failing := false
 	for {
 		select {
 		case <-ctx.Done():

@@ -54,7 +54,8 @@ class AuthState:
         """Returns the metadata for the next attempt."""
         if token is None:
             return ()
-        self._sent_token, self.rejected_token = token, ""
+        self._sent_token = token
+        self.rejected_token = ""
         return (("authorization", "Bearer " + token),)
 
     def try_refresh(self, error: Optional[FanfareError]) -> bool:
@@ -68,7 +69,8 @@ class AuthState:
             return False
         if not self._has_token or (self._refresh_attempted and not error.retry_in):
             return False
-        self.rejected_token, self._refresh_attempted = self._sent_token, not error.retry_in
+        self.rejected_token = self._sent_token
+        self._refresh_attempted = not error.retry_in
         return True
 
     def mark_accepted(self) -> None:

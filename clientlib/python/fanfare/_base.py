@@ -216,7 +216,8 @@ class Targets(Generic[Connection]):
         if self._name is None:
             return 0.0, []
         with self._lock:
-            now, unused = time.monotonic(), []
+            now = time.monotonic()
+            unused = []
             if now >= self._next_lookup and self.lookup_done.is_set() and not self._closed:
                 if now - self._last_lookup > 2 * LOOKUP_SECONDS:
                     self._wait_until = now + LOOKUP_WAIT_SECONDS

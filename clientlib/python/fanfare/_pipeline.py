@@ -47,7 +47,8 @@ class Batch:
         rejected_streams: set[tuple[str, str]] = set()
         overtaken = False
         for index in self.unpublished:
-            response, frame = self.responses.pop(index, None), self.frames[index]
+            response = self.responses.pop(index, None)
+            frame = self.frames[index]
             if response is None:
                 assert self.call_error is not None
                 errors[index] = self.call_error
@@ -106,7 +107,8 @@ class Call:
     def add(self, batch: Batch, done: Callable[[], None]) -> bool:
         """Sends the batch's unpublished frames, unless the call is closed or full."""
         with self._lock:
-            frames, size = self._frames + len(batch.unpublished), self._bytes + batch.size
+            frames = self._frames + len(batch.unpublished)
+            size = self._bytes + batch.size
             full = frames > MAX_CALL_FRAMES or size > MAX_CALL_BYTES or time.monotonic() > self.close_at
             if self._closed or (self._frames and full):
                 return False

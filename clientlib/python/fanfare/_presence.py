@@ -26,7 +26,9 @@ class PresenceTracker:
         check_join(join)
         self.request = presence_request(channel, scope)
         # The arguments of the subscription that follows each load.
-        self.channel, self.scope, self.join = "fanfare.presence." + channel, scope, join
+        self.channel = "fanfare.presence." + channel
+        self.scope = scope
+        self.join = join
         self.start = Start.live()
         # The time.monotonic() at which to load the members, or None if they are current.
         self.reload_at: Optional[float] = 0.0
@@ -47,7 +49,8 @@ class PresenceTracker:
     def handle_event(self, event: Event) -> Optional[PresenceUpdate]:
         if isinstance(event, Frame):
             self._backoff.reset()
-            change, members = json.loads(event.payload), dict(self._members or {})
+            change = json.loads(event.payload)
+            members = dict(self._members or {})
             members.update((member["name"], member["info"]) for member in change["joined"] + change["updated"])
             for name in change["left"]:
                 members.pop(name, None)

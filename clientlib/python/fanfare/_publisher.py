@@ -81,7 +81,8 @@ class PublisherBase(abc.ABC):
                 self._sending = False
                 return None
             frames: list[pb.FrameInput] = []
-            idempotent, size = self._queue[0].idempotent, 0
+            idempotent = self._queue[0].idempotent
+            size = 0
             for queued in self._queue:
                 full = len(frames) == MAX_CALL_FRAMES or size + queued.size > MAX_CALL_BYTES
                 if frames and (full or queued.frame.seal or queued.idempotent != idempotent):

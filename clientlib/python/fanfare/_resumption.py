@@ -119,7 +119,8 @@ class Resumption:
                 return  # duplicate
             if self._expects_gap or position.sequence != self.position.sequence + 1:
                 raise SequenceError(received, f"received frame {position} after {self.position} without a Gap")
-            self._position, self._closed_head = position, Position()
+            self._position = position
+            self._closed_head = Position()
             self._sequence_errors = 0
             self._backoff.reset()
         received.append(BufferedEvent(frame_from_proto(message), self.position))

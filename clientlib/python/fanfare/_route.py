@@ -57,7 +57,8 @@ class Route(Generic[Connection]):
     def connect(self) -> Connection:
         """Returns the connection for the next call."""
         preferred = self._targets.pick_random() if self._rebalance else self.moved_to
-        self.moved_to, self._rebalance = None, False
+        self.moved_to = None
+        self._rebalance = False
         self.target, connection = self._targets.current(self.group, preferred=preferred)
         self._in_call = True
         return connection

@@ -134,7 +134,8 @@ class WorkerBase(abc.ABC):
             self._closed, self._failure = True, failure
 
     def _handle_disconnect(self) -> None:
-        self._send, self._credits = None, 0
+        self._send = None
+        self._credits = 0
         self._unanswered.clear()
         for lease in self._leases:
             lease.request_id = 0
@@ -142,7 +143,8 @@ class WorkerBase(abc.ABC):
     def _handle_response(self, response: task_pb2.WorkResponse, send: Send) -> None:
         kind = response.WhichOneof("item")
         if kind == "started":
-            self._send, self._lease_seconds = send, response.started.lease.ToNanoseconds() / 1e9
+            self._send = send
+            self._lease_seconds = response.started.lease.ToNanoseconds() / 1e9
         elif kind == "claim":
             self._handle_claim(task_from_proto(response.claim))
         elif kind == "result":
@@ -278,7 +280,8 @@ class WorkerBase(abc.ABC):
         for lease in self._leases:
             if lease.request_id or now < lease.send_at:
                 continue
-            lease.request_id, lease.sent_at = next(self._request_ids), now
+            lease.request_id = next(self._request_ids)
+            lease.sent_at = now
             self._unanswered[lease.request_id] = lease
             request = task_pb2.WorkRequest(request_id=lease.request_id, credits=credits)
             if lease.result is None:
@@ -321,7 +324,9 @@ class WorkerBase(abc.ABC):
 
 
 def _set_result(lease: Lease, result: task_pb2.WorkRequest) -> None:
-    lease.result, lease.request_id, lease.send_at = result, 0, -math.inf
+    lease.result = result
+    lease.request_id = 0
+    lease.send_at = -math.inf
 
 
 def _release(lease: Lease) -> None:

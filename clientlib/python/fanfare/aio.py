@@ -325,7 +325,8 @@ class Client(ClientBase[_Connection]):
         await self.close()
 
     async def _call(self, method: str, request: Any, idempotent: bool, timeout: Optional[float]) -> Any:
-        retries, auth = self._new_retry_state(request, idempotent, timeout), self._new_auth_state()
+        retries = self._new_retry_state(request, idempotent, timeout)
+        auth = self._new_auth_state()
         affinity = self._uses_publish_affinity(request)
         error: Optional[FanfareError] = None
         while True:
@@ -634,7 +635,8 @@ class Subscription(SubscriptionBase[_Connection]):
             self._open_call(metadata)
 
     def _open_call(self, metadata: Metadata) -> None:
-        self._read, self._timed_out = None, False
+        self._read = None
+        self._timed_out = False
         connection = self._route.connect()
         self._call = connection.stub.Subscribe(self._resumption.next_request(), metadata=metadata)
 
@@ -665,7 +667,8 @@ class Subscription(SubscriptionBase[_Connection]):
 
     def _start_idle_timer(self, read: asyncio.Future[Any]) -> None:
         """Applies the idle timeout to a read, even while no task is awaiting it."""
-        loop, timeout = asyncio.get_running_loop(), self._client._idle_timeout
+        loop = asyncio.get_running_loop()
+        timeout = self._client._idle_timeout
 
         def on_timeout() -> None:
             # Wait a little longer before canceling. A message may already have arrived that
@@ -833,7 +836,8 @@ class Worker(WorkerBase):
     async def _reconnect_loop(self) -> None:
         try:
             while True:
-                started_at, error = time.monotonic(), None
+                started_at = time.monotonic()
+                error = None
                 try:
                     await self._run_call()
                 except FanfareError as call_error:

@@ -463,7 +463,8 @@ class Client(ClientBase[_Connection]):
         self.close()
 
     def _call(self, method: str, request: Any, idempotent: bool, timeout: Optional[float]) -> Any:
-        retries, auth = self._new_retry_state(request, idempotent, timeout), self._new_auth_state()
+        retries = self._new_retry_state(request, idempotent, timeout)
+        auth = self._new_auth_state()
         affinity = self._uses_publish_affinity(request)
         error: Optional[FanfareError] = None
         while True:
@@ -743,7 +744,8 @@ class Subscription(SubscriptionBase[_Connection]):
                 self._call = connection.stub.subscribe_bidirectional(iter([request]), metadata=metadata)
 
     def _receive(self) -> None:
-        watchdog, timed_out = self._client._watchdog, False
+        watchdog = self._client._watchdog
+        timed_out = False
         try:
             watchdog.begin(self._call)
             self._route.reading = True
@@ -934,7 +936,8 @@ class Worker(WorkerBase):
         """Runs one Work call and returns its error."""
         requests: queue.SimpleQueue[Optional[WorkRequest]] = queue.SimpleQueue()
         requests.put(self._start_request)
-        watchdog, timed_out = self._client._watchdog, False
+        watchdog = self._client._watchdog
+        timed_out = False
         try:
             self._client._refresh_targets()
             metadata = self._client._auth_metadata(self._auth)

@@ -109,7 +109,10 @@ export class AuthState {
    * up the one refresh.
    */
   tryRefresh(error: FanfareError): boolean {
-    if (error.code !== 'UNAUTHENTICATED' || this.#tokens === undefined || (this.#refreshAttempted && !error.retryIn)) {
+    if (error.code !== 'UNAUTHENTICATED' || this.#tokens === undefined) {
+      return false;
+    }
+    if (this.#refreshAttempted && !error.retryIn) {
       return false;
     }
     this.#rejectedToken = this.#sentToken;

@@ -129,7 +129,10 @@ async function* readResponses<T>(call: ClientReadableStream<T>, { signal, onEnd 
       yield result.value;
     }
   } catch (thrown) {
-    throw timedOut ? new FanfareError('UNAVAILABLE', `idle timeout: no frame or heartbeat for ${idleTimeout} ms${hint}`) : toFanfareError(thrown);
+    if (timedOut) {
+      throw new FanfareError('UNAVAILABLE', `idle timeout: no frame or heartbeat for ${idleTimeout} ms${hint}`);
+    }
+    throw toFanfareError(thrown);
   } finally {
     removeAbortListener();
     cancel();

@@ -167,7 +167,9 @@ export class Client {
     return new Publisher((frames, attempt) => {
       const idempotent = isIdempotent(frames);
       const timeout = idempotent ? this.#attemptTimeout : options.timeout ?? this.#timeout;
-      return this.#retry(({ pipeline }, call) => attempt((unpublished, bytes) => pipeline.send(unpublished, bytes, call, timeout)), idempotent, options, frames);
+      const send = ({ pipeline }: Connection, call: CallOptions) =>
+        attempt((unpublished, bytes) => pipeline.send(unpublished, bytes, call, timeout));
+      return this.#retry(send, idempotent, options, frames);
     });
   }
 
@@ -183,8 +185,13 @@ export class Client {
    */
   async readFrames(request: PageRequest, options: PublishOptions = {}): Promise<Page> {
     const after = typeof request.after === 'string' ? Position.parse(request.after) : request.after;
-    const wireRequest = { ...streamToProto(request), limit: request.limit ?? 0, ...(after && { after: { epoch: after.epoch, sequence: after.sequence } }) };
-    return pageFromProto(await this.#callWithRetries(FanfareService.method.readFrames, wireRequest, true, { ...options, readOnly: true }), after);
+    const wireRequest = {
+      ...streamToProto(request),
+      limit: request.limit ?? 0,
+      ...(after && { after: { epoch: after.epoch, sequence: after.sequence } }),
+    };
+    const response = await this.#callWithRetries(FanfareService.method.readFrames, wireRequest, true, { ...options, readOnly: true });
+    return pageFromProto(response, after);
   }
 
   /**
@@ -377,7 +384,10 @@ export class Client {
         }
         const canceled = options.signal?.aborted || this.#closed.signal.aborted;
         const timedOut = error.code === 'DEADLINE_EXCEEDED' || (error.code === 'CANCELLED' && signal.aborted && !canceled);
-        throw timedOut && connection.streamingCalls > 0 ? new FanfareError(error.code, `${error.message}; ${http2StreamLimitHint}`, { cause: error }) : error;
+        if (timedOut && connection.streamingCalls > 0) {
+          throw new FanfareError(error.code, `${error.message}; ${http2StreamLimitHint}`, { cause: error });
+        }
+        throw error;
       });
     };
     return withRetries(attempt, {

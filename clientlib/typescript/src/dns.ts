@@ -16,7 +16,8 @@ export function parseName(target: string, options: ChannelOptions): Name | undef
   if (host === undefined || port === undefined || usesProxy(host, options)) {
     return undefined;
   }
-  return { host, port, options: { 'grpc.default_authority': `${host}:${port}`, 'grpc.ssl_target_name_override': host, ...options, 'grpc.enable_http_proxy': 0 } };
+  const nameOptions = { 'grpc.default_authority': `${host}:${port}`, 'grpc.ssl_target_name_override': host };
+  return { host, port, options: { ...nameOptions, ...options, 'grpc.enable_http_proxy': 0 } };
 }
 
 /** Reads the same settings as grpc-js. */

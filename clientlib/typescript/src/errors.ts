@@ -112,8 +112,13 @@ export function toFanfareError(thrown: unknown): FanfareError {
 
 /** Converts an error that the server sent inside a response message rather than as a gRPC status. */
 export function errorFromProto({ code, message, reason, field, position, retryIn }: WireError): FanfareError {
-  const metadata = position && { [reason === ErrorReason.EXPECTATION_FAILED ? 'head' : 'position']: `${position.epoch}-${position.sequence}` };
-  const details = { reason: reason ? ErrorReason[reason] : '', field: field || undefined, retryIn: retryIn && durationMs(retryIn), metadata };
+  const positionKey = reason === ErrorReason.EXPECTATION_FAILED ? 'head' : 'position';
+  const details = {
+    reason: reason ? ErrorReason[reason] : '',
+    field: field || undefined,
+    retryIn: retryIn && durationMs(retryIn),
+    metadata: position && { [positionKey]: `${position.epoch}-${position.sequence}` },
+  };
   return new FanfareError((status[code] ?? 'UNKNOWN') as Code, message, details);
 }
 

@@ -120,20 +120,26 @@ class Call {
   async run(client: Client, { metadata, signal }: CallOptions, timeout: number): Promise<void> {
     const controller = new AbortController();
     const unregister = onAbort(signal, () => controller.abort());
-    const timers = [setTimeout(() => this.close(), callMs), setTimeout(() => controller.abort(), Math.min(timeout, maxTimerMs))];
+    const closeTimer = setTimeout(() => this.close(), callMs);
+    const abortTimer = setTimeout(() => controller.abort(), Math.min(timeout, maxTimerMs));
     let error = new FanfareError('CANCELLED', 'the call ended without a response');
     try {
-      for await (const message of callBidiStreaming(client, FanfareService.method.publishPipeline, this.#requests, { metadata, signal: controller.signal }, Infinity)) {
+      const options = { metadata, signal: controller.signal };
+      const messages = callBidiStreaming(client, FanfareService.method.publishPipeline, this.#requests, options, Infinity);
+      for await (const message of messages) {
         for (const { requestId, outcome } of [message, ...message.moreResponses]) {
-          this.#waiting.get(Number(requestId))?.(outcome.case === 'error' ? errorFromProto(outcome.value) : publishedFromProto(outcome.value!));
+          const settle = this.#waiting.get(Number(requestId));
+          settle?.(outcome.case === 'error' ? errorFromProto(outcome.value) : publishedFromProto(outcome.value!));
           this.#waiting.delete(Number(requestId));
         }
       }
     } catch (thrown) {
-      error = controller.signal.aborted && !signal.aborted ? new FanfareError('DEADLINE_EXCEEDED', `no response within ${timeout} ms`) : toFanfareError(thrown);
+      const timedOut = controller.signal.aborted && !signal.aborted;
+      error = timedOut ? new FanfareError('DEADLINE_EXCEEDED', `no response within ${timeout} ms`) : toFanfareError(thrown);
     }
     unregister();
-    timers.forEach(clearTimeout);
+    clearTimeout(closeTimer);
+    clearTimeout(abortTimer);
     this.close();
     this.#batches.forEach((fail) => fail(error));
   }

@@ -88,7 +88,8 @@ export class Replicas {
     const current = this.#replicas.indexOf(previous[this.#current]!);
     this.#current = current >= 0 ? current : Math.floor(Math.random() * targets.length);
     const removed = known.filter((replica) => !this.#replicas.includes(replica));
-    this.#removed = removed.filter((replica) => previous.includes(replica) || replica.connections.some(({ streamingCalls }) => streamingCalls > 0));
+    const hasStreamingCalls = ({ connections }: Replica) => connections.some(({ streamingCalls }) => streamingCalls > 0);
+    this.#removed = removed.filter((replica) => previous.includes(replica) || hasStreamingCalls(replica));
     for (const replica of removed) {
       this.#failedAt.delete(replica);
       if (!this.#removed.includes(replica)) {

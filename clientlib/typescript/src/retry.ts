@@ -95,7 +95,8 @@ const generatedKeyRetryMs = 600_000;
 function createKeyExpiryCheck(): () => void {
   // Check both clocks: the monotonic clock stops during a system suspend, and the wall
   // clock can be set back.
-  const [monotonic, wall] = [performance.now(), Date.now()];
+  const monotonic = performance.now();
+  const wall = Date.now();
   return () => {
     if (Math.max(performance.now() - monotonic, Date.now() - wall) >= generatedKeyRetryMs) {
       throw new FanfareError('DEADLINE_EXCEEDED', 'publish retries timed out after 10 minutes; set idempotencyKey to retry for longer');

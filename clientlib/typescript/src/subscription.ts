@@ -199,7 +199,8 @@ export class Subscription implements AsyncIterableIterator<Event> {
         if (signal.aborted) {
           return undefined;
         }
-        if ((isPermanent(failure) && !this.#deps.tryRefresh(failure)) || this.#sequenceErrors >= maxSequenceErrors) {
+        const permanent = isPermanent(failure) && !this.#deps.tryRefresh(failure);
+        if (permanent || this.#sequenceErrors >= maxSequenceErrors) {
           throw failure;
         }
         const retryIn = this.#nextDelay(failure);

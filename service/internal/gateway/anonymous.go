@@ -156,7 +156,8 @@ func (c *meteredConn) Read(p []byte) (int, error) {
 	}
 	var throttled bool
 	c.updateUsage(func(u *anonymousUsage) {
-		u.inputBytes, u.lastReadBytes = u.inputBytes+n, n
+		u.inputBytes += n
+		u.lastReadBytes = n
 		throttled = u.inputBytes > unthrottledBytes
 	})
 	if throttled || bytes.Count(p[:n], []byte("\n")) > maxUnthrottledLines {

@@ -60,11 +60,13 @@ func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (gra
 		}
 		query := r.URL.Query()
 		seconds, _ := strconv.ParseInt(query.Get("issued"), 10, 64) // 0 precedes every revocation
-		subject, issued := query.Get("subject"), time.Unix(seconds, 0)
+		subject := query.Get("subject")
+		issued := time.Unix(seconds, 0)
 		if err := a.revocations.Check(subject, issued); err != nil {
 			return grant, caller, nil, toRejection(err)
 		}
-		grant, caller = a.revocableGrant(grant.Expires, subject, issued), signedURLCaller(query)
+		grant = a.revocableGrant(grant.Expires, subject, issued)
+		caller = signedURLCaller(query)
 		markAuthenticated(r, caller)
 		return grant, caller, nil, nil
 	}
@@ -191,7 +193,8 @@ func checkSubscribePermission(identity *auth.Identity, streams []clientlib.Strea
 		if !identity.Allows(auth.Subscribe, s.Channel, s.Scope) {
 			permission := "subscribe"
 			if source, ok := strings.CutPrefix(s.Channel, backlog.PresencePrefix); ok {
-				permission, s.Channel = "presence", source
+				permission = "presence"
+				s.Channel = source
 			}
 			return &sse.Rejection{Status: http.StatusForbidden, Message: fmt.Sprintf("permission denied: token lacks %q on %s", permission, s)}
 		}

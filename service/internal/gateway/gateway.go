@@ -161,7 +161,9 @@ func New(lis net.Listener, config Config) *Gateway {
 	config.Logger = cmp.Or(config.Logger, slog.Default())
 	config.Budgets = cmp.Or(config.Budgets, limits.NewBudgets(config.Rejections))
 	config.timeouts = cmp.Or(config.timeouts, defaultTimeouts)
-	maxStreams, timeouts, logger := config.MaxConnections, config.timeouts, config.Logger
+	maxStreams := config.MaxConnections
+	timeouts := config.timeouts
+	logger := config.Logger
 	g := &Gateway{
 		// Accept one connection beyond the limiter's capacity, because the limiter evicts an
 		// idle connection only when a new connection arrives.
@@ -439,7 +441,8 @@ func (g *Gateway) AttachServer(backend Backend) error {
 	g.client = clientlib.New(g.conn, options...)
 	backend.Serve(g.inProcessListener)
 	config := g.sseConfig()
-	config.MaxRelays, config.Unavailable = backend.MaxRelays, backend.Service.RefusesSubscriptions
+	config.MaxRelays = backend.MaxRelays
+	config.Unavailable = backend.Service.RefusesSubscriptions
 	g.attach(g.client, config, backend.Service.Presence(), backend.Service.HTTPHandler(), backend.Service.Ready)
 	backend.Service.CountSharedSubscriptions(func(stream backlog.StreamName) int { return g.events.SharedSubscriptions(clientlib.Stream(stream)) })
 	attached = true
@@ -478,7 +481,9 @@ func (g *Gateway) attach(client *clientlib.Client, config sse.Config, holder *pr
 	config.OnMaxRelays = func(ctx context.Context, limit int) {
 		g.config.Rejections.Record(ctx, limitUpstreamSubscriptions, "value", limit)
 	}
-	g.events, g.health, g.presence = sse.New(client, config), health, holder
+	g.events = sse.New(client, config)
+	g.health = health
+	g.presence = holder
 	routes := &router{
 		health: health, events: g.events, transcoder: g.transcoder, access: access, origins: g.config.AllowedOrigins,
 		quotas: g.config.Quotas, rejections: g.config.Rejections,

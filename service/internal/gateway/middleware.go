@@ -138,7 +138,8 @@ func corsMiddleware(allowed []string, allowCookies bool) func(http.Handler) http
 // allowed. CORS is not enough, because browsers submit cross-origin forms without first
 // sending a CORS preflight request.
 func rejectUnlistedOrigins(next http.Handler, allowed []string) http.Handler {
-	protection, isAllowed := http.NewCrossOriginProtection(), originMatcher(allowed)
+	protection := http.NewCrossOriginProtection()
+	isAllowed := originMatcher(allowed)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if origin := r.Header.Get("Origin"); protection.Check(r) != nil && (isAllowed == nil || !isAllowed(origin)) {
 			transcode.Reject(w, http.StatusForbidden, fmt.Sprintf("forbidden cross-origin request from %.100q; allow the origin with --http-allowed-origin", origin))

@@ -70,7 +70,9 @@ func (j *joiner) Join(join sse.Join, wake func()) (sse.Membership, error) {
 		return nil, err
 	}
 	config := &j.gateway.config
-	holder, stream, account := j.gateway.presence, backlog.StreamName(join.Stream), config.Quotas.Account(j.caller)
+	holder := j.gateway.presence
+	stream := backlog.StreamName(join.Stream)
+	account := config.Quotas.Account(j.caller)
 	var m *presence.Membership
 	if j.joined {
 		m = holder.JoinMore(stream, member, account)

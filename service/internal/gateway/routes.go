@@ -122,7 +122,8 @@ func serveOpenAPI(w http.ResponseWriter, _ *http.Request) {
 // The rejections carry CORS headers, because an EventSource never reconnects after a CORS
 // failure.
 func unavailableHandler(health http.Handler, sseConfig sse.Config, problem transcode.Problem) http.Handler {
-	problem.Code, problem.RetryInMillis = connect.CodeUnavailable.String(), 1000
+	problem.Code = connect.CodeUnavailable.String()
+	problem.RetryInMillis = 1000
 	body, err := json.Marshal(problem)
 	if err != nil {
 		panic(err) // unreachable: a Problem holds only strings and an integer

@@ -96,7 +96,8 @@ func callFromContext(ctx context.Context) *call {
 // newCall creates the call for the HEADERS frame that grpc-go has just read.
 func (m *meteredConn) newCall(info *tap.Info) *call {
 	c := &call{conn: m, id: m.pendingHeaders.streamID(), method: info.FullMethodName, public: m.limiter.config.Public(info.FullMethodName)}
-	c.requests.ended, m.pendingHeaders = m.pendingHeaders.has(http2.FlagHeadersEndStream), frameHeader{}
+	c.requests.ended = m.pendingHeaders.has(http2.FlagHeadersEndStream)
+	m.pendingHeaders = frameHeader{}
 	c.headerBytes = len(c.method)
 	for key, values := range info.Header {
 		for _, value := range values {
@@ -105,7 +106,8 @@ func (m *meteredConn) newCall(info *tap.Info) *call {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if c.removed = m.closed; c.removed {
+	c.removed = m.closed
+	if c.removed {
 		return c
 	}
 	m.calls[c.id] = c
@@ -119,7 +121,9 @@ func (m *meteredConn) newCall(info *tap.Info) *call {
 // chargeLocked estimates the call's memory and charges it to the budget for the call's
 // current state.
 func (c *call) chargeLocked() {
-	m, l, client := c.conn, c.conn.limiter, cmp.Or(c.identity, c.conn.client)
+	m := c.conn
+	l := c.conn.limiter
+	client := cmp.Or(c.identity, c.conn.client)
 	bytes := c.requests.bytes - unchargedCallBytes
 	// A call does not count toward the subscription limit until its request has arrived.
 	awaitsRequest := c.dataArrived != nil || c.requests.size > maxSmallRequestBytes
@@ -129,7 +133,8 @@ func (c *call) chargeLocked() {
 	case !m.admitted || c.public && !c.finished:
 		// One call per connection is exempt from the fixed overhead, so that a flood of
 		// anonymous calls cannot evict a health probe.
-		if m.exemptCall = cmp.Or(m.exemptCall, c); m.exemptCall != c {
+		m.exemptCall = cmp.Or(m.exemptCall, c)
+		if m.exemptCall != c {
 			bytes += runningCallOverheadBytes + unchargedCallBytes
 		}
 		c.charge.Set(l.anonymousBudget, client, bytes+c.headerBytes, c)
@@ -173,7 +178,8 @@ func (c *call) removeLocked() {
 		m.exemptCall = nil
 	}
 	if c.admitted {
-		if m.admittedCalls--; m.admittedCalls == 0 {
+		m.admittedCalls--
+		if m.admittedCalls == 0 {
 			m.unpin()
 		}
 	}
@@ -252,7 +258,9 @@ func (c *call) finish(responseBytes int, err error) error {
 	defer m.limiter.enforce()
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	c.finished, c.handlerReturned, c.responseBytes = true, true, responseBytes
+	c.finished = true
+	c.handlerReturned = true
+	c.responseBytes = responseBytes
 	c.chargeLocked()
 	if c.removed {
 		m.resumeReadsLocked(c)
@@ -288,7 +296,8 @@ func (c *call) abortAndUnlock(limit limits.Limit, message string) {
 		m.mu.Unlock()
 		return
 	}
-	stream, err := c.stream, m.limiter.config.NewError(c.method, message, c.requestReceived)
+	stream := c.stream
+	err := m.limiter.config.NewError(c.method, message, c.requestReceived)
 	c.finished, c.abortErr = true, err
 	c.chargeLocked()
 	m.mu.Unlock()
@@ -371,7 +380,8 @@ func (c *call) awaitRequest(ctx context.Context) (large bool, err error) {
 func (c *call) pollRequest() (large bool, dataArrived <-chan struct{}) {
 	c.conn.mu.Lock()
 	defer c.conn.mu.Unlock()
-	q, streaming := &c.requests, c.kind == clientStreamingCall
+	q := &c.requests
+	streaming := c.kind == clientStreamingCall
 	switch {
 	case c.public && (q.size > maxPublicRequestBytes || q.hasSecondMessage()):
 		return true, nil
@@ -424,7 +434,8 @@ func (q *requestQueue) add(header *frameHeader, data []byte) {
 // the remaining bytes.
 func (q *requestQueue) consume(data []byte) []byte {
 	n := copy(q.prefix[q.prefixBytesRead:], data)
-	if q.prefixBytesRead += n; n > 0 && q.prefixBytesRead == grpcHeaderBytes {
+	q.prefixBytesRead += n
+	if n > 0 && q.prefixBytesRead == grpcHeaderBytes {
 		q.size = int(min(binary.BigEndian.Uint32(q.prefix[1:]), math.MaxInt32))
 		q.missingBytes = q.size
 	}

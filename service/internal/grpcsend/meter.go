@@ -164,11 +164,16 @@ func (m *meteredConn) nextFrame() error {
 // throttle waits until the rate limit for anonymous connections allows the frame. It
 // returns early if the connection is released.
 func (m *meteredConn) throttle(header *frameHeader) {
-	l, cost := m.limiter, frameOverheadBytes+header.length()
+	l := m.limiter
+	cost := frameOverheadBytes + header.length()
 	if header.kind() == http2.FrameHeaders {
 		cost += streamOverheadBytes
 	}
-	if m.anonymousBytes += int64(cost); m.anonymousBytes > unthrottledBytes && l.anonymousRateLock.Acquire(m.ctx, 1) == nil {
+	m.anonymousBytes += int64(cost)
+	if m.anonymousBytes <= unthrottledBytes {
+		return
+	}
+	if err := l.anonymousRateLock.Acquire(m.ctx, 1); err == nil {
 		_ = l.anonymousRate.WaitN(m.ctx, cost)
 		l.anonymousRateLock.Release(1)
 	}
@@ -214,11 +219,14 @@ func (m *meteredConn) observeWrite(p []byte) {
 	}
 	for len(p) > m.unwrittenBytes {
 		n := copy(m.outHeader[m.outHeaderLen:], p[m.unwrittenBytes:])
-		p, m.unwrittenBytes = p[m.unwrittenBytes+n:], 0
-		if m.outHeaderLen += n; m.outHeaderLen < frameHeaderBytes {
+		p = p[m.unwrittenBytes+n:]
+		m.unwrittenBytes = 0
+		m.outHeaderLen += n
+		if m.outHeaderLen < frameHeaderBytes {
 			return
 		}
-		m.outHeaderLen, m.unwrittenBytes = 0, m.outHeader.length()
+		m.outHeaderLen = 0
+		m.unwrittenBytes = m.outHeader.length()
 		if kind := m.outHeader.kind(); kind == http2.FrameRSTStream || kind == http2.FrameHeaders && m.outHeader.has(http2.FlagHeadersEndStream) {
 			if c := m.calls[m.outHeader.streamID()]; c != nil {
 				c.removeLocked()
@@ -251,7 +259,9 @@ func (m *meteredConn) admit(caller limits.Caller) error {
 		l.admittedConns.Remove(m.raw)
 		account.Release(limits.QuotaConnections)
 	}
-	m.admitted, m.account, m.client = true, account, cmp.Or(caller.ID, m.client)
+	m.admitted = true
+	m.account = account
+	m.client = cmp.Or(caller.ID, m.client)
 	return nil
 }
 

@@ -59,7 +59,9 @@ type Stream struct {
 
 // Open registers the stream with conn. It must be called before any other method.
 func (s *Stream) Open(pool *Pool, conn *Conn, flusher Flusher) {
-	s.pool, s.flusher, s.tracker = pool, flusher, NewTracker(conn)
+	s.pool = pool
+	s.flusher = flusher
+	s.tracker = NewTracker(conn)
 	s.tracker.onWritesDone.Store(new(s.onWritesDone))
 
 	q := &conn.queue
@@ -86,7 +88,8 @@ func (s *Stream) Close() {
 	q.streams[s.index] = q.streams[last]
 	q.streams[s.index].index = s.index
 	q.streams[last] = nil
-	if q.streams = q.streams[:last]; last == 0 {
+	q.streams = q.streams[:last]
+	if last == 0 {
 		q.streams = nil
 		q.idleTimer.Stop()
 	}
@@ -228,7 +231,8 @@ func (p *Pool) nextQueue(unfinishedQueue *writeQueue) *writeQueue {
 	}
 	if len(p.ready) == 0 {
 		p.ready = nil
-		if p.workers--; p.workers == 0 && p.idle != nil {
+		p.workers--
+		if p.workers == 0 && p.idle != nil {
 			p.idle.Broadcast()
 		}
 		return nil

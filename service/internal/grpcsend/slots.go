@@ -51,7 +51,8 @@ func (s *slots) addRefs(identity string, n int) *refCountedSemaphore {
 		sem = &refCountedSemaphore{Weighted: semaphore.NewWeighted(s.size)}
 		s.identities[identity] = sem
 	}
-	if sem.refs += n; sem.refs == 0 {
+	sem.refs += n
+	if sem.refs == 0 {
 		delete(s.identities, identity)
 	}
 	return sem

@@ -74,10 +74,12 @@ func (h *Hub) staleStreams(ctx context.Context, streams []*stream) []*stream {
 		return streams
 	}
 	toRefresh := make([]*stream, 0, 16)
-	toCheck, cachedStates := make([]*stream, 0, len(streams)), make([]backlog.StreamState, 0, len(streams))
+	toCheck := make([]*stream, 0, len(streams))
+	cachedStates := make([]backlog.StreamState, 0, len(streams))
 	for _, s := range streams {
 		if state, ok := s.cachedState(session.ID); ok {
-			toCheck, cachedStates = append(toCheck, s), append(cachedStates, state)
+			toCheck = append(toCheck, s)
+			cachedStates = append(cachedStates, state)
 		} else {
 			toRefresh = append(toRefresh, s)
 		}
@@ -109,8 +111,13 @@ func (s *stream) cachedState(sessionID uint64) (state backlog.StreamState, ok bo
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	t := s.current
-	if s.removed || t == nil || s.lastReadSessionID != sessionID || s.refreshQueued || s.refreshDueLocked() ||
-		s.state.RetentionAge > 0 && time.Since(s.stateReadAt) > maxClockExtrapolation {
+	if s.removed || t == nil || s.lastReadSessionID != sessionID {
+		return state, false
+	}
+	if s.refreshQueued || s.refreshDueLocked() {
+		return state, false
+	}
+	if s.state.RetentionAge > 0 && time.Since(s.stateReadAt) > maxClockExtrapolation {
 		return state, false
 	}
 	for _, f := range s.formerTails {
@@ -119,9 +126,13 @@ func (s *stream) cachedState(sessionID uint64) (state backlog.StreamState, ok bo
 		}
 	}
 	state = s.state
-	state.Stream, state.Ephemeral, state.Sealed = s.name, s.hasEphemerals, t.isSealed()
+	state.Stream = s.name
+	state.Ephemeral = s.hasEphemerals
+	state.Sealed = t.isSealed()
 	if t.streamEpoch != 0 {
-		state.StreamEpoch, state.Head, state.Base.Sequence = t.streamEpoch, t.head, t.backlogBase
+		state.StreamEpoch = t.streamEpoch
+		state.Head = t.head
+		state.Base.Sequence = t.backlogBase
 	}
 	return state, true
 }

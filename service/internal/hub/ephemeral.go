@@ -79,7 +79,8 @@ func (e *ephemeralQueue) clampPredecessors(maxID, sequence uint64) (changed bool
 	for i := range e.list {
 		item := &e.list[i]
 		if item.id <= maxID && item.predecessorSeq > sequence {
-			item.predecessorSeq, changed = sequence, true
+			item.predecessorSeq = sequence
+			changed = true
 		}
 		e.maxPredecessorSeq = max(e.maxPredecessorSeq, item.predecessorSeq)
 	}
@@ -97,7 +98,8 @@ func (e *ephemeralQueue) drop(n int) (bytes int) {
 			continue
 		}
 		bytes += item.entry.bytes() + entryOverhead
-		e.evictedFrameID, e.evictedPredecessorSeq = item.id, max(e.evictedPredecessorSeq, item.predecessorSeq)
+		e.evictedFrameID = item.id
+		e.evictedPredecessorSeq = max(e.evictedPredecessorSeq, item.predecessorSeq)
 		e.frameCount--
 	}
 	clear(e.list[:n]) // the backing array would keep the frames alive
@@ -150,7 +152,8 @@ func (t *tail) clearEphemerals() {
 // handleEphemeralLocked queues an announced ephemeral frame in t. frame is nil if it
 // has not been encoded yet.
 func (s *stream) handleEphemeralLocked(t *tail, a *backlog.Announcement, frame *entry, atArrival arrivalState, hooks *wakeHooks) {
-	s.hasEphemerals, s.lastUsed = true, time.Now()
+	s.hasEphemerals = true
+	s.lastUsed = time.Now()
 	// Earlier outages must be delivered before this frame.
 	s.reportNewOutagesLocked(atArrival.outages, hooks)
 	if t == s.current {

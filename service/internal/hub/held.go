@@ -90,7 +90,8 @@ func (h *heldQueue) addEphemeral(a *backlog.Announcement, frame *entry, atArriva
 
 // evictEphemerals evicts all ephemeral frames and returns their number.
 func (h *heldQueue) evictEphemerals() (evictedCount int) {
-	if evictedCount = h.ephemeral.count; evictedCount > 0 {
+	evictedCount = h.ephemeral.count
+	if evictedCount > 0 {
 		h.lossUnreported = true
 		h.list = slices.DeleteFunc(h.list, func(a heldAnnouncement) bool { return a.ephemeralFrame != nil })
 		h.ephemeral = heldSize{}
@@ -187,7 +188,8 @@ func (h *heldQueue) reportableOutageCount(count uint64) uint64 {
 // subscribers in the order in which they occurred.
 func (s *stream) reconcileHeldAnnouncementsLocked(snap readSnapshot, loaded backlog.Loaded, origin uint64, hooks *wakeHooks) {
 	if s.held.lossUnreported {
-		s.held.lossUnreported, s.hasEphemerals = false, true
+		s.held.lossUnreported = false
+		s.hasEphemerals = true
 		s.reportOutageToAllLocked(hooks)
 	}
 	for _, hole := range loaded.Holes {
@@ -263,7 +265,8 @@ func (t *tail) await(a *backlog.Announcement) {
 
 // forgetAwaited removes the awaited frames for which done returns true.
 func (t *tail) forgetAwaited(done func(a backlog.Announcement) bool) {
-	if t.awaited = slices.DeleteFunc(t.awaited, done); len(t.awaited) == 0 {
+	t.awaited = slices.DeleteFunc(t.awaited, done)
+	if len(t.awaited) == 0 {
 		t.awaited = nil
 	}
 }

@@ -32,7 +32,8 @@ type streamLoad struct {
 // arrive during a batch go into the next batch, which begins at once. As in group commit,
 // batches therefore grow with the load, and no timer is needed.
 func (h *Hub) runLoader(ctx context.Context) error {
-	retry, size := newBackoff(), h.newBatchSize()
+	retry := newBackoff()
+	size := h.newBatchSize()
 	for {
 		streams := h.loads.take(ctx, size.streams)
 		if len(streams) == 0 {
@@ -87,7 +88,8 @@ func (h *Hub) loadBatch(ctx context.Context, streams []*stream, size *batchSize)
 // while the bus is disconnected (there is no listen session), since every stream is
 // refreshed after the bus reconnects anyway.
 func (h *Hub) runRefresher(ctx context.Context) error {
-	retry, size := newBackoff(), h.newBatchSize()
+	retry := newBackoff()
+	size := h.newBatchSize()
 	for {
 		streams := h.refreshes.take(ctx, size.streams)
 		if len(streams) == 0 {
@@ -210,7 +212,8 @@ func (s *stream) loadRequestLocked(starts []*pendingStart, maxBytes int) backlog
 	if t := s.current; t == nil {
 		r.After, r.MaxFrames = initialRange(starts, s.hub.cfg.TailFrames)
 	} else {
-		r.After, r.MaxFrames = s.loadStartSequenceLocked(starts, r.MaxBytes), s.hub.cfg.TailFrames
+		r.After = s.loadStartSequenceLocked(starts, r.MaxBytes)
+		r.MaxFrames = s.hub.cfg.TailFrames
 		r.LookupSequences = append(r.LookupSequences, t.head.Sequence)
 		if announcedSeq := t.maxAnnouncedSequence(); s.hasEphemerals && announcedSeq > t.head.Sequence {
 			r.LookupSequences = append(r.LookupSequences, announcedSeq)
@@ -230,7 +233,8 @@ func (s *stream) loadRequestLocked(starts []*pendingStart, maxBytes int) backlog
 func initialRange(starts []*pendingStart, tailFrames int) (after uint64, frames int) {
 	after = backlog.MaxPositionValue
 	for _, p := range starts {
-		n, from := tailFrames, uint64(0)
+		n := tailFrames
+		from := uint64(0)
 		switch p.start.kind {
 		case startLive:
 			n = extraLoadFrames
@@ -240,7 +244,8 @@ func initialRange(starts []*pendingStart, tailFrames int) (after uint64, frames 
 			sequence, _ := p.start.lookupSequence()
 			from = saturatingSub(sequence, extraLoadFrames)
 		}
-		after, frames = min(after, from), max(frames, min(n, tailFrames))
+		after = min(after, from)
+		frames = max(frames, min(n, tailFrames))
 	}
 	return after, frames
 }
@@ -307,7 +312,11 @@ func (s *stream) finishLoad(load *streamLoad, session backlog.ListenSession, loa
 		s.queueLoadAfter(overdueCheckInterval)
 		return
 	}
-	if session.ID == 0 || s.hub.sessionID.Load() > session.ID || !s.applyLoadLocked(load.snapshot, loaded, newEntries, session.ID, hooks) {
+	if session.ID == 0 || s.hub.sessionID.Load() > session.ID {
+		s.retryLoadLocked(load)
+		return
+	}
+	if !s.applyLoadLocked(load.snapshot, loaded, newEntries, session.ID, hooks) {
 		s.retryLoadLocked(load)
 		return
 	}

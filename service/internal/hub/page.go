@@ -75,7 +75,9 @@ func (h *Hub) acquirePageLocked(s *stream, t *tail, after backlog.Position) *pag
 	}
 	p := t.pages[after.Sequence]
 	switch {
-	case p == nil, p.done && p.content.Load() == nil, p.readers == 0 && p.started && p.validity != s.pageValidityLocked(p):
+	case p == nil,
+		p.done && p.content.Load() == nil,
+		p.readers == 0 && p.started && p.validity != s.pageValidityLocked(p):
 		// The page is missing, was evicted, or was prefetched and has become stale.
 		p = s.addPageLocked(t, after)
 		h.pageQueue.push(p)
@@ -179,7 +181,8 @@ func (h *Hub) expirePageLocked(p *page) {
 	if i < 0 {
 		return // the timer fired while the page was being expired
 	}
-	if t.recentPages = slices.Delete(t.recentPages, i, i+1); len(t.recentPages) == 0 {
+	t.recentPages = slices.Delete(t.recentPages, i, i+1)
+	if len(t.recentPages) == 0 {
 		t.recentPages = nil
 	}
 	p.expiry.Stop()
@@ -276,7 +279,8 @@ func (h *Hub) beginPage(p *page) (backlog.PageRequest, bool) {
 		p.unlinkLocked()
 		return backlog.PageRequest{}, false
 	}
-	p.started, p.validity = true, s.pageValidityLocked(p)
+	p.started = true
+	p.validity = s.pageValidityLocked(p)
 	// Read only up to the start of the tail, because later frames are already in memory.
 	frames := min(uint64(h.cfg.PageFrames), max(1, saturatingSub(p.tail.base.Sequence, p.after.Sequence)))
 	return h.newPageRequest(p, int(frames)), true
@@ -331,7 +335,8 @@ func (h *Hub) finishPage(p *page, entries []*entry, err error) {
 			s.updateTailBytesLocked(p.tail)
 			p.tail.headWaiters.wake(&hooks)
 		} else if err != nil {
-			entries, p.tail.closesWhenDrained = nil, false
+			entries = nil
+			p.tail.closesWhenDrained = false
 		}
 		if isHole || s.applyDrainPageLocked(p.tail, entries, &hooks) {
 			h.pageQueue.push(&page{stream: s, tail: p.tail, after: p.tail.head, forEndedEpoch: true})

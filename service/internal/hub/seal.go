@@ -54,7 +54,8 @@ func (s *stream) applySealLocked(snap readSnapshot, state backlog.StreamState, o
 		// another read, because the stream may have been sealed again in the meantime. A seal
 		// that arrived during the read is kept, because the read may simply predate it.
 		if snap.sealKnown && t == snap.tail {
-			t.seal, s.refreshForced = sealState{}, true
+			t.seal = sealState{}
+			s.refreshForced = true
 		}
 	case t.seal.last == state.Head:
 		// The tail is already sealed at this position.

@@ -98,7 +98,8 @@ func (h *Hub) runScheduler(ctx context.Context) error {
 			h.refreshAll()
 		case <-resyncRequests:
 			h.refreshAll()
-			resyncRequests, resyncCooldown = nil, time.After(minResyncDelay)
+			resyncRequests = nil
+			resyncCooldown = time.After(minResyncDelay)
 		case <-resyncCooldown:
 			resyncRequests, resyncCooldown = h.resyncSignal, nil
 		case <-h.statusSignal:
@@ -115,7 +116,8 @@ func (h *Hub) runScheduler(ctx context.Context) error {
 		case <-overdueCheck:
 			var overdueStreams []*stream
 			overdueCheck = nil
-			if overdueStreams, awaitingStreams = splitOverdue(awaitingStreams); len(awaitingStreams) > 0 {
+			overdueStreams, awaitingStreams = splitOverdue(awaitingStreams)
+			if len(awaitingStreams) > 0 {
 				overdueCheck = time.After(overdueCheckInterval)
 			}
 			h.queueRefreshes(overdueStreams)

@@ -371,7 +371,8 @@ func (s *stream) resolveStartsLocked(starts []*pendingStart, loaded backlog.Load
 // could grow the list without bound while the store is slow.
 func (s *stream) prunePendingLocked() {
 	const minClosedToPrune = 64
-	if s.closedPendingCount++; s.closedPendingCount < max(minClosedToPrune, len(s.pending)/2) {
+	s.closedPendingCount++
+	if s.closedPendingCount < max(minClosedToPrune, len(s.pending)/2) {
 		return
 	}
 	s.closedPendingCount = 0

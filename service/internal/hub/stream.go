@@ -253,7 +253,8 @@ func (s *stream) expectsAnnouncementsLocked() bool {
 // startCloseGracePeriodLocked starts the grace period during which t waits for its close
 // announcement.
 func (s *stream) startCloseGracePeriodLocked(t *tail) {
-	t.closingSince, t.closingSession = time.Now(), s.hub.sessionID.Load()
+	t.closingSince = time.Now()
+	t.closingSession = s.hub.sessionID.Load()
 	if !t.closeReadAt.IsZero() {
 		t.closingSince = t.closeReadAt
 	}
@@ -288,7 +289,9 @@ func (s *stream) releaseClosedTailLocked() {
 
 // endTailLocked records why the former tail t ended, and wakes its waiting readers.
 func (s *stream) endTailLocked(t *tail, end tailEnd, hooks *wakeHooks) {
-	t.draining, t.closingSince, t.end = false, time.Time{}, end
+	t.draining = false
+	t.closingSince = time.Time{}
+	t.end = end
 	if t.streamEpoch != 0 {
 		s.endedEpochs.add(t.streamEpoch)
 	}
@@ -433,8 +436,12 @@ func (s *stream) snapshotLocked() readSnapshot {
 	s.lastReadID++
 	snap := readSnapshot{tail: s.current, lastHeldID: s.held.lastID, readID: s.lastReadID, outages: s.hub.outages.Load(), startedAt: time.Now()}
 	if t := s.current; t != nil {
-		snap.streamEpoch, snap.base, snap.head, snap.ephemeralID = t.streamEpoch, t.base, t.head, t.ephemerals.lastID
-		snap.announcedSeq, snap.sealKnown = t.maxAnnouncedSequence(), t.seal != sealState{}
+		snap.streamEpoch = t.streamEpoch
+		snap.base = t.base
+		snap.head = t.head
+		snap.ephemeralID = t.ephemerals.lastID
+		snap.announcedSeq = t.maxAnnouncedSequence()
+		snap.sealKnown = t.seal != sealState{}
 	}
 	return snap
 }
@@ -485,7 +492,9 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 // stream epoch that ended.
 func (s *stream) setStateLocked(l backlog.Loaded) {
 	state := l.State
-	s.state, s.notBefore, s.stateReadAt = state, l.NotBefore, time.Now()
+	s.state = state
+	s.notBefore = l.NotBefore
+	s.stateReadAt = time.Now()
 	if s.closedTail != nil {
 		s.state.Closed, s.state.Head = true, s.closedTail.head
 		s.closedTail.backlogBase = state.Base.Sequence
@@ -589,7 +598,8 @@ func (s *stream) advanceTailLocked(t *tail, snap readSnapshot, l backlog.Loaded,
 	t.merge(l.Before, newEntries)
 	s.hub.counters.loadedFrames.Add(t.head.Sequence - oldHead.Sequence)
 	s.enforceLimitsLocked(t, hooks)
-	if t.ephemerals.clampPredecessors(snap.ephemeralID, t.head.Sequence) || t.head != oldHead {
+	clamped := t.ephemerals.clampPredecessors(snap.ephemeralID, t.head.Sequence)
+	if clamped || t.head != oldHead {
 		t.headWaiters.wake(hooks)
 	}
 	if state.Closed && t.head == state.Head {
@@ -634,7 +644,8 @@ func (s *stream) retireTailLocked(t *tail, outageReported bool, hooks *wakeHooks
 		s.endTailLocked(t, endedDiverged, hooks)
 		return
 	}
-	t.draining, t.closesWhenDrained = true, t.next.streamEpoch != 0 && s.expectsAnnouncementsLocked()
+	t.draining = true
+	t.closesWhenDrained = t.next.streamEpoch != 0 && s.expectsAnnouncementsLocked()
 	if !outageReported && s.expectsEphemeralsLocked(t) && s.held.closePosition(t.streamEpoch).IsZero() {
 		s.startCloseGracePeriodLocked(t)
 		return

@@ -195,7 +195,8 @@ func (s *Subscription) ensureWakeupChannel() chan struct{} {
 	defer s.stream.mu.Unlock()
 	if s.wakeup == nil {
 		wakeup := make(chan struct{}, 1)
-		s.wakeup, s.wakeHook = wakeup, func() { signal(wakeup) }
+		s.wakeup = wakeup
+		s.wakeHook = func() { signal(wakeup) }
 	}
 	return s.wakeup
 }
@@ -397,8 +398,12 @@ func (s *Subscription) handleEndOfTailLocked() (Delivery, stepResult) {
 // armWakeIfAtEndLocked arms the wake hook and returns true if nothing is left to deliver.
 func (s *Subscription) armWakeIfAtEndLocked() bool {
 	t := s.tail
-	if t == nil || s.cursor.Sequence != t.head.Sequence || t.end != 0 || t.isSealed() || s.ephemeralID != t.ephemerals.lastID ||
-		s.subscribed != nil || !s.caughtUp || s.pendingGap != nil || s.repositioning || s.page != nil {
+	if t == nil || t.end != 0 || t.isSealed() {
+		return false
+	}
+	hasFrames := s.cursor.Sequence != t.head.Sequence || s.ephemeralID != t.ephemerals.lastID
+	hasNotices := s.subscribed != nil || !s.caughtUp || s.pendingGap != nil
+	if hasFrames || hasNotices || s.repositioning || s.page != nil {
 		return false
 	}
 	s.joinWaitListLocked(&t.headWaiters)
@@ -487,7 +492,8 @@ func (s *Subscription) deliverGapLocked(maxBytes int) (Delivery, stepResult) {
 	if pending.gap.Reason == 0 {
 		return Delivery{}, stepContinue
 	}
-	s.replayEnd, s.caughtUp = pending.tail.head.Sequence, false
+	s.replayEnd = pending.tail.head.Sequence
+	s.caughtUp = false
 	return Delivery{Last: pending.after, Notice: pending.gap}, stepDelivered
 }
 
@@ -501,8 +507,10 @@ func (s *Subscription) placeLocked(target placement, isNew bool) {
 		s.stream.subscribers.add(s)
 		s.enterTailLocked(target.tail, target.subscribed.ResumeAfter)
 		// Skip ephemeral items that arrived before the subscription.
-		s.ephemeralID, s.startSequence = target.tail.ephemerals.lastID, target.tail.head.Sequence
-		s.replayEnd, s.statusVersion = s.startSequence, s.hub.initialStatusVersion()
+		s.ephemeralID = target.tail.ephemerals.lastID
+		s.startSequence = target.tail.head.Sequence
+		s.replayEnd = s.startSequence
+		s.statusVersion = s.hub.initialStatusVersion()
 	}
 	switch {
 	case target.gap != nil:
@@ -570,7 +578,8 @@ func (s *Subscription) deliverWithEphemeralsLocked(maxBytes int) (Delivery, step
 	if s.missedEphemeralLocked() {
 		return s.failSlowSubscriberLocked()
 	}
-	position, next := s.cursor, s.pendingEphemeralsLocked()
+	position := s.cursor
+	next := s.pendingEphemeralsLocked()
 	if len(next) > 0 && next[0].entry == nil && s.isDueLocked(&next[0], position) {
 		s.ephemeralID = next[0].id
 		return s.outageGapLocked(), stepDelivered
@@ -661,7 +670,8 @@ func (s *Subscription) nextInWindowLocked(position backlog.Position) *entry {
 // outageGapLocked returns the Gap for an outage. It does not move the cursor.
 func (s *Subscription) outageGapLocked() Delivery {
 	t, state := s.tail, &s.stream.state
-	head, oldest := t.head, t.replayBase(state.Backlog, s.stream.replayCutoffLocked())+1
+	head := t.head
+	oldest := t.replayBase(state.Backlog, s.stream.replayCutoffLocked()) + 1
 	if neverStored(*state) && head.Sequence == 0 {
 		head = backlog.Position{}
 	} else if t.streamEpoch == 0 {

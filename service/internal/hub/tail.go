@@ -290,7 +290,8 @@ func (t *tail) framesAfter(after, maxSequence uint64, maxBytes int) ([][]byte, b
 // batch stays within maxSequence and maxBytes, except that it always has at least one
 // frame.
 func collectFrames(entries []*entry, maxSequence uint64, maxBytes int) ([][]byte, backlog.Position) {
-	n, bytes := 1, entries[0].bytes()
+	n := 1
+	bytes := entries[0].bytes()
 	for n < len(entries) && entries[n].position.Sequence <= maxSequence && bytes+entries[n].bytes() <= maxBytes {
 		bytes += entries[n].bytes()
 		n++

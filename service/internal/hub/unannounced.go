@@ -160,7 +160,8 @@ func (s *stream) startGracePeriodLocked(l backlog.Loaded) {
 	if !s.isBehindLocked(l) {
 		return
 	}
-	t, now := s.current, time.Now()
+	t := s.current
+	now := time.Now()
 	t.unannounced.add(l.State.Head.Sequence, now)
 	if l.State.Closed && t.closeReadAt.IsZero() {
 		t.closePosition, t.closeReadAt = l.State.Head, now
@@ -241,7 +242,8 @@ func (s *stream) completeDeferredStartsLocked(hooks *wakeHooks) {
 	if len(s.deferred) == 0 {
 		return
 	}
-	waiting, sessionID := s.deferred[:0], s.hub.sessionID.Load()
+	waiting := s.deferred[:0]
+	sessionID := s.hub.sessionID.Load()
 	for _, start := range s.deferred {
 		switch {
 		case start.sessionID < sessionID:

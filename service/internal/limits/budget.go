@@ -85,7 +85,8 @@ func (b *Budget) chooseVictim() Owner {
 // age: to fill the budget, attackers must either use a lot of memory or hold it for a long time.
 // The age is padded by 0.1 s so that a new share has a nonzero cost.
 func (b *Budget) costliestLocked() (costliest *share) {
-	now, highest := time.Now(), 0.0
+	now := time.Now()
+	highest := 0.0
 	for _, s := range b.shares {
 		if s.bytes > b.Size/2 {
 			return s
@@ -158,7 +159,8 @@ func (c *Charge) Clear() {
 	defer b.mu.Unlock()
 	s := b.shares[c.client]
 	s.charges.Remove(c.element)
-	if s.bytes -= c.bytes; s.bytes == 0 {
+	s.bytes -= c.bytes
+	if s.bytes == 0 {
 		delete(b.shares, c.client)
 	}
 	b.used.Add(-c.bytes)
@@ -187,7 +189,8 @@ func (b *Budget) NewHolder(client string, abort func()) *Holder {
 // Add adds bytes, which may be negative, and enforces the budget. That may evict h itself.
 func (h *Holder) Add(bytes int) {
 	h.mu.Lock()
-	if h.bytes += bytes; !h.closed {
+	h.bytes += bytes
+	if !h.closed {
 		h.charge.Set(h.budget, h.client, h.bytes, h)
 	}
 	h.mu.Unlock()

@@ -192,7 +192,8 @@ func (l *ConnLimiter) tryAdd(c *trackedConn) (evictedConn net.Conn, added bool) 
 }
 
 func (l *ConnLimiter) mayEvictLocked(c *trackedConn) bool {
-	now, idle := time.Now(), time.Since(c.lastActive)
+	now := time.Now()
+	idle := time.Since(c.lastActive)
 	l.refillWaitBudgetLocked(now.Sub(l.lastRefill) / waitRefillDivisor)
 	l.lastRefill = now
 	if l.config.LongGrace-l.waitBudgetUsed >= evictionPollInterval {
@@ -219,7 +220,8 @@ func (l *ConnLimiter) chooseVictimLocked() (victim *trackedConn) {
 }
 
 func (l *ConnLimiter) addEvictableLocked(c *trackedConn) {
-	c.lastActive, c.element = time.Now(), l.evictable.PushBack(c)
+	c.lastActive = time.Now()
+	c.element = l.evictable.PushBack(c)
 	c.source.evictableConns++
 }
 
@@ -267,7 +269,8 @@ func (l *ConnLimiter) removeLocked(conn net.Conn) {
 	if c.pins == 0 {
 		l.removeEvictableLocked(c)
 	}
-	if c.source.conns--; c.source.conns == 0 {
+	c.source.conns--
+	if c.source.conns == 0 {
 		delete(l.sources, c.source.prefix)
 	}
 	close(c.removed)
@@ -284,7 +287,8 @@ func (l *ConnLimiter) Pin(conn net.Conn) (release func(), ok bool) {
 		return nil, false
 	}
 	l.pins++
-	if c.pins++; c.pins == 1 {
+	c.pins++
+	if c.pins == 1 {
 		l.removeEvictableLocked(c)
 	}
 	return func() { l.unpin(c) }, true
@@ -294,7 +298,8 @@ func (l *ConnLimiter) unpin(c *trackedConn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.pins--
-	if c.pins--; c.pins == 0 && l.conns[c.conn] == c {
+	c.pins--
+	if c.pins == 0 && l.conns[c.conn] == c {
 		l.addEvictableLocked(c)
 	}
 }

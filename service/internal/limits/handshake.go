@@ -56,11 +56,13 @@ func (l *ConnLimiter) tryTakeHandshakeToken(c *trackedConn) time.Duration {
 	// The bucket is stored as the time at which it will be full again, and taking a token
 	// postpones that time by one interval. An empty bucket takes burst*interval to refill,
 	// so a longer refillTime means that no token is available yet.
-	interval, burst := l.config.HandshakeInterval, time.Duration(2*l.config.MaxConns)
+	interval := l.config.HandshakeInterval
+	burst := time.Duration(2 * l.config.MaxConns)
 	refillTime := max(time.Until(l.handshakeBucketFullAt), 0) + interval
 	if delay := refillTime - burst*interval; delay > 0 {
 		return delay
 	}
-	l.handshakeBucketFullAt, c.tookHandshakeToken = time.Now().Add(refillTime), true
+	l.handshakeBucketFullAt = time.Now().Add(refillTime)
+	c.tookHandshakeToken = true
 	return 0
 }

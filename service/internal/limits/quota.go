@@ -154,7 +154,8 @@ func (q *Quotas) acquire(caller Caller, limit Limit, ceiling int) (*Account, err
 		q.accounts[caller] = a
 	}
 	used, size := a.usage(limit)
-	if size = min(size, ceiling); used.Load() >= int64(size) {
+	size = min(size, ceiling)
+	if used.Load() >= int64(size) {
 		return nil, &Error{Limit: limit, Value: size, Identity: caller.ID}
 	}
 	used.Add(1)
@@ -310,7 +311,8 @@ func (a *Account) BeginUpdate(ctx context.Context) (done func(), err error) {
 // them. The bytes count even if ctx is canceled, because the server has already received
 // them.
 func (a *Account) waitForRate(ctx context.Context, size int) error {
-	now, burst := time.Now(), a.caller.Quota.PublishRate
+	now := time.Now()
+	burst := a.caller.Quota.PublishRate
 	var delay time.Duration
 	for ; size > 0; size -= burst { // one reservation cannot exceed the burst size
 		delay = a.rate.ReserveN(now, min(size, burst)).DelayFrom(now)

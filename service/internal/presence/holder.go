@@ -112,7 +112,8 @@ type member struct {
 
 // New returns a holder. Joins are confirmed only while Run is running.
 func New(store backlog.PresenceStore, cfg Config) *Holder {
-	cfg.Grace, cfg.RenewInterval = cmp.Or(cfg.Grace, DefaultGrace), cmp.Or(cfg.RenewInterval, 10*time.Second)
+	cfg.Grace = cmp.Or(cfg.Grace, DefaultGrace)
+	cfg.RenewInterval = cmp.Or(cfg.RenewInterval, 10*time.Second)
 	cfg.Logger = cmp.Or(cfg.Logger, slog.Default())
 	h := &Holder{store: store, cfg: cfg, loop: cfg.Loops.Add("presence"), wakeup: make(chan struct{}, 1), members: map[memberKey]*member{}}
 	h.takeNewID()
@@ -182,7 +183,10 @@ func (h *Holder) Run(ctx context.Context) error {
 	}
 }
 
-func (h *Holder) takeNewID() { h.id, h.sequence = 1+rand.Uint64N(math.MaxInt64), 0 }
+func (h *Holder) takeNewID() {
+	h.id = 1 + rand.Uint64N(math.MaxInt64)
+	h.sequence = 0
+}
 
 // sentChange identifies the state of a member that a batch carries.
 type sentChange struct {

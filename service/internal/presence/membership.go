@@ -144,7 +144,8 @@ func (c *Membership) Leave() {
 	case !h.draining:
 		c.account.Retain(limits.QuotaSubscriptions)
 		version := m.version
-		m.graceAccount, m.graceTimer = c.account, time.AfterFunc(h.cfg.Grace, func() { h.onGraceExpired(m, version) })
+		m.graceAccount = c.account
+		m.graceTimer = time.AfterFunc(h.cfg.Grace, func() { h.onGraceExpired(m, version) })
 	}
 }
 

@@ -68,11 +68,13 @@ type Replica struct {
 func Start(store *Store, cfg Config) *Replica {
 	logger := cmp.Or(cfg.Logger, slog.Default())
 	cfg.Hub.Logger, cfg.Service.Logger = logger, logger
-	cfg.Work.Logger, cfg.Work.Listen = logger, store.listenForTasks
+	cfg.Work.Logger = logger
+	cfg.Work.Listen = store.listenForTasks
 	loops := store.Loops()
 	cfg.Hub.Loops, cfg.Work.Loops, cfg.Service.Loops = loops, loops, loops
 	cfg.Hub.StatusNotices = true
-	cfg.Service.MaxFrameBytes, cfg.Service.BusKind = store.MaxFrameBytes(), store.busKind
+	cfg.Service.MaxFrameBytes = store.MaxFrameBytes()
+	cfg.Service.BusKind = store.busKind
 	if cfg.Service.Verifier != nil && cfg.Service.Revocations == nil {
 		cfg.Service.Revocations = auth.NewRevocations(0)
 	}
@@ -84,7 +86,8 @@ func Start(store *Store, cfg Config) *Replica {
 	}
 	cfg.Service.Outbox = store.outbox
 	if store.pollInterval > 0 {
-		cfg.Hub.PollOnly, cfg.Hub.ResyncInterval = true, store.pollInterval
+		cfg.Hub.PollOnly = true
+		cfg.Hub.ResyncInterval = store.pollInterval
 		cfg.Service.RejectEphemeral = true
 	}
 	if store.MaxFrameBytes() > defaultReceiveLimit-frameOverhead {

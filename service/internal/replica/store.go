@@ -90,8 +90,10 @@ func NewPostgreSQLStore(ctx context.Context, cfg PostgreSQLConfig) (*Store, erro
 		return &Store{Backend: backend, Bus: poll, outbox: backend, busKind: service.BusPoll, pollInterval: cfg.PollInterval, runSequencer: runSequencer}, nil
 	}
 	cfg.Listener.URL = cmp.Or(cfg.Listener.URL, cfg.Store.URL)
-	cfg.Listener.Instance, cfg.Listener.Logger = cfg.Store.Instance, logger
-	cfg.Listener.OriginSQL, cfg.Listener.Probe = backend.OriginSQL(), backend.Notify
+	cfg.Listener.Instance = cfg.Store.Instance
+	cfg.Listener.Logger = logger
+	cfg.Listener.OriginSQL = backend.OriginSQL()
+	cfg.Listener.Probe = backend.Notify
 	l, err := listener.New(cfg.Listener)
 	if err != nil {
 		backend.Close()

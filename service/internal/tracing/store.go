@@ -49,7 +49,8 @@ func (b *tracedBackend) PublishBatch(ctx context.Context, batch []backlog.Public
 		headers = batch[0].Headers
 	}
 	ctx, span := b.startSpan(ctx, "store batch", headers, semconv.MessagingBatchMessageCount(len(batch)))
-	tracedBatch, size := slices.Clone(batch), 0
+	tracedBatch := slices.Clone(batch)
+	size := 0
 	for i := range tracedBatch {
 		tracedBatch[i].Headers = injectTraceContext(ctx, tracedBatch[i].Headers)
 		size += tracedBatch[i].Size()

@@ -173,7 +173,8 @@ func (d *Dispatcher) unsubscribe(s *Subscription) {
 
 func (d *Dispatcher) listenLocked() {
 	waitCtx, endWait := context.WithTimeout(d.ctx, listenTimeout)
-	d.listenWaitDone, d.stopListening = waitCtx.Done(), endWait
+	d.listenWaitDone = waitCtx.Done()
+	d.stopListening = endWait
 	if d.cfg.Listen == nil {
 		endWait()
 		return

@@ -74,7 +74,8 @@ func (g *group) remove(s *Subscription) (empty bool) {
 	s.releaseQueueLocked()
 	s.credits = 0
 	s.updateWaitingLocked()
-	if g.pollIntervals[s.pollInterval]--; g.pollIntervals[s.pollInterval] == 0 {
+	g.pollIntervals[s.pollInterval]--
+	if g.pollIntervals[s.pollInterval] == 0 {
 		delete(g.pollIntervals, s.pollInterval)
 	}
 	if len(g.pollIntervals) > 0 {

@@ -157,7 +157,8 @@ func (r *run) connect(ctx context.Context, n int) ([]*clientlib.Client, error) {
 		}
 		client := clientlib.New(conn)
 		context.AfterFunc(ctx, func() { client.Close() })
-		r.conns, r.clients = append(r.conns, conn), append(r.clients, client)
+		r.conns = append(r.conns, conn)
+		r.clients = append(r.clients, client)
 		clients = append(clients, client)
 	}
 	return clients, nil

@@ -29,7 +29,8 @@ func (h *histogram) quantile(q float64) time.Duration {
 	remaining := int64(math.Ceil(q * float64(h.count.Load())))
 	i := 0
 	for ; i < len(h.buckets)-1; i++ {
-		if remaining -= h.buckets[i].Load(); remaining <= 0 {
+		remaining -= h.buckets[i].Load()
+		if remaining <= 0 {
 			break
 		}
 	}

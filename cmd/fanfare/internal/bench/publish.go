@@ -33,7 +33,8 @@ func (r *run) measurePublish(ctx context.Context) error {
 
 // runCallers publishes to the streams round-robin. Each caller publishes at least once.
 func (r *run) runCallers(ctx context.Context, clients []*clientlib.Client, duration time.Duration, latencies *histogram) error {
-	payload, deadline := make([]byte, r.Bytes), time.Now().Add(duration)
+	payload := make([]byte, r.Bytes)
+	deadline := time.Now().Add(duration)
 	group, ctx := errgroup.WithContext(ctx)
 	for caller := range r.Callers {
 		group.Go(func() error {

@@ -73,7 +73,7 @@ func (o *authOptions) check() error {
 	case o.jwksURL != "":
 		// Require HTTPS, because an attacker who can modify the keys in transit can forge
 		// tokens.
-		if u, err := url.Parse(o.jwksURL); err != nil || u.Host == "" || u.Scheme != "https" && (u.Scheme != "http" || !isLoopbackName(u.Hostname())) {
+		if !isSecureURL(o.jwksURL) {
 			// Do not echo the URL, which may contain a password.
 			return usagef("--jwt-jwks-url must be an https:// URL, or an http:// URL on a loopback address")
 		}
@@ -284,4 +284,13 @@ func checkToken(source, token string) (string, error) {
 		return "", fmt.Errorf("invalid token in %s: must be printable ASCII without spaces", source)
 	}
 	return token, nil
+}
+
+// isSecureURL reports whether text is an https:// URL, or an http:// URL on a loopback address.
+func isSecureURL(text string) bool {
+	u, err := url.Parse(text)
+	if err != nil || u.Host == "" {
+		return false
+	}
+	return u.Scheme == "https" || (u.Scheme == "http" && isLoopbackName(u.Hostname()))
 }

@@ -180,7 +180,8 @@ func (p *program) streamNames(cmd *cobra.Command, channel string, nameOf func(*f
 			for _, stream := range page.GetStreams() {
 				names = append(names, nameOf(stream))
 			}
-			if request.PageToken = page.GetNextPageToken(); request.PageToken == "" {
+			request.PageToken = page.GetNextPageToken()
+			if request.PageToken == "" {
 				break
 			}
 		}

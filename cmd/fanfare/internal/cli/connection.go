@@ -332,10 +332,10 @@ func diagnoseProtocol(ctx context.Context, server string) string {
 	// Ignore the deadline of the failed RPC, which may already have passed.
 	ctx = context.WithoutCancel(ctx)
 	response := probeHTTP2(ctx, network, address)
-	switch {
-	case strings.HasPrefix(response, "HTTP/"):
+	if strings.HasPrefix(response, "HTTP/") {
 		return "speaks HTTP/1, not gRPC; set --server to the address that fanfare serve prints (default " + defaultAddress + ")"
-	case speaksTLS(ctx, network, address):
+	}
+	if speaksTLS(ctx, network, address) {
 		return "requires TLS; use --tls, or --tls-ca-file for a private CA"
 	}
 	return ""

@@ -231,7 +231,8 @@ func (r *linePublisher) report(bar *term.ProgressBar, progressInBytes bool) {
 		} else {
 			r.print(published, line)
 		}
-		if progress++; progressInBytes { // a line, or its line feed
+		progress++
+		if progressInBytes { // a line, or its line feed
 			progress += int64(len(pending.Frame().Payload))
 		}
 		bar.Set(progress)
@@ -388,7 +389,10 @@ func (o *lineOutcomes) summary(sent sendResult) []string {
 func (o *lineOutcomes) resumeHint(sent sendResult) []string {
 	uncertain := !o.unknown.empty() || o.firstUncertain()
 	stored := o.stored.ranges
-	if uncertain || len(stored) != 1 || stored[0].first != 1 || sent.reachedEOF && stored[0].last == sent.count {
+	if uncertain || len(stored) != 1 || stored[0].first != 1 {
+		return nil
+	}
+	if sent.reachedEOF && stored[0].last == sent.count {
 		return nil
 	}
 	return []string{fmt.Sprintf("to resume: tail -n +%d FILE | fanfare publish ...", stored[0].last+1)}
@@ -417,7 +421,8 @@ func (s *lineSet) single() bool {
 func (s *lineSet) String() string {
 	parts := make([]string, len(s.ranges))
 	for i, r := range s.ranges {
-		if parts[i] = fmt.Sprint(r.first); r.last > r.first {
+		parts[i] = fmt.Sprint(r.first)
+		if r.last > r.first {
 			parts[i] = fmt.Sprintf("%d-%d", r.first, r.last)
 		}
 	}

@@ -266,7 +266,9 @@ func (p *program) printPolicy(ctx context.Context, o *policyOptions, t policyTar
 		return err
 	}
 	d := p.display(p.stdout)
-	policy, b, sources := allPolicies.policy(t), allPolicies.effectiveLimits(t), allPolicies.sources(t)
+	policy := allPolicies.policy(t)
+	b := allPolicies.effectiveLimits(t)
+	sources := allPolicies.sources(t)
 	return p.writeOutput(func(out io.Writer) error {
 		if o.json {
 			object := newPolicyJSON(policy, b)
@@ -472,7 +474,8 @@ func (s policySet) sources(t policyTarget) limitSources {
 	count := len(s.policies)
 	indexed := policySet{builtIn: backlog.Bounds{Backlog: uint64(count), RetentionAge: time.Duration(count), StreamRetention: time.Duration(count)}}
 	for i, p := range s.policies {
-		index, indexAsDuration := uint64(i), time.Duration(i)
+		index := uint64(i)
+		indexAsDuration := time.Duration(i)
 		indexedPolicy := backlog.Policy{Channel: p.Channel, Prefix: p.Prefix}
 		if p.Backlog != nil {
 			indexedPolicy.Backlog = &index

@@ -260,7 +260,8 @@ func (p *program) serve(ctx context.Context, o *serveOptions) error {
 			logger.Warn("unsupported OTEL_PROPAGATORS values are ignored; the server always uses W3C Trace Context", "values", names)
 		}
 		cfg := o.config(logger, verifier)
-		cfg.Service.Version, cfg.Service.Database = p.version, o.location()
+		cfg.Service.Version = p.version
+		cfg.Service.Database = o.location()
 		cfg.TraceProtocol = protocol
 		cfg.OnReady = func(addresses app.Addresses) { fmt.Fprint(p.stdout, o.banner(addresses)) }
 		err := app.Serve(ctx, cfg)

@@ -80,7 +80,8 @@ func (o *serverOptions) addFlags(cmd *cobra.Command) {
 
 // check validates the flags and loads the key files.
 func (o *serverOptions) check(ctx context.Context, flags *pflag.FlagSet) error {
-	o.httpSet, o.maxConnectionsSet = flags.Changed("http"), flags.Changed("http-max-connections")
+	o.httpSet = flags.Changed("http")
+	o.maxConnectionsSet = flags.Changed("http-max-connections")
 	switch {
 	case o.maxConnections < 1 || o.maxConnections > maxHTTPConnections:
 		return usagef("--http-max-connections must be between 1 and %d", maxHTTPConnections)
@@ -171,7 +172,7 @@ func checkOrigin(origin string) error {
 	}
 	// Replace the wildcard with an arbitrary host label, and validate the result as a URL.
 	u, err := url.Parse(strings.Replace(origin, "*", "any", 1))
-	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.User != nil || u.Path+u.RawQuery+u.Fragment != "" || strings.Contains(u.Host, "*") {
+	if err != nil || !isOrigin(u) || strings.Contains(u.Host, "*") {
 		return usagef("invalid --http-allowed-origin %q: use an origin such as https://app.example.com", origin)
 	}
 	return nil
@@ -187,7 +188,8 @@ func (o *serverOptions) loadSigner() error {
 		if err != nil {
 			return usagef("--signed-url-key-file %s: %v", path, err)
 		}
-		if key = bytes.TrimSpace(key); len(key) < sse.MinKeyBytes {
+		key = bytes.TrimSpace(key)
+		if len(key) < sse.MinKeyBytes {
 			return usagef("--signed-url-key-file %s is too short (%d bytes, minimum %d); generate a key with head -c 32 /dev/urandom | base64", path, len(key), sse.MinKeyBytes)
 		}
 		keys = append(keys, key)
@@ -287,4 +289,11 @@ func httpURL(address, path string, secure bool) string {
 		return "https://" + address + path
 	}
 	return "http://" + address + path
+}
+
+// isOrigin reports whether u consists of only an HTTP scheme, a host and an optional port.
+func isOrigin(u *url.URL) bool {
+	isHTTP := u.Scheme == "http" || u.Scheme == "https"
+	hasOtherParts := u.User != nil || u.Path != "" || u.RawQuery != "" || u.Fragment != ""
+	return isHTTP && u.Host != "" && !hasOtherParts
 }

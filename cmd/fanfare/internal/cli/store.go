@@ -78,7 +78,8 @@ func (o *storeOptions) resolvePath(env map[string]string) error {
 	switch {
 	case path == "":
 		dir, err := dataDir(o.dataDir, env)
-		o.path, o.inDataDir = filepath.Join(dir, dataFile), true
+		o.path = filepath.Join(dir, dataFile)
+		o.inDataDir = true
 		return err
 	case path == sqlitebacklog.MemoryPath:
 		o.path = path

@@ -70,7 +70,8 @@ func (c *connection) listStreams(ctx context.Context, channel string, printPage 
 		if err := printPage(page.GetStreams()); err != nil {
 			return &outputError{err}
 		}
-		if request.PageToken = page.GetNextPageToken(); request.PageToken == "" {
+		request.PageToken = page.GetNextPageToken()
+		if request.PageToken == "" {
 			return nil
 		}
 	}

@@ -196,7 +196,8 @@ func (c *connection) listTasks(ctx context.Context, filter backlog.TaskFilter, p
 		if err := printPage(page.GetTasks()); err != nil {
 			return &outputError{err}
 		}
-		if request.PageToken = page.GetNextPageToken(); request.PageToken == "" {
+		request.PageToken = page.GetNextPageToken()
+		if request.PageToken == "" {
 			return nil
 		}
 	}

@@ -38,7 +38,8 @@ func (o *serverTLS) load(logger *slog.Logger) error {
 	if err != nil {
 		return usagef("%v", err)
 	}
-	o.certificates, o.config = certificates, certificates.ServerConfig()
+	o.certificates = certificates
+	o.config = certificates.ServerConfig()
 	return nil
 }
 

@@ -49,7 +49,8 @@ func unsupportedPropagators(env map[string]string) []string {
 // otlpSetting returns the variable OTEL_EXPORTER_OTLP_TRACES_<suffix> if it is set, or else
 // OTEL_EXPORTER_OTLP_<suffix>.
 func otlpSetting(env map[string]string, suffix string) (name, value string) {
-	if name = "OTEL_EXPORTER_OTLP_TRACES_" + suffix; env[name] == "" {
+	name = "OTEL_EXPORTER_OTLP_TRACES_" + suffix
+	if env[name] == "" {
 		name = "OTEL_EXPORTER_OTLP_" + suffix
 	}
 	return name, strings.TrimSpace(env[name])

@@ -168,8 +168,11 @@ func (p *program) runWorker(ctx context.Context, o *workerOptions, channel, grou
 func (p *program) runTask(ctx context.Context, command []string, task *clientlib.Task) error {
 	var tail tailWriter
 	cmd := exec.CommandContext(ctx, command[0], command[1:]...)
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = bytes.NewReader(task.Payload), p.stdout, io.MultiWriter(&tail, p.stderr)
-	cmd.Env, cmd.WaitDelay = p.taskEnvironment(task), killDelay
+	cmd.Stdin = bytes.NewReader(task.Payload)
+	cmd.Stdout = p.stdout
+	cmd.Stderr = io.MultiWriter(&tail, p.stderr)
+	cmd.Env = p.taskEnvironment(task)
+	cmd.WaitDelay = killDelay
 	defer useProcessGroup(cmd)()
 	if err := cmd.Start(); err != nil {
 		return cmp.Or(ctx.Err(), fmt.Errorf("%w: %w", errCommandStart, err))

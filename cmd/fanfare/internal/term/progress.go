@@ -87,7 +87,10 @@ func (p *ProgressBar) Start(total int64, u Unit) {
 	p.eraseLocked()
 	p.bar = progressbar.NewOptions64(limit, options...)
 	p.bar.StartWithoutRender()
-	p.startedAt, p.total, p.done, p.reported = time.Now(), max(total, 0), 0, 0
+	p.startedAt = time.Now()
+	p.total = max(total, 0)
+	p.done = 0
+	p.reported = 0
 }
 
 // Set records the number of units completed since Start. Progress never decreases.
@@ -232,7 +235,8 @@ func (l *StatusLine) Clear() {
 // columns. Some characters, such as CJK characters and emoji, occupy two columns.
 func truncate(text string, columns int) string {
 	for characters := uniseg.NewGraphemes(text); characters.Next(); {
-		if columns -= characters.Width(); columns < 0 {
+		columns -= characters.Width()
+		if columns < 0 {
 			start, _ := characters.Positions()
 			return text[:start]
 		}

@@ -73,7 +73,9 @@ func checkJSONSize(text []byte, message protoreflect.MessageDescriptor) error {
 	if len(text) > maxMaskedRequestBytes && message.Fields().ByName("update_mask") != nil {
 		return errors.New(tooLargeMessage(maxMaskedRequestBytes))
 	}
-	objects, values, inString := 0, 1, false
+	objects := 0
+	values := 1
+	inString := false
 	for i := 0; i < len(text); i++ {
 		switch c := text[i]; {
 		case c == '"':
@@ -165,7 +167,8 @@ func (r *limitedGzipReader) Reset(in io.Reader) error {
 func (r *limitedGzipReader) Read(p []byte) (int, error) {
 	// Read one extra byte to detect oversized input.
 	n, err := r.Reader.Read(p[:min(int64(len(p)), r.remaining+1)])
-	if r.remaining -= int64(n); r.remaining < 0 {
+	r.remaining -= int64(n)
+	if r.remaining < 0 {
 		return 0, toConnectError(statusWithReason(codes.InvalidArgument, clientlib.ReasonInvalidField, tooLargeMessage(r.limit)))
 	}
 	return n, err

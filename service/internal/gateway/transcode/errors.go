@@ -226,7 +226,8 @@ func withRESTErrors(next http.Handler) http.Handler {
 		// vanguard reports some malformed requests as server errors. If the request never
 		// reached the gRPC server, report a client error instead.
 		if !callStateFrom(r.Context()).forwarded && e.status >= http.StatusInternalServerError {
-			e.status, p.Code = http.StatusBadRequest, connect.CodeInvalidArgument.String()
+			e.status = http.StatusBadRequest
+			p.Code = connect.CodeInvalidArgument.String()
 		}
 		if p.Reason == "" && p.Code == connect.CodeInvalidArgument.String() {
 			p.Reason = clientlib.ReasonInvalidField
@@ -241,7 +242,8 @@ func withRESTErrors(next http.Handler) http.Handler {
 func withProtocolErrors(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		e := &errorWriter{ResponseWriter: w, plainTextOnly: true}
-		if next.ServeHTTP(e, r); e.status != 0 {
+		next.ServeHTTP(e, r)
+		if e.status != 0 {
 			writeProblem(w, e.status, e.plainTextProblem())
 		}
 	})
@@ -274,7 +276,8 @@ func (e *errorWriter) WriteHeader(httpStatus int) {
 
 // Write implements http.ResponseWriter.
 func (e *errorWriter) Write(p []byte) (int, error) {
-	if e.wroteHeader = true; e.status == 0 {
+	e.wroteHeader = true
+	if e.status == 0 {
 		return e.ResponseWriter.Write(p)
 	}
 	e.body.Write(p[:min(len(p), maxErrorBytes-e.body.Len())])

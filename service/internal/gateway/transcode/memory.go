@@ -96,7 +96,8 @@ func (r *reservation) close() {
 	r.shrink(0)
 	r.limiter.mu.Lock()
 	defer r.limiter.mu.Unlock()
-	if r.share.reservations--; r.share.reservations == 0 {
+	r.share.reservations--
+	if r.share.reservations == 0 {
 		delete(r.limiter.shares, r.client)
 	}
 }

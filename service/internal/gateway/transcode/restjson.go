@@ -82,7 +82,8 @@ func makeRESTType(message *descriptorpb.DescriptorProto) {
 			message.OneofDecl = append(message.OneofDecl, &descriptorpb.OneofDescriptorProto{Name: new(field.GetName() + "_encoding")})
 			encoded := proto.CloneOf(field)
 			encoded.Name = new(field.GetName() + base64Suffix)
-			encoded.JsonName, encoded.Number = encoded.Name, new(field.GetNumber()+base64NumberOffset)
+			encoded.JsonName = encoded.Name
+			encoded.Number = new(field.GetNumber() + base64NumberOffset)
 			fields = append(fields, encoded)
 			field.Type = descriptorpb.FieldDescriptorProto_TYPE_STRING.Enum()
 		}
@@ -131,7 +132,8 @@ func copyMessage(dst, src protoreflect.Message) {
 			continue
 		}
 		name := protoreflect.Name(strings.TrimSuffix(string(from.Name()), base64Suffix))
-		to, value := dstFields.ByName(name), src.Get(from)
+		to := dstFields.ByName(name)
+		value := src.Get(from)
 		switch {
 		case from.IsMap():
 			for key, element := range value.Map().Range {

@@ -205,7 +205,8 @@ func (w *jsonStreamWriter) WriteHeader(status int) {
 	if !w.wroteHeader {
 		w.wroteHeader = true
 		header := w.Header()
-		if w.passthrough = !isEnvelopedType(header.Get("Content-Type")); !w.passthrough {
+		w.passthrough = !isEnvelopedType(header.Get("Content-Type"))
+		if !w.passthrough {
 			header.Set("Content-Type", w.mediaType)
 		}
 	}
@@ -223,7 +224,8 @@ func (w *jsonStreamWriter) Write(p []byte) (int, error) {
 	for rest := p; len(rest) > 0; {
 		if len(w.envelope) < envelopeBytes {
 			n := min(envelopeBytes-len(w.envelope), len(rest))
-			w.envelope, rest = append(w.envelope, rest[:n]...), rest[n:]
+			w.envelope = append(w.envelope, rest[:n]...)
+			rest = rest[n:]
 			if len(w.envelope) < envelopeBytes {
 				break
 			}
@@ -234,7 +236,8 @@ func (w *jsonStreamWriter) Write(p []byte) (int, error) {
 			w.message.Write(rest[:n])
 		}
 		rest = rest[n:]
-		if w.remaining -= int64(n); w.remaining == 0 {
+		w.remaining -= int64(n)
+		if w.remaining == 0 {
 			if err := w.finishMessage(); err != nil {
 				return 0, err
 			}
@@ -263,7 +266,9 @@ func (w *jsonStreamWriter) startMessage() {
 
 // finishMessage converts and writes a complete message.
 func (w *jsonStreamWriter) finishMessage() error {
-	envelope, out, drop := w.envelope, w.message.Bytes(), w.dropping && !w.isTrailer()
+	envelope := w.envelope
+	out := w.message.Bytes()
+	drop := w.dropping && !w.isTrailer()
 	if !w.isTrailer() && !drop {
 		message := w.messageType.New().Interface()
 		err := proto.Unmarshal(out, message)

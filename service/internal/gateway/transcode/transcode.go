@@ -183,7 +183,8 @@ func New(config Config) (*Handler, error) {
 	if err != nil {
 		return nil, err
 	}
-	h.rest, h.rpc = withRESTErrors(rest), withProtocolErrors(rpc)
+	h.rest = withRESTErrors(rest)
+	h.rpc = withProtocolErrors(rpc)
 	return h, nil
 }
 
@@ -441,7 +442,8 @@ func (h *Handler) readBody(memory *requestMemory, w http.ResponseWriter, r *http
 	if deadline, ok := memory.ctx.Deadline(); ok {
 		_ = control.SetReadDeadline(deadline)
 	}
-	limit, method := h.maxBodyBytes, h.config.Methods[r.URL.Path]
+	limit := h.maxBodyBytes
+	method := h.config.Methods[r.URL.Path]
 	if method.Public {
 		limit = maxPublicBodyBytes
 	} else if method.Streaming {

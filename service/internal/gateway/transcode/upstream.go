@@ -159,7 +159,8 @@ func parseGRPCTimeout(text string) (time.Duration, bool) {
 	if len(text) < 2 || len(text) > 9 {
 		return 0, false
 	}
-	unit, value := timeoutUnits[text[len(text)-1]], text[:len(text)-1]
+	unit := timeoutUnits[text[len(text)-1]]
+	value := text[:len(text)-1]
 	n, err := strconv.ParseUint(value, 10, 32)
 	if err != nil || unit == 0 {
 		return 0, false
