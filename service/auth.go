@@ -186,7 +186,10 @@ func authorizePublish(caller *auth.Identity, p *backlog.Publication) error {
 func toAuthError(err error) *rpcError {
 	if revoked, ok := errors.AsType[*auth.RevokedError](err); ok {
 		rpcErr := tokenExpiredError()
-		rpcErr.message = "token revoked; reconnect with a new token"
+		rpcErr.message = revoked.Error()
+		if !revoked.NoIssueTime {
+			rpcErr.message += "; reconnect with a new token"
+		}
 		rpcErr.retryIn = revoked.RetryIn
 		return rpcErr
 	}

@@ -28,9 +28,18 @@ type RevokedError struct {
 	// RetryIn is how long to wait before getting another token, which would otherwise count as
 	// revoked too. It is zero if there is no need to wait.
 	RetryIn time.Duration
+	// NoIssueTime is true if the token has no "iat" claim. The issuer's next token is then likely to
+	// count as revoked too, however long the client waits.
+	NoIssueTime bool
 }
 
-func (e *RevokedError) Error() string { return "token revoked" }
+// Error returns a message that is safe to send to the client.
+func (e *RevokedError) Error() string {
+	if e.NoIssueTime {
+		return `token has no "iat" claim, so it counts as issued before its subject was revoked; sign tokens with "iat"`
+	}
+	return "token revoked"
+}
 
 // Unwrap returns ErrExpired.
 func (e *RevokedError) Unwrap() error { return ErrExpired }
@@ -139,7 +148,10 @@ func (r *Revocations) Check(subject string, issued time.Time) error {
 	if retryIn <= 0 {
 		retryIn += issuerSkew // an issuer whose clock is behind has not passed the cutoff yet
 	}
-	return &RevokedError{RetryIn: max(0, (retryIn + time.Millisecond - 1).Truncate(time.Millisecond))}
+	return &RevokedError{
+		RetryIn:     max(0, (retryIn + time.Millisecond - 1).Truncate(time.Millisecond)),
+		NoIssueTime: issued.IsZero(),
+	}
 }
 
 // Watch calls wake whenever the subject is revoked or the set stops being stale, until stop is

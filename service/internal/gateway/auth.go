@@ -32,6 +32,9 @@ const (
 	maxSignRequestBytes = 256 << 10
 	// quotaFormat encodes the fields of a limits.Quota in a signed URL.
 	quotaFormat = "%d-%d-%d"
+	// noIssueTimeInURL replaces the message of an [auth.RevokedError] for a signed URL.
+	noIssueTimeInURL = `signed URL has no issue time, so it counts as issued before its subject was revoked; ` +
+		`sign it with the "issued" parameter, or request it with a token that has the "iat" claim`
 )
 
 var reasonTokenExpired = clientlib.ReasonName(fanfarev1.ErrorReason_ERROR_REASON_TOKEN_EXPIRED)
@@ -63,7 +66,11 @@ func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (gra
 		subject := query.Get("subject")
 		issued := time.Unix(seconds, 0)
 		if err := a.revocations.Check(subject, issued); err != nil {
-			return grant, caller, nil, toRejection(err)
+			err = toRejection(err)
+			if rejection, ok := errors.AsType[*sse.Rejection](err); ok && seconds == 0 {
+				rejection.Message = noIssueTimeInURL
+			}
+			return grant, caller, nil, err
 		}
 		grant = a.revocableGrant(grant.Expires, subject, issued)
 		caller = signedURLCaller(query)
@@ -150,7 +157,7 @@ func toRejection(err error) error {
 	revoked, isRevoked := errors.AsType[*auth.RevokedError](err)
 	switch {
 	case isRevoked:
-		return &sse.Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "token revoked", RetryIn: revoked.RetryIn}
+		return &sse.Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: revoked.Error(), RetryIn: revoked.RetryIn}
 	case errors.Is(err, auth.ErrExpired):
 		return &sse.Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "token expired", Cause: err}
 	case errors.Is(err, auth.ErrInvalid):

@@ -4,13 +4,16 @@ import (
 	"encoding/json"
 	"io"
 	"net/http"
+	"net/url"
 	"regexp"
 	"strconv"
 	"testing"
 	"time"
 
+	"github.com/golang-jwt/jwt/v5"
 	"github.com/stretchr/testify/require"
 
+	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/service/auth"
 )
 
@@ -52,5 +55,50 @@ func TestRevocation_RetryTimeReachesBrowsers(t *testing.T) {
 		require.Equal(t, http.StatusUnauthorized, response.StatusCode, path)
 		require.Equal(t, "TOKEN_EXPIRED", body["reason"], path)
 		require.InEpsilon(t, time.Hour.Milliseconds(), body["retry_in_ms"], 0.1, path)
+	}
+}
+
+func TestRevocation_NamesMissingIssueTime(t *testing.T) {
+	t.Parallel()
+	secret := []byte("a secret that has at least 32 bytes")
+	key, err := auth.ParseSecret("", secret)
+	require.NoError(t, err)
+	verifier, err := auth.NewVerifier(t.Context(), auth.Config{Keys: []auth.Key{key}})
+	require.NoError(t, err)
+	signer, err := sse.NewSigner(secret)
+	require.NoError(t, err)
+	f := newFixture(t, Config{Verifier: verifier, Signer: signer})
+	now, expires := time.Now(), time.Now().Add(10*time.Minute)
+	f.revocations.Add("alice", now, expires)
+
+	for _, hasIssueTime := range []bool{true, false} {
+		claims := jwt.MapClaims{"sub": "alice", "exp": expires.Unix()}
+		query := url.Values{"channel": {"c"}, "subject": {"alice"}}
+		if hasIssueTime {
+			claims["iat"] = now.Unix()
+			query.Set("issued", strconv.FormatInt(now.Unix(), 10))
+		}
+		token, err := jwt.NewWithClaims(jwt.SigningMethodHS256, claims).SignedString(secret)
+		require.NoError(t, err)
+		signed, err := signer.Sign(&url.URL{Path: "/v1/events", RawQuery: query.Encode()}, expires)
+		require.NoError(t, err)
+
+		// /v1/streams returns the status of the gRPC service.
+		for path, missing := range map[string]string{"/v1/events?channel=c": `"iat"`, "/v1/streams": `"iat"`, signed.String(): `"issued"`} {
+			request, err := http.NewRequestWithContext(t.Context(), http.MethodGet, f.url+path, nil)
+			require.NoError(t, err)
+			request.Header, request.Close = http.Header{"Authorization": {"Bearer " + token}}, true
+			response, err := http.DefaultClient.Do(request)
+			require.NoError(t, err)
+			var body struct{ Reason, Message string }
+			require.NoError(t, json.NewDecoder(response.Body).Decode(&body))
+			require.NoError(t, response.Body.Close())
+			require.Equal(t, "TOKEN_EXPIRED", body.Reason, path)
+			if hasIssueTime {
+				require.NotContains(t, body.Message, missing, path)
+			} else {
+				require.Contains(t, body.Message, missing, path)
+			}
+		}
 	}
 }
