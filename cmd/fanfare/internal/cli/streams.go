@@ -29,7 +29,10 @@ func (p *program) streamsCommand() *cobra.Command {
 		Long: `List streams, sorted by channel and scope in byte order. The HEAD column is the
 stream's newest position, and OLDEST is the oldest sequence number that can be
 replayed. A closed stream's HEAD comes after the close and has sequence 0. The
-table truncates long names; --json prints them in full.`,
+table truncates long names; --json prints them in full.
+
+The list has only the streams that your token may subscribe to. The admin
+permission alone lists none; use "fanfare token --subscribe '*'".`,
 		Example: `  fanfare streams
   fanfare streams --channel chat/messages
   fanfare streams --json | jq -r 'select(.closed) | .scope'`,

@@ -46,6 +46,9 @@ such as "service:". Otherwise, revoking a user of the same name stops the servic
   fanfare token --jwt-secret-file secret --subscribe 'chat/*' --publish chat/messages=lobby > token
   fanfare publish chat/messages lobby --data hello --token-file token
 
+  # For the web console and "fanfare streams". --admin implies no other permission:
+  fanfare token --jwt-secret-file secret --admin --subscribe '*' --presence '*'
+
   # An edge (a relay for browsers) serves many users, so it needs higher quotas:
   fanfare token --jwt-secret-file secret --subject service:edge --edge --subscribe '*' --quota-subscriptions 50000`,
 		Args: requireNoArgs,
@@ -69,7 +72,7 @@ such as "service:". Otherwise, revoking a user of the same name stops the servic
 	f.StringArrayVar(&o.seal, "seal", nil, "allow sealing `CHANNEL[=SCOPE]` (repeatable)")
 	f.StringArrayVar(&o.enqueue, "enqueue", nil, "allow enqueuing tasks for `CHANNEL[=GROUP]` (repeatable)")
 	f.StringArrayVar(&o.work, "work", nil, "allow claiming and completing the tasks of `CHANNEL[=GROUP]` (repeatable)")
-	f.BoolVar(&o.admin, "admin", false, "allow closing streams and managing policies and tasks")
+	f.BoolVar(&o.admin, "admin", false, "allow closing streams and managing policies and tasks; listing streams needs --subscribe")
 	f.BoolVar(&o.edge, "edge", false, "allow an edge to read revocations and report presence")
 	f.StringVar(&o.subject, "subject", "", "value of the \"sub\" claim")
 	f.StringVar(&o.issuer, "jwt-issuer", "", "value of the \"iss\" claim")

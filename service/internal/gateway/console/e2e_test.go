@@ -327,6 +327,32 @@ func TestConsole_ShowsAwaitedStreamsOnlyToAdministrators(t *testing.T) {
 	require.NotRegexp(t, "typo|memory|Could not", page.Text("main"))
 }
 
+func TestConsole_ShowsHowToGetAToken(t *testing.T) {
+	t.Parallel()
+	secret := filepath.Join(t.TempDir(), "secret")
+	require.NoError(t, os.WriteFile(secret, bytes.Repeat([]byte("0123456789abcdef"), 4), 0o600))
+	s := serve(t, memoryStore, "--jwt-secret-file", secret)
+	page := s.openConsole(browsertest.Start(t), "#/streams")
+	page.Allow("401|403")
+	signIn := func(command string) {
+		cmd := servicetest.Command(t, strings.Fields(strings.ReplaceAll(command, "'", ""))[1:]...)
+		cmd.Dir = filepath.Dir(secret)
+		token, err := cmd.Output()
+		require.NoError(t, err)
+		fill(page, "#token", strings.TrimSpace(string(token)))
+		page.Press(kb.Enter)
+	}
+	page.Wait("the command", hasText("dialog .command pre", "fanfare token"))
+	command := page.Text("dialog .command pre")
+
+	signIn("fanfare token --jwt-secret-file secret --admin")
+	page.Wait("the same command beside the refusal", hasText("[aria-labelledby=streams-title] .command pre", command))
+
+	page.Run(`[...document.querySelectorAll("header button")].find((b) => b.innerText === "Sign out").click()`)
+	signIn(command)
+	page.Wait("the list", hasText("main", "No streams yet"))
+}
+
 func TestTail_BuffersWhilePaused(t *testing.T) {
 	t.Parallel()
 	s := serve(t, memoryStore)

@@ -1,11 +1,21 @@
 import { useState } from 'preact/hooks';
 import { tokenDialogOpen, errorMessage, setToken, tokenPrompt } from './api';
-import { Dialog, Notice } from './components';
+import { Command, Dialog, Notice } from './components';
 import { closeStream, epochOf, sealStream, streamName, type Stream } from './protocol';
 import { StreamText, Text } from './text';
 
 function closeTokenDialog() {
   tokenDialogOpen.value = false;
+}
+
+/** The command that signs a token with which the console can show everything. */
+export function TokenCommand() {
+  return (
+    <Command
+      label="Create a token with the server's secret file"
+      text="fanfare token --jwt-secret-file secret --admin --subscribe '*' --presence '*'"
+    />
+  );
 }
 
 export function TokenDialog() {
@@ -21,9 +31,11 @@ export function TokenDialog() {
     <Dialog title="Sign in with a token" onClose={closeTokenDialog}>
       <form onSubmit={submit}>
         <p role="alert">{tokenPrompt.value}</p>
+        <TokenCommand />
         <p>
-          The token needs <i>subscribe</i> permission to view streams, <i>publish</i> to publish, <i>seal</i> to seal
-          streams and <i>admin</i> to close them. The token is stored only until you close this tab.
+          If the server has only public keys, get a token from your identity provider. The token needs <i>subscribe</i>{' '}
+          permission to view streams, <i>presence</i> to view their members, <i>publish</i> to publish, <i>seal</i> to
+          seal streams and <i>admin</i> to close them. The token is stored only until you close this tab.
         </p>
         <div class="field">
           <label for="token">Token</label>

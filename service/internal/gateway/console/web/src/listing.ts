@@ -28,6 +28,8 @@ export interface Listing {
 
 export const listing = signal<Listing | undefined>(undefined);
 export const listingError = signal('');
+/** Whether listingError is about the token's permissions. */
+export const listingDenied = signal(false);
 
 /** Rate counters for the currently listed streams. */
 let counters = new Map<string, Counter>();
@@ -57,6 +59,7 @@ function withErrorReporting(load: Loader): Loader {
       await load(abortSignal);
     } catch (err) {
       if (!abortSignal.aborted) {
+        listingDenied.value = err instanceof ApiError && err.status === 403;
         listingError.value = errorMessage(err);
       }
     }

@@ -2,8 +2,9 @@
 import { useState, useEffect, useMemo } from 'preact/hooks';
 import { token, tokenPrompt } from './api';
 import { AwaitedStreams } from './awaited';
+import { TokenCommand } from './dialogs';
 import { abbreviate, formatAgo, formatCount, formatRate, pluralize } from './format';
-import { listing, listingError, searchLoader, pageLoader, type Row } from './listing';
+import { listing, listingDenied, listingError, searchLoader, pageLoader, type Row } from './listing';
 import { Notice, Pagination } from './components';
 import { usePoll } from './poll';
 import { backlogSize, sequenceOf, streamKey, streamName } from './protocol';
@@ -58,6 +59,7 @@ export function StreamsView() {
             Could not list streams: <Text value={listingError.value} />
           </Notice>
         )}
+        {listingError.value !== '' && listingDenied.value && <TokenCommand />}
         <FilterSummary query={query} channel={channel} />
         {list && list.rows.length > 0 && <Table rows={sortRows(list.rows, order)} order={order} onSort={setOrder} />}
         {!list && listingError.value === '' && (
