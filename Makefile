@@ -83,6 +83,10 @@ test-java: $(MAVEN) # Build examples/java and run it against a server
 test-metrics: $(WITH_PROMETHEUS) # Test the metrics, alert rules and dashboard with Prometheus
 	$(WITH_PROMETHEUS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 ./deploy/monitoring
 
+.PHONY: test-existing-application
+test-existing-application: $(FANFARE_TEST_APPLICATION)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Follow docs/guides/existing-application.md (needs openssl)
+	$(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 -run '^TestExistingApplication$$' ./clientlib/browser/e2e
+
 .PHONY: test-sse-clients
 test-sse-clients: $(FANFARE_TEST_SSE_CLIENTS)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Test third-party SSE clients over interrupted connections
 	$(GO_TEST) -tags e2e,compat -count 1 -run '^TestThirdPartyClients$$' ./clientlib/browser
@@ -103,7 +107,7 @@ test-upgrade: $(FANFARE_TEST_PREVIOUS_RELEASE) # Upgrade from the previous relea
 	$(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -v -run 'Upgrade$$' ./service/compat
 	FANFARE_LONG=1 $(WITH_POSTGRES) $(GO_TEST) -count 1 -v -run '^TestMigrate_UnderTraffic' ./backlog/pgbacklog
 
-test-compat: $(COMPAT_TOOLS) test-metrics test-sse-clients test-java test-python-versions # Test Prometheus, SSE clients, React 18, Java, Python, SQL drivers, migration tools and PgBouncer
+test-compat: $(COMPAT_TOOLS) test-metrics test-existing-application test-sse-clients test-java test-python-versions # Test Prometheus, SSE clients, React 18, Java, Python, SQL drivers, migration tools and PgBouncer
 	$(MAKE) test-react REACT_VERSION=18
 	clientlib/typescript/setup.sh
 	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -skip 'Upgrade$$' ./service/compat

@@ -227,7 +227,7 @@ $(FANFARE_TEST_SSE_CLIENTS)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(SSE_NPM)
 	deploy/venv.sh '$(@D)' $(SSE_PYPI)
 
-# The migration tools in docs/operations/deployment.md. The directory name is a checksum of the versions.
+# The migration tools in docs/guides/existing-application.md. The directory name is a checksum of the versions.
 MIGRATION_NPM := knex@3.3.0 sequelize@6.37.8 node-pg-migrate@9.0.0 typeorm@1.1.4 pg@8.23.1
 MIGRATION_PYPI := alembic==1.20.1 django==5.2.20 psycopg==3.3.10 psycopg-binary==3.3.10
 export FANFARE_TEST_MIGRATION_TOOLS := $(TOOLS)/migration-tools-$(firstword $(shell echo $(MIGRATION_NPM) $(MIGRATION_PYPI) | cksum))
@@ -236,6 +236,16 @@ COMPAT_TOOLS += $(FANFARE_TEST_MIGRATION_TOOLS)/installed
 $(FANFARE_TEST_MIGRATION_TOOLS)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(MIGRATION_NPM)
 	deploy/venv.sh '$(@D)' --no-compile $(MIGRATION_PYPI)
+
+# The libraries in docs/guides/existing-application.md and authentication.md. The directory name is a
+# checksum of the versions.
+APPLICATION_NPM := express@5.3.0 express-session@1.19.0 jose@6.3.1 pg@8.23.1
+APPLICATION_PYPI := pyjwt==2.15.1
+export FANFARE_TEST_APPLICATION := $(TOOLS)/application-$(firstword $(shell echo $(APPLICATION_NPM) $(APPLICATION_PYPI) | cksum))
+
+$(FANFARE_TEST_APPLICATION)/installed:
+	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(APPLICATION_NPM)
+	deploy/venv.sh '$(@D)' --no-compile $(APPLICATION_PYPI)
 
 # The test frameworks in docs/guides/testing.md, and gevent. The directory name is a checksum of the versions.
 FRAMEWORKS_NPM := vitest@4.1.12

@@ -17,13 +17,13 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Each line in the deployment guide's table of migration tools must install the same
+// Each line in the guide's table of migration tools must install the same
 // functions as Migrate. A tool that rewrites placeholders could change them without an error.
 func TestMigrationSQL_InstallsThroughMigrationTools(t *testing.T) {
 	t.Parallel()
 	root, tools := testenv.Root(t), os.Getenv("FANFARE_TEST_MIGRATION_TOOLS")
 	require.NotEmpty(t, tools, "run make test-compat to install the migration tools")
-	guide, err := os.ReadFile(filepath.Join(root, "docs/operations/deployment.md"))
+	guide, err := os.ReadFile(filepath.Join(root, "docs/guides/existing-application.md"))
 	require.NoError(t, err)
 	rows := regexp.MustCompile("(?m)^\\| (\\S+) \\| (Python|Node.js) \\| `(.*)` \\|$").FindAllStringSubmatch(string(guide), -1)
 	require.Len(t, rows, 6)

@@ -1,0 +1,219 @@
+//go:build e2e && compat
+
+package e2e
+
+import (
+	"fmt"
+	"net/http"
+	"net/url"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/golang-jwt/jwt/v5"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/browsertest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+const applicationGuide = "docs/guides/existing-application.md"
+
+// application is a directory with the guide's files, and a database with the guide's roles.
+type application struct {
+	project
+	t *testing.T
+	// ownerURL and appURL connect as the roles app_owner and app, which are not superusers.
+	ownerURL, appURL string
+	url, fanfareURL  string
+	env              []string
+}
+
+func newApplication(t *testing.T) *application {
+	tools := os.Getenv("FANFARE_TEST_APPLICATION")
+	require.NotEmpty(t, tools, `FANFARE_TEST_APPLICATION is not set; run "make test-existing-application"`)
+	a := &application{
+		project:    project{dir: t.TempDir()},
+		t:          t,
+		url:        "http://" + pgtest.FreeAddress(t),
+		fanfareURL: "http://" + pgtest.FreeAddress(t),
+	}
+
+	// Roles belong to the whole PostgreSQL server, so the guide's names need a server of their own.
+	server := pgtest.Start(t)
+	admin := pgtest.Dial(t, server.URL("postgres"))
+	pgtest.Exec(t, admin, `create role app_owner login password 'x'; create role app login password 'x'`)
+	pgtest.Exec(t, admin, `create database helpdesk owner app_owner`)
+	connectAs := func(role string) string {
+		address, err := url.Parse(server.URL("helpdesk"))
+		require.NoError(t, err)
+		address.User = url.UserPassword(role, "x")
+		return address.String()
+	}
+	a.ownerURL = connectAs("app_owner")
+	a.appURL = connectAs("app")
+	pgtest.Exec(t, pgtest.Dial(t, a.ownerURL), `
+		create table tickets (id bigint primary key generated always as identity, tenant_id text not null, title text not null);
+		insert into tickets (tenant_id, title) values ('acme', 'Laptop'), ('globex', 'Phone');
+		grant select, insert, update, delete on tickets to app`)
+
+	fanfare := servicetest.Command(t)
+	path := []string{filepath.Dir(fanfare.Path), filepath.Join(tools, "bin"), server.BinDir(), os.Getenv("PATH")}
+	a.env = append(fanfare.Env,
+		"PATH="+strings.Join(path, string(os.PathListSeparator)),
+		"OWNER_DATABASE_URL="+a.ownerURL,
+		"DATABASE_URL="+a.appURL,
+		"FANFARE_GRPC="+pgtest.FreeAddress(t),
+		"FANFARE_HTTP="+strings.TrimPrefix(a.fanfareURL, "http://"))
+
+	require.NoError(t, os.CopyFS(a.dir, os.DirFS("testdata/application")))
+	require.NoError(t, os.Symlink(filepath.Join(tools, "node_modules"), filepath.Join(a.dir, "node_modules")))
+	files := map[string]string{"package.json": `{"type": "module"}`}
+	// A file's code blocks start with a comment that names it.
+	fileBlock := regexp.MustCompile("(?s)```\\w+\n(?://|--|<!--) (\\w[\\w.]*)[^\n]*\n(.*?)```")
+	for _, block := range fileBlock.FindAllStringSubmatch(readDoc(t, applicationGuide), -1) {
+		files[block[1]] += a.adapt(block[2])
+	}
+	for name, content := range files {
+		a.write(t, name, content)
+	}
+	return a
+}
+
+// adapt replaces the guide's addresses with the test's.
+func (a *application) adapt(code string) string {
+	return strings.NewReplacer("http://localhost:3000", a.url, "http://127.0.0.1:7480", a.fanfareURL).Replace(code)
+}
+
+// example returns the guide's first code block that contains text.
+func (a *application) example(text string) string {
+	a.t.Helper()
+	return a.adapt(example(a.t, applicationGuide, text))
+}
+
+// launch starts a shell command, which replaces the shell so that the test can kill it.
+func (a *application) launch(command string) *servicetest.Process {
+	a.t.Helper()
+	cmd := exec.Command("sh", "-c", "exec "+command)
+	cmd.Dir = a.dir
+	cmd.Env = a.env
+	return servicetest.Launch(a.t, cmd)
+}
+
+// shell runs a shell command and returns its output.
+func (a *application) shell(command string) string {
+	a.t.Helper()
+	process := a.launch(command)
+	require.NoError(a.t, process.AwaitExit(a.t.Context()), command)
+	return strings.TrimSpace(process.Stdout.String())
+}
+
+// signIn opens the list in a new browser, and so in a new session.
+func (a *application) signIn(user int, tenant string) (*browsertest.Browser, *browsertest.Page) {
+	a.t.Helper()
+	browser := browsertest.Start(a.t)
+	page := browser.Open(fmt.Sprintf("%s/login?user=%d&tenant=%s", a.url, user, tenant))
+	page.Allow("status of 401")
+	return browser, page
+}
+
+// status returns the status with which the Fanfare server answers a token's request.
+func (a *application) status(token, path string) int {
+	a.t.Helper()
+	request, err := http.NewRequestWithContext(a.t.Context(), http.MethodGet, a.fanfareURL+path, nil)
+	require.NoError(a.t, err)
+	request.Header.Set("Authorization", "Bearer "+token)
+	response, err := http.DefaultClient.Do(request)
+	require.NoError(a.t, err)
+	require.NoError(a.t, response.Body.Close())
+	return response.StatusCode
+}
+
+func awaitTickets(page *browsertest.Page, titles string) {
+	const list = `[...document.querySelectorAll('#tickets li')].map((item) => item.textContent).join(', ')`
+	page.Wait("the tickets "+titles, fmt.Sprintf(`%s === %q && document.getElementById('notice').textContent === ''`, list, titles), "document.body.innerText")
+}
+
+func awaitNotice(page *browsertest.Page, text string) {
+	page.Wait("the notice "+text, fmt.Sprintf(`document.getElementById('notice')?.textContent.includes(%q)`, text), "document.body.innerText")
+}
+
+// TestExistingApplication follows the guide's steps in order.
+func TestExistingApplication(t *testing.T) {
+	a := newApplication(t)
+	owner, app := pgtest.Dial(t, a.ownerURL), pgtest.Dial(t, a.appURL)
+
+	// Steps 1 to 3. Many tools run all pending migrations in one transaction.
+	a.shell(a.example("migrate --print"))
+	pgtest.Exec(t, owner, "begin;"+a.read(t, "fanfare.sql")+";"+a.read(t, "stream_tickets.sql")+"commit")
+	a.shell(a.example("openssl rand"))
+	_, err := a.launch(a.example("fanfare serve")).AwaitReady(t.Context())
+	require.NoError(t, err)
+
+	// Steps 4 and 5.
+	_, err = a.launch("node app.js "+strings.TrimPrefix(a.url, "http://127.0.0.1:")).AwaitOutput(t.Context(), "listening")
+	require.NoError(t, err)
+	laptop, firstTab := a.signIn(7, "acme")
+	awaitTickets(firstTab, "Laptop")
+	_, phone := a.signIn(7, "acme")
+	awaitTickets(phone, "Laptop")
+	_, otherTenant := a.signIn(8, "globex")
+	awaitTickets(otherTenant, "Phone")
+	pgtest.Exec(t, app, a.example("is on fire"))
+	awaitTickets(firstTab, "Laptop, Printer is on fire")
+	pgtest.Exec(t, app, `update tickets set title = '<b>Fax</b>' where tenant_id = 'globex'`)
+	awaitTickets(otherTenant, "<b>Fax</b>")
+
+	otherTenant.Allow("status of 403")
+	otherTenant.Navigate(a.url + "/?tenant=acme")
+	awaitNotice(otherTenant, `token lacks "subscribe"`)
+	require.NotContains(t, otherTenant.Text("body"), "Laptop")
+
+	// Step 6.
+	const acmeStream = "/v1/events?channel=tickets&scope=acme"
+	oldToken := browsertest.Eval[string](firstTab, `fetch('/api/fanfare-token').then((response) => response.text())`)
+	require.Equal(t, http.StatusOK, a.status(oldToken, acmeStream))
+	secondTab := laptop.Open(a.url)
+	secondTab.Allow("status of 401")
+	awaitTickets(secondTab, "Laptop, Printer is on fire")
+	secondTab.Click("button")
+	testenv.Eventually(t, "the token to be revoked", func() bool { return a.status(oldToken, acmeStream) == http.StatusUnauthorized })
+	firstTab.Show()
+	firstTab.Wait("the login page", `location.pathname === '/login'`, "document.body.innerText")
+	pgtest.Exec(t, app, `delete from tickets where title = 'Laptop'`)
+	awaitTickets(phone, "Printer is on fire")
+	firstTab.Navigate(a.url + "/login?user=7&tenant=acme")
+	awaitTickets(firstTab, "Printer is on fire")
+
+	// The authentication guide's token is accepted after that revocation, and only for its tenant.
+	a.write(t, "tokens.py", example(t, "docs/guides/authentication.md", "import jwt"))
+	token := a.shell(`python -c 'import tokens; print(tokens.sign_token(7, "acme"))'`)
+	require.Equal(t, http.StatusOK, a.status(token, acmeStream))
+	require.Equal(t, http.StatusForbidden, a.status(token, "/v1/events?channel=tickets&scope=globex"))
+
+	// Step 7. The files can run again on a database that already has them.
+	a.shell(a.example("ON_ERROR_STOP"))
+	pgtest.Exec(t, owner, a.example("function fanfare.pending_frames"))
+	require.Contains(t, a.shell("node --test --test-reporter tap tickets.test.js"), "# pass 2")
+	require.Contains(t, a.shell(a.example("fanfare doctor")), "tickets")
+	a.shell(a.example("--json"))
+	pgtest.Exec(t, owner, `revoke execute on function fanfare.send_change from app`)
+	require.Error(t, a.launch(a.example("--json")).AwaitExit(t.Context()), "the check for CI must notice a missing grant")
+
+	// If it does not work.
+	for _, guide := range []string{applicationGuide, "docs/guides/authentication.md"} {
+		require.Equal(t, http.StatusOK, a.status(a.shell(example(t, guide, "--admin")), "/v1/streams"), guide)
+	}
+	claims := jwt.MapClaims{"sub": "7", "exp": time.Now().Add(time.Hour).Unix()}
+	withoutIssueTime, err := jwt.NewWithClaims(jwt.SigningMethodHS256, claims).SignedString([]byte(strings.TrimSpace(a.read(t, "secret"))))
+	require.NoError(t, err)
+	a.write(t, "tickets.html", strings.Replace(a.read(t, "tickets.html"), "{ token }", fmt.Sprintf("{ token: () => %q }", withoutIssueTime), 1))
+	phone.Reload()
+	awaitNotice(phone, `token has no "iat" claim`)
+}
