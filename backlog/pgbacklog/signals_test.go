@@ -41,6 +41,8 @@ func TestSignal_NeedsBothGrants(t *testing.T) {
 			requireCode(t, err, codeInsufficientPrivilege)
 		}
 	}
+	_, err := app.Exec(t.Context(), "insert into orders values (2)")
+	require.ErrorContains(t, err, "USAGE on schema fanfare (")
 }
 
 // From PostgreSQL 16, a subscription applies rows as the table's owner, in a security-restricted

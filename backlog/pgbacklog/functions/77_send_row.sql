@@ -135,7 +135,8 @@ begin
     -- Fanfare's objects are invisible if the role lacks USAGE on the schema. Report that cause,
     -- because PostgreSQL would only say that send_change does not exist.
     raise exception using errcode = '42501',
-      message = format('fanfare: permission denied: role %I needs USAGE on the schema of send_row', current_user);
+      message = format('fanfare: permission denied: role %I needs USAGE on schema %s', current_user,
+                       replace(current_setting('search_path'), ', pg_temp', ''));
   end if;
 
   -- Changes are built by concatenation, which is faster than format or jsonb.

@@ -44,7 +44,8 @@ begin
 
   if to_regclass('outbox') is null then -- see send_row
     raise exception using errcode = '42501',
-      message = format('fanfare: permission denied: role %I needs USAGE on the schema of signal', current_user);
+      message = format('fanfare: permission denied: role %I needs USAGE on schema %s', current_user,
+                       replace(current_setting('search_path'), ', pg_temp', ''));
   end if;
   v_ignored := send_change(channel collate "C", v_scope, '{"op": "signal"}', null);
   return false;
@@ -64,7 +65,8 @@ declare
 begin
   if to_regclass('outbox') is null then -- see send_row
     raise exception using errcode = '42501',
-      message = format('fanfare: permission denied: role %I needs USAGE on the schema of send_signals', current_user);
+      message = format('fanfare: permission denied: role %I needs USAGE on schema %s', current_user,
+                       replace(current_setting('search_path'), ', pg_temp', ''));
   end if;
 
   -- A partition may have its own TRUNCATE trigger. Its row triggers are copies, for which

@@ -200,11 +200,15 @@ func TestExistingApplication(t *testing.T) {
 	// Step 7. The files can run again on a database that already has them.
 	a.shell(a.example("ON_ERROR_STOP"))
 	pgtest.Exec(t, owner, a.example("function fanfare.pending_frames"))
-	require.Contains(t, a.shell("node --test --test-reporter tap tickets.test.js"), "# pass 2")
+	require.Contains(t, a.shell("node --test --test-reporter tap tickets.test.js"), "# pass 3")
 	require.Contains(t, a.shell(a.example("fanfare doctor")), "tickets")
-	a.shell(a.example("--json"))
+	a.write(t, "check.sh", a.example("--json"))
+	a.shell("sh check.sh")
+	pgtest.Exec(t, owner, `select fanfare.unstream_table('tickets')`)
+	require.Error(t, a.launch("sh check.sh").AwaitExit(t.Context()), "the check for CI must notice missing triggers")
+	pgtest.Exec(t, owner, a.read(t, "stream_tickets.sql"))
 	pgtest.Exec(t, owner, `revoke execute on function fanfare.send_change from app`)
-	require.Error(t, a.launch(a.example("--json")).AwaitExit(t.Context()), "the check for CI must notice a missing grant")
+	require.Error(t, a.launch("sh check.sh").AwaitExit(t.Context()), "the check for CI must notice a missing grant")
 
 	// If it does not work.
 	for _, guide := range []string{applicationGuide, "docs/guides/authentication.md"} {
