@@ -118,18 +118,23 @@ func TestSignal_RoleWithoutGrantsCannotClaimAChannel(t *testing.T) {
 	app := dialAsApp(t, s)
 	role := app.Config().User
 	const streamRows = "select fanfare.stream_table('orders', 'c', columns => '{}')"
-	s.execute(t, streamRows+"; create table public.t (); alter table t owner to "+role+"; grant usage on schema fanfare to "+role+
+	s.execute(t, streamRows+"; create table public.a (); alter table a owner to "+role+"; grant usage on schema fanfare to "+role+
 		"; revoke execute on function fanfare.send_change from "+role)
 	const trigger = " for each row when (fanfare.signal('c')) execute function fanfare.send_signals('c');"
-	pgtest.Exec(t, app, "create trigger x after insert on t"+trigger+"create temp table u (); create trigger x after insert on u"+trigger)
+	pgtest.Exec(t, app, "create trigger x after insert on a"+trigger+"create temp table u (); create trigger x after insert on u"+trigger)
 
 	s.execute(t, "select fanfare.snapshot('c', '');"+streamRows)
 	problems, err := s.readTableProblems(t.Context())
 	require.NoError(t, err)
 	require.NotEmpty(t, problems)
 	for _, p := range problems {
-		require.Equal(t, "t", p.Table, p.Problem)
+		require.Equal(t, "a", p.Table, p.Problem)
 	}
+
+	s.execute(t, "alter table orders disable trigger user")
+	problems, err = s.readTableProblems(t.Context())
+	require.NoError(t, err)
+	require.Equal(t, "orders", problems[0].Table, "the problems of authorized tables come first")
 }
 
 func TestStreamTable_UpdatesTruncateTriggersOfPartitions(t *testing.T) {

@@ -28,6 +28,7 @@ streamed as materialized (
     from t join pg_class c on c.oid = t.relation
     join copies p on p.root = t.oid join pg_class pc on pc.oid = p.relation
     left join pg_description d on d.classoid = 'pg_trigger'::regclass and d.objoid = t.oid and t.type = 34
+                              and octet_length(d.description) <= 10000 -- a longer one is no record, and slow to parse
    group by 1, 2, 3, 4),
 channels as (
   select channel, count(*) filter (where sends_rows) as row_tables, bool_or(sends_signals) as has_signals
@@ -130,4 +131,6 @@ problems(relation, channel, fatal, problem, remedy) as (
   select relation, channel, true, 'another table also sends rows to this channel, so snapshot fails',
          'call unstream_table for all but one of the tables, and stream_table with other channels'
     from streamed join channels using (channel) where sends_rows and row_tables > 1 and not hand_written)
-select distinct relation::text, coalesce(channel, ''), problem, remedy, fatal from problems order by 1, 2, 3
+-- Only the first problems are shown. Tables that any role could have created must not hide the others.
+select relation::text, coalesce(left(channel, 256), ''), problem, remedy, fatal from (select distinct * from problems) p
+ order by relation in (select relation from t where not authorized), 1, 2, 3
