@@ -95,6 +95,10 @@ test-sse-clients: $(FANFARE_TEST_SSE_CLIENTS)/installed $(filter $(TOOLS)/%,$(FA
 test-react: $(FANFARE_TEST_REACT)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Run the page of the React guide; set REACT_VERSION to 18 or 19
 	$(WITH_POSTGRES) $(GO_TEST) -tags e2e -count 1 ./clientlib/browser/e2e
 
+.PHONY: test-web-guides
+test-web-guides: $(FANFARE_TEST_WEB_GUIDES)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Run the applications of the Django and Vue guides
+	$(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 -run '^Test(Django|Vue)' ./clientlib/browser/e2e
+
 .PHONY: test-python-versions
 test-python-versions: $(GRPCIO_TOOLS)/installed # Test the Python client with the oldest supported and newest grpcio and protobuf
 	FANFARE_TEST_PYTHON='$(GRPCIO_TOOLS)/bin/python' clientlib/python/test.sh
@@ -107,7 +111,7 @@ test-upgrade: $(FANFARE_TEST_PREVIOUS_RELEASE) # Upgrade from the previous relea
 	$(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -v -run 'Upgrade$$' ./service/compat
 	FANFARE_LONG=1 $(WITH_POSTGRES) $(GO_TEST) -count 1 -v -run '^TestMigrate_UnderTraffic' ./backlog/pgbacklog
 
-test-compat: $(COMPAT_TOOLS) test-metrics test-existing-application test-sse-clients test-java test-python-versions # Test Prometheus, SSE clients, React 18, Java, Python, SQL drivers, migration tools and PgBouncer
+test-compat: $(COMPAT_TOOLS) test-metrics test-existing-application test-sse-clients test-web-guides test-java test-python-versions # Test Prometheus, SSE clients, React 18, Django, Vue, Java, Python, SQL drivers, migration tools and PgBouncer
 	$(MAKE) test-react REACT_VERSION=18
 	clientlib/typescript/setup.sh
 	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -skip 'Upgrade$$' ./service/compat

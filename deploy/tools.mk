@@ -99,6 +99,16 @@ $(FANFARE_TEST_REACT)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(REACT_NPM)
 	touch '$@'
 
+# The packages with which clientlib/browser/e2e runs docs/guides/django-htmx.md and docs/guides/vue.md.
+# The directory name is a checksum of the versions.
+WEB_GUIDES_NPM := htmx.org@4.0.1 htmx2@npm:htmx.org@2.0.11 vue@3.5.48 @vitejs/plugin-vue@6.1.2 vite@8.4.6
+WEB_GUIDES_PYPI := django==5.2.20 psycopg==3.3.10 psycopg-binary==3.3.10 pyjwt==2.15.1
+export FANFARE_TEST_WEB_GUIDES := $(TOOLS)/web-guides-$(firstword $(shell echo $(WEB_GUIDES_NPM) $(WEB_GUIDES_PYPI) | cksum))
+
+$(FANFARE_TEST_WEB_GUIDES)/installed:
+	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(WEB_GUIDES_NPM)
+	deploy/venv.sh '$(@D)' $(WEB_GUIDES_PYPI)
+
 # The release from which test-upgrade and test-deploy upgrade: 0.2.0.
 PREVIOUS_RELEASE := 8f17db49
 export FANFARE_TEST_PREVIOUS_RELEASE ?= $(TOOLS)/fanfare-$(PREVIOUS_RELEASE)/fanfare

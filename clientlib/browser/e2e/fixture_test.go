@@ -1,7 +1,7 @@
 //go:build e2e
 
-// Package e2e runs the pages of README.md, docs/getting-started.md and docs/guides/react.md in
-// Chromium, with the packed npm package and a server on PostgreSQL.
+// Package e2e runs the pages of README.md, docs/getting-started.md and the React, Vue and Django
+// guides in Chromium, with the packed npm package and a server on PostgreSQL.
 package e2e
 
 import (
@@ -44,7 +44,7 @@ type postgresMain struct{ m *testing.M }
 
 func (p postgresMain) Run() int { return pgtest.Run(p.m) }
 
-// project is a Vite project that holds the files of the React guide and the README.
+// project is a directory that holds the files of a guide.
 type project struct {
 	dir string
 	// tokensURL serves the guide's tokens.
@@ -52,7 +52,7 @@ type project struct {
 }
 
 // guideFile matches a code block whose first line is a comment with a file name.
-var guideFile = regexp.MustCompile("(?s)```\\w+\n(?://|--) (\\S+)\n(.*?)```")
+var guideFile = regexp.MustCompile("(?s)```\\w+\n(?://|--|#|\\{#|<!--) (\\S+\\.\\w+)[^\n]*\n(.*?)```")
 
 func readDoc(t *testing.T, name string) string {
 	t.Helper()
@@ -73,24 +73,32 @@ func example(t *testing.T, document, text string) string {
 	return ""
 }
 
-// buildProject installs the packed package in a new project and builds its pages.
+// newProject creates a project from a directory, a guide's files and the packed package. Other
+// packages come from the directory tools.
+func newProject(t *testing.T, tools, template, guide string) project {
+	t.Helper()
+	// The framework and the build tools resolve from the parent directory, so npm has nothing to fetch.
+	parent := t.TempDir()
+	require.NoError(t, os.Symlink(filepath.Join(tools, "node_modules"), filepath.Join(parent, "node_modules")))
+	p := project{dir: filepath.Join(parent, "app")}
+	require.NoError(t, os.CopyFS(p.dir, os.DirFS(template)))
+
+	for _, block := range guideFile.FindAllStringSubmatch(readDoc(t, guide), -1) {
+		p.write(t, block[1], block[2])
+	}
+	p.write(t, "secret", secret+"\n")
+	tarball := p.run(t, "npm", "pack", "--silent", filepath.Join(testenv.Root(t), "clientlib/browser"))
+	p.run(t, "npm", "install", "--offline", "--no-audit", "--no-fund", "./"+tarball)
+	return p
+}
+
+// buildProject builds the pages of the React guide and the README.
 func buildProject(t *testing.T) project {
 	t.Helper()
 	tools := os.Getenv("FANFARE_TEST_REACT")
 	require.NotEmpty(t, tools, `FANFARE_TEST_REACT is not set; run "make test-react"`)
-	// React and the build tools resolve from the parent directory, so npm has nothing to fetch.
-	parent := t.TempDir()
-	require.NoError(t, os.Symlink(filepath.Join(tools, "node_modules"), filepath.Join(parent, "node_modules")))
-	p := project{dir: filepath.Join(parent, "app")}
-	require.NoError(t, os.CopyFS(p.dir, os.DirFS("testdata")))
-
-	for _, block := range guideFile.FindAllStringSubmatch(readDoc(t, "docs/guides/react.md"), -1) {
-		p.write(t, block[1], block[2])
-	}
+	p := newProject(t, tools, "testdata", "docs/guides/react.md")
 	p.write(t, "readme.jsx", example(t, "README.md", "useLiveQuery"))
-	p.write(t, "secret", secret+"\n")
-	tarball := p.run(t, "npm", "pack", "--silent", filepath.Join(testenv.Root(t), "clientlib/browser"))
-	p.run(t, "npm", "install", "--offline", "--no-audit", "--no-fund", "./"+tarball)
 	p.run(t, "node", "build.js")
 	match, err := p.start(t, "node", "tokens.js").AwaitOutput(t.Context(), `listening on (\S+/)`)
 	require.NoError(t, err)
@@ -122,7 +130,9 @@ func (p project) read(t *testing.T, name string) string {
 
 func (p project) write(t *testing.T, name, content string) {
 	t.Helper()
-	require.NoError(t, os.WriteFile(filepath.Join(p.dir, name), []byte(content), 0o644))
+	path := filepath.Join(p.dir, name)
+	require.NoError(t, os.MkdirAll(filepath.Dir(path), 0o755))
+	require.NoError(t, os.WriteFile(path, []byte(content), 0o644))
 }
 
 // signToken runs the guide's function of that name.
@@ -350,5 +360,6 @@ func awaitTexts(t *testing.T, page *browsertest.Page, selector string, want ...s
 	t.Helper()
 	list, err := json.Marshal(append([]string{}, want...))
 	require.NoError(t, err)
-	page.Wait(selector, fmt.Sprintf(`JSON.stringify(texts(%q).sort()) === JSON.stringify(%s.sort())`, selector, list), "document.body.innerText")
+	texts := fmt.Sprintf(`[...document.querySelectorAll(%q)].map((element) => element.textContent)`, selector)
+	page.Wait(selector, fmt.Sprintf(`JSON.stringify(%s.sort()) === JSON.stringify(%s.sort())`, texts, list), "document.body.innerText")
 }
