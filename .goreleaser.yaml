@@ -1,4 +1,4 @@
-# deploy/release.sh builds the archives with this file, and writes the checksums.
+# deploy/dev/release.sh builds the archives with this file, and writes the checksums.
 version: 2
 project_name: fanfare
 dist: bin/dist

@@ -13,7 +13,7 @@ help: # List the main targets, whose comments start with two number signs
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-14s %s\n", $$1, $$2 }' Makefile
 	@echo 'See CONTRIBUTING.md and the Makefile for more targets.'
 
-include deploy/tools.mk
+include deploy/dev/tools.mk
 
 .PHONY: build run chat orders approvals llm-stream clean
 
@@ -25,15 +25,15 @@ run: build ## Run a server with the embedded SQLite store; pass server flags in 
 
 chat: build $(filter $(TOOLS)/%,$(FANFARE_TEST_NGINX)) ## Run examples/chat on three replicas behind nginx; pass flags in CHAT
 	$(BUILD) -o '$(BIN)/chat' ./examples/chat
-	@deploy/postgres.sh run '$(BIN)/chat' demo --fanfare '$(BIN)/fanfare' $(CHAT)
+	@deploy/dev/postgres.sh run '$(BIN)/chat' demo --fanfare '$(BIN)/fanfare' $(CHAT)
 
 orders: build # Run examples/orders, a dashboard that shows live changes to a database table; pass flags in FLAGS
 	$(BUILD) -o '$(BIN)/orders' ./examples/orders
-	@deploy/postgres.sh run '$(BIN)/orders' --fanfare '$(BIN)/fanfare' $(FLAGS)
+	@deploy/dev/postgres.sh run '$(BIN)/orders' --fanfare '$(BIN)/fanfare' $(FLAGS)
 
 approvals: build # Run examples/approvals on three replicas
 	$(BUILD) -o '$(BIN)/approvals' ./examples/approvals
-	@deploy/postgres.sh run '$(BIN)/approvals' --fanfare '$(BIN)/fanfare'
+	@deploy/dev/postgres.sh run '$(BIN)/approvals' --fanfare '$(BIN)/fanfare'
 
 llm-stream: build # Run examples/llm-stream, which streams generated text from Python to a page
 	@examples/llm-stream/run.sh '$(BIN)/fanfare'
@@ -47,7 +47,7 @@ UNINSTRUMENTED := modernc.org/sqlite/lib modernc.org/libc/... modernc.org/memory
 RACE_FLAGS := $(if $(filter -race,$(TESTFLAGS)),$(foreach p,$(UNINSTRUMENTED),-gcflags=$(p)=-race=false))
 # Most tests wait on I/O, so use more parallelism than the number of CPU cores.
 GO_TEST := go test -parallel 8 $(RACE_FLAGS) $(TESTFLAGS)
-WITH_POSTGRES := deploy/postgres.sh env
+WITH_POSTGRES := deploy/dev/postgres.sh env
 E2E_PACKAGES = $(sort $(dir $(shell grep -rlE --include='*_test.go' --exclude-dir=.tools --exclude-dir=node_modules '^//go:build.*e2e' .)))
 TIME ?= 10m
 
@@ -103,7 +103,7 @@ test-web-guides: $(FANFARE_TEST_WEB_GUIDES)/installed $(filter $(TOOLS)/%,$(FANF
 test-python-versions: $(GRPCIO_TOOLS)/installed # Test the Python client with the oldest supported and newest grpcio and protobuf
 	FANFARE_TEST_PYTHON='$(GRPCIO_TOOLS)/bin/python' clientlib/python/test.sh
 	rm -rf '$(TOOLS)/python-newest'
-	deploy/venv.sh '$(TOOLS)/python-newest' grpcio protobuf
+	deploy/dev/venv.sh '$(TOOLS)/python-newest' grpcio protobuf
 	FANFARE_TEST_PYTHON='$(TOOLS)/python-newest/bin/python' clientlib/python/test.sh
 
 .PHONY: test-upgrade
@@ -122,17 +122,17 @@ SUITES := test-long test-balancing test-upgrade test-compat test-cluster chaos c
 
 .PHONY: nightly
 nightly: ## Run the long SUITES on each of POSTGRES_VERSIONS, and print a summary (takes hours)
-	@deploy/nightly.sh '$(POSTGRES_VERSIONS)' '$(SUITES)'
+	@deploy/dev/nightly.sh '$(POSTGRES_VERSIONS)' '$(SUITES)'
 
 test-long: $(E2E_TOOLS) # Run all Go tests with full-size load and chaos (up to an hour)
 	FANFARE_LONG=1 $(WITH_POSTGRES) go test $(TESTFLAGS) -tags e2e -timeout 120m ./...
 
 # The subst call joins the directories of the tools with colons, for use in PATH.
 test-deploy: $(DEPLOY_TOOLS) $(FANFARE_TEST_PREVIOUS_CHART) # Check the deployment files, and the chart on a Kubernetes API server (needs systemd-analyze)
-	PATH="$$PATH":'$(subst $() ,:,$(dir $(DEPLOY_TOOLS)))' $(WITH_POSTGRES) $(GO_TEST) -tags deploy -count 1 ./deploy
+	PATH="$$PATH":'$(subst $() ,:,$(dir $(DEPLOY_TOOLS)))' $(WITH_POSTGRES) $(GO_TEST) -tags deploy -count 1 ./deploy/dev
 
 test-containers: # Build the image, and run it alone and with Compose (needs Docker or Podman)
-	$(GO_TEST) -tags deploy,containers -count 1 -v -timeout 30m -run '^TestContainers' ./deploy
+	$(GO_TEST) -tags deploy,containers -count 1 -v -timeout 30m -run '^TestContainers' ./deploy/dev
 
 .PHONY: test-balancing
 test-balancing: $(filter $(TOOLS)/%,$(FANFARE_TEST_HAPROXY)) # Test clients and HAProxy with a sick replica, outages, overload and an added replica, and log the times
@@ -141,7 +141,7 @@ test-balancing: $(filter $(TOOLS)/%,$(FANFARE_TEST_HAPROXY)) # Test clients and 
 .PHONY: test-cluster
 test-cluster: $(CLUSTER)/run ## Fail over a Patroni cluster in network namespaces and check the guarantees; set SEED to reproduce a run
 	FANFARE_CHAOS_SEED='$(SEED)' $(WITH_CLUSTER) $(WITH_POSTGRES) go test -tags e2e,cluster -count 1 -v -run '^TestCluster$$' \
-		-timeout 20m -exec '$(CURDIR)/deploy/cluster/unshare.sh' $(TESTFLAGS) ./cmd/fanfare/e2e
+		-timeout 20m -exec '$(CURDIR)/deploy/dev/unshare.sh' $(TESTFLAGS) ./cmd/fanfare/e2e
 
 chaos: ## Inject faults for TIME (default 10m) and check the delivery guarantees; set SEED to reproduce a run
 	FANFARE_CHAOS_TIME='$(TIME)' FANFARE_CHAOS_SEED='$(SEED)' $(WITH_POSTGRES) \
@@ -166,10 +166,10 @@ bench-go: # Run the Go benchmarks
 .PHONY: release release-check vulncheck proto-baseline
 
 release: $(RELEASE_TOOLS) # Build the artifacts of the current commit into bin/release; limit them with PLATFORMS=linux_amd64
-	$(WITH_RELEASE_TOOLS) deploy/release.sh
+	$(WITH_RELEASE_TOOLS) deploy/dev/release.sh
 
 release-check: release # Also install each artifact and run the README's examples with it
-	$(WITH_RELEASE_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags deploy,release -count 1 -timeout 30m -run '^TestRelease' ./deploy
+	$(WITH_RELEASE_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags deploy,release -count 1 -timeout 30m -run '^TestRelease' ./deploy/dev
 
 vulncheck: $(GOVULNCHECK) # Check the Go code and toolchain against the Go vulnerability database
 	CGO_ENABLED=0 $(GOVULNCHECK) ./...
@@ -213,7 +213,7 @@ lint-actions: $(ACTIONLINT) # Lint the GitHub Actions workflows
 	$(ACTIONLINT)
 
 lint-version: # Check that the changelog, the clients and the chart have the same version
-	deploy/version.sh
+	deploy/dev/version.sh
 
 OUT := $(CURDIR)
 

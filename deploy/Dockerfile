@@ -7,9 +7,9 @@ RUN mkdir -p /out/lib/fanfare && cat /usr/share/ca-certificates/mozilla/*.crt >/
 COPY . .
 ARG TARGETARCH
 ARG VERSION
-RUN CGO_ENABLED=0 GOARCH=$TARGETARCH go build -trimpath -ldflags "-s -w -X main.version=$VERSION" -o /out/fanfare ./cmd/fanfare && deploy/licenses.sh >/out/THIRD_PARTY_LICENSES
+RUN CGO_ENABLED=0 GOARCH=$TARGETARCH go build -trimpath -ldflags "-s -w -X main.version=$VERSION" -o /out/fanfare ./cmd/fanfare && deploy/dev/licenses.sh >/out/THIRD_PARTY_LICENSES
 
-# deploy/release.sh builds this stage alone, and supplies the files in /out itself. The image
+# deploy/dev/release.sh builds this stage alone, and supplies the files in /out itself. The image
 # has no /tmp, because the server writes only to its data directory.
 FROM scratch
 LABEL org.opencontainers.image.source=https://github.com/fanfare-io/fanfare org.opencontainers.image.licenses=Apache-2.0

@@ -27,7 +27,7 @@ jobs:
           check-latest: true
           # Other workflows can write to the cache.
           cache: false
-      - run: deploy/version.sh "$GITHUB_REF_NAME"
+      - run: deploy/dev/version.sh "$GITHUB_REF_NAME"
       - run: make vulncheck
       - run: make release-check
       - uses: actions/upload-artifact@v4

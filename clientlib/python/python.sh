@@ -5,7 +5,7 @@ set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 if [ -z "${FANFARE_TEST_PYTHON:-}" ]; then
 	venv=$here/../../.tools/python-$(cksum <"$here/requirements-test.txt" | cut -d ' ' -f 1)
-	"$here/../../deploy/venv.sh" "$venv" --requirement "$here/requirements-test.txt"
+	"$here/../../deploy/dev/venv.sh" "$venv" --requirement "$here/requirements-test.txt"
 fi
 
 # Keep __pycache__ out of gen/, which must contain only generated code.

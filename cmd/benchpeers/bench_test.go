@@ -32,7 +32,7 @@ var (
 	binDir         = flag.String("bin", "", "directory that holds fanfare and receives the report")
 	centrifugoPath = flag.String("centrifugo", "", "path of centrifugo")
 	natsPath       = flag.String("nats", "", "path of nats-server")
-	nchanDir       = flag.String("nchan", "", "directory into which deploy/debian.sh unpacked nginx and Nchan")
+	nchanDir       = flag.String("nchan", "", "directory into which deploy/dev/debian.sh unpacked nginx and Nchan")
 )
 
 const (

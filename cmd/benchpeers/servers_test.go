@@ -375,7 +375,7 @@ func startNchan(b *testing.B) (pid int, address string) {
 	return pid, address
 }
 
-// nchanFile locates a file of the Debian packages. deploy/debian.sh does not unpack a
+// nchanFile locates a file of the Debian packages. deploy/dev/debian.sh does not unpack a
 // package that the system already has.
 func nchanFile(name string) string {
 	path := filepath.Join(*nchanDir, name)

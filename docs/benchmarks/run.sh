@@ -47,7 +47,7 @@ measure_all() {
 	done
 }
 
-# deploy/postgres.sh starts PostgreSQL and calls this script again with FANFARE_STORE set.
+# deploy/dev/postgres.sh starts PostgreSQL and calls this script again with FANFARE_STORE set.
 # The second argument holds extra URL parameters.
 if [ "${1:-}" = --on-postgres ]; then
 	FANFARE_STORE+=${2:-}
@@ -79,12 +79,12 @@ done
 			measure_all
 			;;
 		postgresql)
-			deploy/postgres.sh run docs/benchmarks/run.sh --on-postgres || status=1
+			deploy/dev/postgres.sh run docs/benchmarks/run.sh --on-postgres || status=1
 			;;
 		postgresql-slow-disk)
 			# Cloud block storage typically takes 1 to 3 ms per flush. commit_delay adds 2 ms, and
 			# commit_siblings=0 applies the delay even without concurrent transactions.
-			deploy/postgres.sh run docs/benchmarks/run.sh --on-postgres '&commit_delay=2000&commit_siblings=0' || status=1
+			deploy/dev/postgres.sh run docs/benchmarks/run.sh --on-postgres '&commit_delay=2000&commit_siblings=0' || status=1
 			;;
 		esac
 	done

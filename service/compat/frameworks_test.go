@@ -19,7 +19,7 @@ import (
 )
 
 // frameworkCommand returns a command that runs a shell script in dir. In the script, $0 is the
-// repository, and $tools is the directory in which deploy/tools.mk installs the frameworks.
+// repository, and $tools is the directory in which deploy/dev/tools.mk installs the frameworks.
 func frameworkCommand(t *testing.T, dir, script string) *exec.Cmd {
 	t.Helper()
 	const setup = `tools=${FANFARE_TEST_FRAMEWORKS:?}; export PYTHONPATH="$0/clientlib/python" PYTHONDONTWRITEBYTECODE=1; `

@@ -26,7 +26,7 @@ func TestTracing_GuideExamples(t *testing.T) {
 	require.NoError(t, err)
 	// Each shell script runs the example that it receives on standard input. The script
 	// starts in an empty directory, and $0 is the directory of the client library.
-	// deploy/tools.mk sets the FANFARE_TEST_OTEL_* variables to the directories that
+	// deploy/dev/tools.mk sets the FANFARE_TEST_OTEL_* variables to the directories that
 	// contain the OpenTelemetry packages.
 	for language, script := range map[string]string{
 		"python": `cd "${FANFARE_TEST_OTEL_PYTHON:?}"; "$0/python.sh" -`,

@@ -3,7 +3,7 @@
 # or this script's parent ends, even by SIGKILL, the kernel removes every process, network
 # interface and file in /run that the command created.
 #
-#   deploy/cluster/unshare.sh COMMAND
+#   deploy/dev/unshare.sh COMMAND
 set -euo pipefail
 
 unshare=(unshare --net --mount --ipc --pid --fork --kill-child --mount-proc)

@@ -49,10 +49,10 @@ PYTHON_LINT_PYPI := ruff==0.17.8 mypy==2.5.0 types-protobuf==7.37.0.20261218
 PYTHON_LINT := $(TOOLS)/python-lint-$(firstword $(shell echo $(PYTHON_LINT_PYPI) | cksum))
 
 $(GRPCIO_TOOLS)/installed:
-	deploy/venv.sh '$(@D)' grpcio-tools==$(GRPCIO_OLDEST) grpcio==$(GRPCIO_OLDEST) protobuf==$(PROTOBUF_OLDEST)
+	deploy/dev/venv.sh '$(@D)' grpcio-tools==$(GRPCIO_OLDEST) grpcio==$(GRPCIO_OLDEST) protobuf==$(PROTOBUF_OLDEST)
 
 $(PYTHON_LINT)/installed:
-	deploy/venv.sh '$(@D)' --no-compile $(PYTHON_LINT_PYPI)
+	deploy/dev/venv.sh '$(@D)' --no-compile $(PYTHON_LINT_PYPI)
 
 PLUGINS := $(PROTOC_GEN_GO) $(PROTOC_GEN_GO_GRPC) $(PROTOC_GEN_ES) $(PROTOC_GEN_OPENAPIV2)
 GENERATORS := $(BUF) $(GRPCIO_TOOLS)/installed $(PLUGINS)
@@ -66,12 +66,12 @@ export FANFARE_TEST_HEALTH_PROBE ?= $(HEALTH_PROBE)
 E2E_TOOLS := $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM) $(FANFARE_TEST_NGINX) $(FANFARE_TEST_HEALTH_PROBE))
 
 $(TOOLS)/chromium/chromium:
-	deploy/debian.sh '$(@D)' chromium fonts-dejavu-core
+	deploy/dev/debian.sh '$(@D)' chromium fonts-dejavu-core
 	printf '#!/bin/sh\nexec "$(@D)/run" "$(@D)/usr/lib/chromium/chromium" "$$@"\n' >'$@'
 	chmod +x '$@'
 
 $(TOOLS)/nginx/nginx:
-	deploy/debian.sh '$(@D)' nginx
+	deploy/dev/debian.sh '$(@D)' nginx
 	printf '#!/bin/sh\nexec "$(@D)/run" "$(@D)/usr/sbin/nginx" "$$@"\n' >'$@'
 	chmod +x '$@'
 
@@ -82,7 +82,7 @@ export FANFARE_TEST_HAPROXY ?= $(or $(INSTALLED_HAPROXY),$(TOOLS)/haproxy-forky/
 E2E_TOOLS += $(filter $(TOOLS)/%,$(FANFARE_TEST_HAPROXY))
 
 $(TOOLS)/haproxy-%/haproxy:
-	DEBIAN_SUITE=$* deploy/debian.sh '$(@D)' haproxy
+	DEBIAN_SUITE=$* deploy/dev/debian.sh '$(@D)' haproxy
 	printf '#!/bin/sh\nexec "$(@D)/run" "%s" "$(@D)/usr/sbin/haproxy" "$$@"\n' "$$(find '$(@D)' -type f -name 'ld-linux*')" >'$@'
 	chmod +x '$@'
 
@@ -107,7 +107,7 @@ export FANFARE_TEST_WEB_GUIDES := $(TOOLS)/web-guides-$(firstword $(shell echo $
 
 $(FANFARE_TEST_WEB_GUIDES)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(WEB_GUIDES_NPM)
-	deploy/venv.sh '$(@D)' $(WEB_GUIDES_PYPI)
+	deploy/dev/venv.sh '$(@D)' $(WEB_GUIDES_PYPI)
 
 # The release from which test-upgrade and test-deploy upgrade: 0.2.0.
 PREVIOUS_RELEASE := 8f17db49
@@ -130,7 +130,7 @@ $(TOOLS)/chart-%.tgz:
 WITH_PROMETHEUS := $(TOOLS)/prometheus/run
 
 $(WITH_PROMETHEUS):
-	deploy/debian.sh '$(@D)' prometheus
+	deploy/dev/debian.sh '$(@D)' prometheus
 
 # The servers that bench-peers compares with Fanfare.
 CENTRIFUGO := $(TOOLS)/centrifugo-v6.9.1/centrifugo
@@ -146,7 +146,7 @@ $(TOOLS)/nats-server-%/nats-server:
 # Nchan creates /var/lib/nginx/body whatever the configuration says, which fails unless nginx
 # is installed. The rule replaces that path with a relative one of the same length.
 $(NCHAN)/installed:
-	deploy/debian.sh '$(@D)' nginx libnginx-mod-nchan
+	deploy/dev/debian.sh '$(@D)' nginx libnginx-mod-nchan
 	find '$(@D)' -name ngx_nchan_module.so -exec env LC_ALL=C sed -i 's|/var/lib/nginx/body|./nchan_message_tmp|' {} +
 	touch '$@'
 
@@ -155,7 +155,7 @@ CLUSTER := $(TOOLS)/cluster
 WITH_CLUSTER := PATH='$(CLUSTER)/usr/sbin:$(CLUSTER)/bin':"$$PATH:/usr/sbin" PYTHONPATH='$(CLUSTER)/usr/lib/python3/dist-packages' $(CLUSTER)/run
 
 $(CLUSTER)/run:
-	deploy/debian.sh '$(@D)' patroni python3-etcd etcd-server haproxy iproute2
+	deploy/dev/debian.sh '$(@D)' patroni python3-etcd etcd-server haproxy iproute2
 
 # Drivers and poolers for test-compat. Debian 12 (bookworm) has PgBouncer 1.18, which
 # lacks support for prepared statements, and Debian 13 (trixie) has 1.24.
@@ -172,15 +172,15 @@ $(TOOLS)/node-postgres-%/node_modules:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' pg@$*
 
 $(TOOLS)/psycopg-%/installed:
-	deploy/venv.sh '$(@D)' 'psycopg[binary]==$*'
+	deploy/dev/venv.sh '$(@D)' 'psycopg[binary]==$*'
 
 $(WITH_JDBC):
-	deploy/debian.sh '$(@D)' libpostgresql-jdbc-java
+	deploy/dev/debian.sh '$(@D)' libpostgresql-jdbc-java
 
 # A program from another Debian release needs that release's dynamic loader, so the wrapper
 # script starts PgBouncer through the unpacked ld-linux.
 $(TOOLS)/pgbouncer-%/pgbouncer:
-	DEBIAN_SUITE=$* deploy/debian.sh '$(@D)' pgbouncer
+	DEBIAN_SUITE=$* deploy/dev/debian.sh '$(@D)' pgbouncer
 	printf '#!/bin/sh\nexec "$(@D)/run" "%s" "$(@D)/usr/sbin/pgbouncer" "$$@"\n' "$$(find '$(@D)' -type f -name 'ld-linux*')" >'$@'
 	chmod +x '$@'
 
@@ -235,7 +235,7 @@ export FANFARE_TEST_SSE_CLIENTS := $(TOOLS)/sse-clients-$(firstword $(shell echo
 
 $(FANFARE_TEST_SSE_CLIENTS)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(SSE_NPM)
-	deploy/venv.sh '$(@D)' $(SSE_PYPI)
+	deploy/dev/venv.sh '$(@D)' $(SSE_PYPI)
 
 # The migration tools in docs/guides/existing-application.md. The directory name is a checksum of the versions.
 MIGRATION_NPM := knex@3.3.0 sequelize@6.37.8 node-pg-migrate@9.0.0 typeorm@1.1.4 pg@8.23.1
@@ -245,7 +245,7 @@ COMPAT_TOOLS += $(FANFARE_TEST_MIGRATION_TOOLS)/installed
 
 $(FANFARE_TEST_MIGRATION_TOOLS)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(MIGRATION_NPM)
-	deploy/venv.sh '$(@D)' --no-compile $(MIGRATION_PYPI)
+	deploy/dev/venv.sh '$(@D)' --no-compile $(MIGRATION_PYPI)
 
 # The libraries in docs/guides/existing-application.md and authentication.md. The directory name is a
 # checksum of the versions.
@@ -255,7 +255,7 @@ export FANFARE_TEST_APPLICATION := $(TOOLS)/application-$(firstword $(shell echo
 
 $(FANFARE_TEST_APPLICATION)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(APPLICATION_NPM)
-	deploy/venv.sh '$(@D)' --no-compile $(APPLICATION_PYPI)
+	deploy/dev/venv.sh '$(@D)' --no-compile $(APPLICATION_PYPI)
 
 # The test frameworks in docs/guides/testing.md, and gevent. The directory name is a checksum of the versions.
 FRAMEWORKS_NPM := vitest@4.1.12
@@ -265,7 +265,7 @@ COMPAT_TOOLS += $(FANFARE_TEST_FRAMEWORKS)/installed
 
 $(FANFARE_TEST_FRAMEWORKS)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(FRAMEWORKS_NPM)
-	deploy/venv.sh '$(@D)' --no-compile $(FRAMEWORKS_PYPI)
+	deploy/dev/venv.sh '$(@D)' --no-compile $(FRAMEWORKS_PYPI)
 
 BUILDAH := $(or $(shell command -v buildah),$(TOOLS)/buildah-rpath/buildah)
 RELEASE_TOOLS = $(HELM) $(GORELEASER) $(BUILDAH)
@@ -274,7 +274,7 @@ WITH_RELEASE_TOOLS = PATH="$$PATH":'$(subst $() ,:,$(dir $(RELEASE_TOOLS)))'
 # buildah starts copies of itself with an empty environment, so the path of its libraries
 # must be in the binary.
 $(TOOLS)/buildah-rpath/buildah:
-	deploy/debian.sh '$(@D)' buildah patchelf
+	deploy/dev/debian.sh '$(@D)' buildah patchelf
 	'$(@D)/run' patchelf --force-rpath --set-rpath "$$('$(@D)/run' printenv LD_LIBRARY_PATH)" --output '$@' '$(@D)/usr/bin/buildah'
 
 DEPLOY_TOOLS = $(HELM) $(COMPOSE) $(GORELEASER) $(filter $(TOOLS)/%,$(FANFARE_TEST_HAPROXY)) $(call prebuilt,openssl,openssl) \

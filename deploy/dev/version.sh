@@ -3,7 +3,7 @@
 # Prints the version of the newest release in CHANGELOG.md. Fails if a package, the chart or
 # TAG has another version. The binary takes its version from the tag.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 version=$(awk '/^## [0-9]/ { print $2; exit }' CHANGELOG.md)
 status=0

@@ -1,6 +1,6 @@
 //go:build deploy
 
-package deploy_test
+package dev_test
 
 import (
 	"os"

@@ -6,7 +6,7 @@
 # PLATFORMS, such as "linux_amd64,darwin_arm64", replaces the targets in .goreleaser.yaml.
 # The image covers the Linux platforms, so include at least one.
 set -euo pipefail
-root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 out=$root/bin/release
 module=github.com/fanfare-io/fanfare
 tmp=$(mktemp -d)
@@ -22,7 +22,7 @@ cd "$tmp/src"
 git remote add origin "https://$module"
 git fetch --quiet --no-tags --update-shallow "$root" HEAD
 git checkout --quiet FETCH_HEAD
-version=$(deploy/version.sh)
+version=$(deploy/dev/version.sh)
 git tag --no-sign "v$version"
 
 echo 'Building the Go module'
@@ -34,7 +34,7 @@ mv "$tmp/modules/cache/download" "$root/bin/goproxy"
 
 echo 'Building the archives'
 mkdir bin
-deploy/licenses.sh >bin/THIRD_PARTY_LICENSES
+deploy/dev/licenses.sh >bin/THIRD_PARTY_LICENSES
 sed "${PLATFORMS:+s/targets: .*/targets: [$PLATFORMS]/}" .goreleaser.yaml | goreleaser release --config - --timeout 2h
 find bin/dist -maxdepth 1 \( -name '*.tar.gz' -o -name '*.zip' \) -exec cp {} "$out" \;
 
@@ -49,11 +49,11 @@ buildah=(buildah --root "$tmp/storage" --runroot "$tmp/run" --storage-driver vfs
 for archive in "$out"/*_linux_*.tar.gz; do
 	arch=${archive##*_}
 	tar -xzf "$archive" -C "$tmp/build/out" fanfare
-	"${buildah[@]}" build --quiet --isolation chroot --signature-policy deploy/image-policy.json \
+	"${buildah[@]}" build --quiet --isolation chroot --signature-policy deploy/dev/image-policy.json \
 		--platform "linux/${arch%.tar.gz}" --label "org.opencontainers.image.version=$version" \
 		--build-context "build=$tmp/build" --file "$tmp/Dockerfile" --manifest fanfare .
 done
-"${buildah[@]}" manifest push --quiet --all --signature-policy deploy/image-policy.json \
+"${buildah[@]}" manifest push --quiet --all --signature-policy deploy/dev/image-policy.json \
 	fanfare "oci-archive:$out/fanfare_${version}_image.tar"
 
 echo 'Building the chart'
@@ -61,7 +61,7 @@ cp LICENSE deploy/helm/fanfare
 helm package deploy/helm/fanfare --destination "$out"
 
 echo 'Building the clients'
-deploy/venv.sh "$tmp/venv" pip
+deploy/dev/venv.sh "$tmp/venv" pip
 "$tmp/venv/bin/pip" wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$out" ./clientlib/python
 (cd clientlib/typescript && npm ci --silent --no-audit --no-fund --ignore-scripts && npm pack --loglevel warn --pack-destination "$out")
 (cd clientlib/browser && npm pack --loglevel warn --pack-destination "$out")

@@ -3,7 +3,7 @@
 # Runs each target on each major version of PostgreSQL, continues after failures, and prints a
 # summary. The output of each run is in bin/nightly. Fails if any run failed.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 [ -n "${1:-}" ] && [ -n "${2:-}" ] || { echo "usage: nightly.sh 'POSTGRES_VERSION...' 'MAKE_TARGET...'" >&2; exit 2; }
 unset FANFARE_TEST_DATABASE_URL # an existing server would have another version

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Unpacks Debian or Ubuntu packages into a directory. It needs no root and installs nothing.
 #
-#   deploy/debian.sh DIRECTORY PACKAGE...
+#   deploy/dev/debian.sh DIRECTORY PACKAGE...
 #
 # DIRECTORY receives the packages and dependencies that are not already installed.
 # "DIRECTORY/run COMMAND" then runs a command with those packages on its search paths.

@@ -1,9 +1,9 @@
 //go:build deploy
 
-// Package deploy_test validates each deployment file with the matching tool, such as
+// Package dev_test validates each deployment file with the matching tool, such as
 // goreleaser or systemd-analyze, and runs the commands in those files against the real
 // binary. The tests need Linux. Only those with the build tag "containers" need a container engine.
-package deploy_test
+package dev_test
 
 import (
 	"fmt"
@@ -27,7 +27,13 @@ import (
 
 const jwtSecret = "0123456789abcdef0123456789abcdef"
 
-func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
+// TestMain runs the tests in deploy/, which holds the files that they check.
+func TestMain(m *testing.M) {
+	if err := os.Chdir(".."); err != nil {
+		panic(err)
+	}
+	os.Exit(pgtest.Run(m))
+}
 
 // run returns the standard output of a command that must succeed.
 func run(t *testing.T, cmd *exec.Cmd) string {

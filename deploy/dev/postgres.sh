@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Provides PostgreSQL for trying and testing Fanfare.
 #
-#   deploy/postgres.sh bin           print the directory that contains initdb and postgres
-#   deploy/postgres.sh env COMMAND   run COMMAND with FANFARE_TEST_POSTGRES_BIN set to that directory
-#   deploy/postgres.sh run COMMAND   run COMMAND with FANFARE_STORE set to the URL of a
+#   deploy/dev/postgres.sh bin           print the directory that contains initdb and postgres
+#   deploy/dev/postgres.sh env COMMAND   run COMMAND with FANFARE_TEST_POSTGRES_BIN set to that directory
+#   deploy/dev/postgres.sh run COMMAND   run COMMAND with FANFARE_STORE set to the URL of a
 #                                    temporary server on POSTGRES_PORT (default 7432)
 #
 # POSTGRES_VERSION selects a major version. It is installed from conda-forge if necessary.
@@ -11,7 +11,7 @@
 # The temporary server trusts all local connections and is deleted when COMMAND exits.
 set -euo pipefail
 
-repo_root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+repo_root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 
 fail() {
 	printf 'postgres.sh: %s\n' "$*" >&2

@@ -1,6 +1,6 @@
 //go:build deploy && release
 
-package deploy_test
+package dev_test
 
 import (
 	"crypto/x509"
@@ -32,7 +32,7 @@ type sandbox struct {
 }
 
 func newSandbox(t *testing.T) *sandbox {
-	s := &sandbox{t: t, dir: t.TempDir(), ip: randomLoopbackIP(), version: run(t, exec.Command("./version.sh"))}
+	s := &sandbox{t: t, dir: t.TempDir(), ip: randomLoopbackIP(), version: run(t, exec.Command("dev/version.sh"))}
 	s.env = append(os.Environ(), "RELEASE="+testenv.Root(t)+"/bin/release", "VERSION="+s.version,
 		"PATH="+s.dir+"/bin:"+os.Getenv("PATH"), "PYTHONPATH=", "NODE_PATH=", "no_proxy="+s.ip, "XDG_DATA_HOME="+s.dir,
 		"FANFARE_GRPC="+s.ip+":7420", "FANFARE_HTTP="+s.ip+":7480", "FANFARE_SERVER="+s.ip+":7420")
@@ -166,7 +166,7 @@ func TestRelease_GoModule(t *testing.T) {
 func TestRelease_Wheel(t *testing.T) {
 	t.Parallel()
 	s := newSandbox(t)
-	s.run(`'` + testenv.Root(t) + `/deploy/venv.sh' venv --no-compile "$RELEASE/fanfare_client-$VERSION-py3-none-any.whl"`)
+	s.run(`'` + testenv.Root(t) + `/deploy/dev/venv.sh' venv --no-compile "$RELEASE/fanfare_client-$VERSION-py3-none-any.whl"`)
 	s.checkLicense("venv/lib/*/site-packages/fanfare_client-*/licenses/LICENSE")
 	s.installArchive()
 	s.serve("")
@@ -213,7 +213,7 @@ func TestRelease_Image(t *testing.T) {
 	for _, store := range []string{"SQLite", "PostgreSQL"} {
 		t.Run(store, func(t *testing.T) {
 			s := newSandbox(t)
-			s.run(buildah + `from --name fanfare --signature-policy '` + testenv.Root(t) + `/deploy/image-policy.json' "oci-archive:$RELEASE/fanfare_${VERSION}_image.tar"`)
+			s.run(buildah + `from --name fanfare --signature-policy '` + testenv.Root(t) + `/deploy/dev/image-policy.json' "oci-archive:$RELEASE/fanfare_${VERSION}_image.tar"`)
 			t.Cleanup(func() { s.run(buildah + "rm fanfare && " + buildah + "rmi --all") })
 			var image struct {
 				OCIv1 struct {

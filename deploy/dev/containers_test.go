@@ -1,6 +1,6 @@
 //go:build deploy && containers
 
-package deploy_test
+package dev_test
 
 import (
 	"context"
