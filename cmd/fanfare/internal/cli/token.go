@@ -46,7 +46,7 @@ such as "service:". Otherwise, revoking a user of the same name stops the servic
   fanfare token --jwt-secret-file secret --subscribe 'chat/*' --publish chat/messages=lobby > token
   fanfare publish chat/messages lobby --data hello --token-file token
 
-  # For the web console and "fanfare streams". --admin implies no other permission:
+  # For the web console, or to list streams. --admin implies no other permission:
   fanfare token --jwt-secret-file secret --admin --subscribe '*' --presence '*'
 
   # An edge (a relay for browsers) serves many users, so it needs higher quotas:
