@@ -117,21 +117,31 @@ func (h *heldQueue) takeAll() []heldAnnouncement {
 // isEmpty reports whether there are no held announcements and no evicted frames to report.
 func (h *heldQueue) isEmpty() bool { return len(h.list) == 0 && !h.lossUnreported }
 
-// findEpochStart returns the earliest announcement that starts a stream epoch, or nil if
-// there is none. It considers only the epochs for which match returns true.
+// findMissedEpochLocked returns the earliest held announcement that starts a stream epoch
+// which the waiting tail has missed, or nil if there is none. state is the result of the read
+// that began at snap.
 //
-// An epoch lasts from the stream's creation or reopening until its close. It starts with
-// frame 1, or with an ephemeral frame or a seal at sequence 0.
-func (h *heldQueue) findEpochStart(match func(streamEpoch uint64) bool) *backlog.Announcement {
-	for i := range h.list {
-		a := &h.list[i]
-		if a.startsEpoch() && match(a.StreamEpoch) {
+// An announcement that arrived during the read may start an epoch that is newer than the read.
+// It counts only if the store shows that an epoch was missed, and only if it arrived before
+// the announcements of the epoch that was read.
+func (s *stream) findMissedEpochLocked(snap readSnapshot, state backlog.StreamState) *backlog.Announcement {
+	acceptLate := state.PreviousStreamEpoch != s.current.previousEpoch
+	for i := range s.held.list {
+		switch a := &s.held.list[i]; {
+		case a.StreamEpoch == state.StreamEpoch:
+			acceptLate = false
+		case a.id > snap.lastHeldID && !acceptLate:
+			return nil
+		case a.startsEpoch() && !s.endedEpochs.has(a.StreamEpoch):
 			return &a.Announcement
 		}
 	}
 	return nil
 }
 
+// startsEpoch reports whether a is the first announcement of a stream epoch. An epoch lasts
+// from the stream's creation or reopening until its close. It starts with frame 1, or with an
+// ephemeral frame or a seal at sequence 0.
 func (a *heldAnnouncement) startsEpoch() bool {
 	switch a.Kind {
 	case backlog.AnnounceClosed:

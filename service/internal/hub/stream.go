@@ -478,7 +478,7 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 	l, newEntries, outageReported := s.withholdLocked(snap, loaded, newEntries, sessionID, outageReported, hooks)
 	outageReported = outageReported && s.held.ephemeral.count == 0
 	if t.streamEpoch == 0 {
-		s.activateTailLocked(t, l, newEntries, outageReported, hooks)
+		s.activateTailLocked(t, snap, l, newEntries, outageReported, hooks)
 	} else {
 		s.advanceTailLocked(t, snap, l, newEntries, outageReported, hooks)
 	}
@@ -527,7 +527,7 @@ func (s *stream) createTailsLocked(l backlog.Loaded, newEntries []*entry, hooks 
 
 // activateTailLocked assigns a new stream epoch to the empty, waiting tail t, provided that
 // no other epoch started and ended while t was waiting.
-func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*entry, outageReported bool, hooks *wakeHooks) {
+func (s *stream) activateTailLocked(t *tail, snap readSnapshot, l backlog.Loaded, newEntries []*entry, outageReported bool, hooks *wakeHooks) {
 	switch {
 	case !l.State.Exists:
 		// The stream never existed, or retention removed it.
@@ -536,7 +536,7 @@ func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*ent
 		return
 	case l.State.Closed && l.State.StreamEpoch == t.previousEpoch:
 		return
-	case s.recoverMissedEpochLocked(t, l, outageReported, hooks):
+	case s.recoverMissedEpochLocked(t, snap, l, outageReported, hooks):
 		return
 	case l.State.PreviousStreamEpoch != t.previousEpoch:
 		// An entire stream epoch was missed, so subscriptions need a Gap.
@@ -563,10 +563,8 @@ func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*ent
 // two reads, so that neither read saw the first of the two epochs. It assigns the missed
 // epoch to t, so that t delivers the epoch's stored rows. It returns false and does nothing
 // if t has no readers or no held announcement identifies the epoch.
-func (s *stream) recoverMissedEpochLocked(t *tail, l backlog.Loaded, outageReported bool, hooks *wakeHooks) bool {
-	firstAnnouncement := s.held.findEpochStart(func(streamEpoch uint64) bool {
-		return streamEpoch != l.State.StreamEpoch && !s.endedEpochs.has(streamEpoch)
-	})
+func (s *stream) recoverMissedEpochLocked(t *tail, snap readSnapshot, l backlog.Loaded, outageReported bool, hooks *wakeHooks) bool {
+	firstAnnouncement := s.findMissedEpochLocked(snap, l.State)
 	if firstAnnouncement == nil || t.readers == 0 {
 		return false
 	}

@@ -483,6 +483,67 @@ func TestStream_DeliversOldFramesAnnouncedAfterReopen(t *testing.T) {
 	})
 }
 
+// A read finds a new epoch, and the stream is closed and reopened before the read is applied.
+// The hub must not mistake the later epoch for an earlier one that it has missed.
+func TestStream_ReopenedDuringFirstReadOfEpoch(t *testing.T) {
+	for name, tc := range map[string]struct {
+		missedEpoch, loseAnnouncements bool
+	}{
+		"all announced":        {},
+		"announcements lost":   {loseAnnouncements: true},
+		"after a missed epoch": {missedEpoch: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+				s := fx.subscribe(ordersStream, Oldest())
+				s.expectCaughtUp()
+				fx.withoutAnnouncements(func() {
+					if tc.missedEpoch {
+						fx.bus.publish(ordersStream, "missed")
+						fx.bus.close(ordersStream)
+					}
+					fx.publishDurables(ordersStream, 0, 3)
+				})
+				fx.store.afterRead = func(string) {
+					fx.store.afterRead = nil
+					if tc.loseAnnouncements {
+						fx.store.close(ordersStream)
+					} else {
+						fx.bus.close(ordersStream)
+					}
+					fx.publishDurables(ordersStream, 100, 2)
+				}
+				fx.bus.requestRefresh()
+				if tc.missedEpoch {
+					s.expectGap(GapEpochChanged)
+					s.expectCaughtUp()
+				}
+				s.expectClosed()
+				expectPayloads(t, s.durable, durablePayloads(0, 3))
+			})
+		})
+	}
+}
+
+// The announcements of a missed epoch arrive during the read that finds the next epoch.
+func TestStream_MissedEpochAnnouncedDuringRead(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(ordersStream, Oldest())
+		s.expectCaughtUp()
+		fx.bus.pause()
+		fx.publishDurables(ordersStream, 0, 3)
+		last := fx.bus.close(ordersStream)
+		fx.publishDurables(ordersStream, 100, 2)
+		fx.store.afterRead = func(string) {
+			fx.store.afterRead = nil
+			fx.bus.resume()
+		}
+		fx.bus.requestRefresh()
+		require.Equal(t, last, s.expectClosed())
+		expectPayloads(t, s.durable, durablePayloads(0, 3))
+	})
+}
+
 // The stream is closed while a store read is in flight. The outdated result of that read
 // must not make the hub treat the stream as open again.
 func TestStream_CloseDuringRead(t *testing.T) {
