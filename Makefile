@@ -60,7 +60,7 @@ test: ## Run the unit and PostgreSQL integration tests; pass go test flags in TE
 	$(WITH_POSTGRES) $(GO_TEST) ./...
 
 test-e2e: $(E2E_TOOLS) test-clients ## Run the browser, proxy, client and short chaos tests
-	$(WITH_POSTGRES) $(GO_TEST) -tags e2e $(E2E_PACKAGES)
+	$(WITH_POSTGRES) $(GO_TEST) -tags e2e -timeout 20m $(E2E_PACKAGES)
 
 # The suites mostly wait, so two run at a time.
 test-clients: build # Run the Python, TypeScript and fanfare.js tests

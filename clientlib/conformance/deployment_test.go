@@ -54,7 +54,9 @@ type deployment struct {
 	subscribers, workers []*consumer
 	// framesSent is the payload of the room's newest frame.
 	framesSent atomic.Int64
-	stopTicks  func()
+	// workerCount is len(workers), for the goroutine that sends the ticks.
+	workerCount atomic.Int64
+	stopTicks   func()
 }
 
 // node is a replica with its own IP address and its own link to the database.
@@ -158,15 +160,17 @@ func (d *deployment) every(f func(n int)) (stop func()) {
 	return stop
 }
 
-// startTicks publishes to the room, and enqueues a task for each of the first workers, in SQL.
-// That traffic does not depend on any replica. The schema must exist.
-func (d *deployment) startTicks(workers int) {
+// startTicks publishes to the room, and enqueues a task for each worker, in SQL. That traffic
+// does not depend on any replica. The schema must exist.
+//
+// A worker gets no tasks from before it was added. On a busy machine, it might never catch up.
+func (d *deployment) startTicks() {
 	conn := pgtest.Dial(d.t, d.databaseURL)
 	d.stopTicks = d.every(func(n int) {
 		_, err := conn.Exec(context.Background(), "select fanfare.publish($1, $2, $3)", room.Channel, room.Scope, strconv.Itoa(n))
 		assert.NoError(d.t, err)
 		d.framesSent.Store(int64(n))
-		_, err = conn.Exec(context.Background(), "select fanfare.enqueue('tasks', g::text, $1) from generate_series(1, $2::int) g", strconv.Itoa(n), workers)
+		_, err = conn.Exec(context.Background(), "select fanfare.enqueue('tasks', g::text, $1) from generate_series(1, $2::int) g", strconv.Itoa(n), d.workerCount.Load())
 		assert.NoError(d.t, err)
 	})
 }
@@ -247,7 +251,7 @@ func (d *deployment) addSubscriber(name string, a *agent) {
 func (d *deployment) addWorker(name string, a *agent) {
 	c := &consumer{name: name}
 	d.workers = append(d.workers, c)
-	group := strconv.Itoa(len(d.workers))
+	group := fmt.Sprint(d.workerCount.Add(1))
 	a.send(message{"op": "work", "id": "worker" + group, "channel": "tasks", "group": group})
 	d.follow(a, "worker"+group, c.handleAgentEvent)
 }
@@ -289,9 +293,13 @@ func (d *deployment) consumers() []*consumer { return slices.Concat(d.subscriber
 
 // awaitConsumers waits until every subscriber and worker has received the given tick.
 func (d *deployment) awaitConsumers(tick int64) {
-	for _, c := range d.consumers() {
-		testenv.Eventually(d.t, fmt.Sprintf("%s receives tick %d", c.name, tick), func() bool { return c.hasReceived(int(tick)) })
+	await := func(kind string, consumers []*consumer) {
+		for _, c := range consumers {
+			testenv.Eventually(d.t, fmt.Sprintf("%s %q receives tick %d", kind, c.name, tick), func() bool { return c.hasReceived(int(tick)) })
+		}
 	}
+	await("subscriber", d.subscribers)
+	await("worker", d.workers)
 }
 
 // awaitSteadyState waits until all consumers are current, and forgets their earlier interruptions.

@@ -107,7 +107,7 @@ func startBusyDeployment(t *testing.T, commands map[string][]string) *busyDeploy
 	const callsPerKind = 3
 
 	d.start(d.nodes[0])
-	d.startTicks(len(languages) + callsPerKind*len(proxiedLanguages))
+	d.startTicks()
 	for _, name := range languages {
 		d.agents[name] = d.startAgent(name, commands[name], d.addresses(), false)
 		d.addSubscriber(name, d.agents[name])
