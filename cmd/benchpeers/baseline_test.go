@@ -24,21 +24,21 @@ func BenchmarkBaseline(b *testing.B) {
 	run := func(build row, name, path string, measure func(*testing.B, replica) figures) {
 		build.run(b, name, func(b *testing.B) figures { return measure(b, startFanfare(b, path)) })
 	}
-	for round := range *rounds {
-		if round%2 == 0 {
-			run(current, "fresh", fanfarePath(), measureFresh)
-		}
-		run(previous, "fresh", *baseline, measureFresh)
-		if round%2 == 1 {
-			run(current, "fresh", fanfarePath(), measureFresh)
+	alternate := func(name string, measureCurrent, measurePrevious func(*testing.B, replica) figures) {
+		for round := range *rounds {
+			if round%2 == 0 {
+				run(current, name, fanfarePath(), measureCurrent)
+			}
+			run(previous, name, *baseline, measurePrevious)
+			if round%2 == 1 {
+				run(current, name, fanfarePath(), measureCurrent)
+			}
 		}
 	}
-	run(current, "sustained", fanfarePath(), func(b *testing.B, r replica) figures {
-		return measureSustained(b, r, r.withSharedPublisher(b).publish)
-	})
-	run(previous, "sustained", *baseline, func(b *testing.B, r replica) figures {
-		return measureSustained(b, r, r.overGRPC().publish)
-	})
+	sustainedShared := func(b *testing.B, r replica) figures { return measureSustained(b, r, r.withSharedPublisher(b).publish) }
+	sustainedUnary := func(b *testing.B, r replica) figures { return measureSustained(b, r, r.overGRPC().publish) }
+	alternate("fresh", measureFresh, measureFresh)
+	alternate("sustained", sustainedShared, sustainedUnary)
 	printComparison(current, previous)
 }
 
@@ -65,7 +65,8 @@ end $$`
 // measureSustained measures publishing after half a minute of load, when the server deletes
 // frames and keys about as fast as it adds them.
 func measureSustained(b *testing.B, r replica, publish publishFunc) figures {
-	const load, measurement = 30 * time.Second, 10 * time.Second
+	// Cleanup runs in bursts, 5 to 15 seconds apart. The measurement must span several of them.
+	const load, measurement = 30 * time.Second, 30 * time.Second
 	conn := pgtest.Dial(b, r.db.URL("postgres"))
 	pgtest.Exec(b, conn, shortenRetentionSQL)
 	totals := func() (published, trimmed, expired float64) {
