@@ -202,6 +202,9 @@ func (m *modelRun) failover() {
 func (m *modelRun) announceUncommittedChange() {
 	s := m.randomStream(false)
 	head := m.store.head(s.name)
+	if head.IsZero() {
+		return // the stream has no epoch yet, and no store announces a position without one
+	}
 	origin := m.bus.Current().Origin
 	streamEpoch := head.Epoch ^ origin
 	kind := backlog.AnnouncementKind(1 + m.random.IntN(3))
