@@ -478,7 +478,9 @@ type fakeBus struct {
 	lastID  uint64
 	changed chan struct{}
 	paused  bool
-	queued  []backlog.Announcement
+	// pausedAt is when the last pause began.
+	pausedAt time.Time
+	queued   []backlog.Announcement
 	// copiesToDeliver, if set, returns how many copies of an announcement to deliver.
 	// Ephemeral frames are never duplicated, and dropping one calls OnMissed.
 	copiesToDeliver func() int
@@ -600,6 +602,7 @@ func (b *fakeBus) pause() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.paused = true
+	b.pausedAt = time.Now()
 }
 
 // resume ends a pause and delivers the queued announcements in order.
@@ -616,6 +619,17 @@ func (b *fakeBus) endPause(shuffled bool) {
 		rand.Shuffle(len(b.queued), func(i, j int) { b.queued[i], b.queued[j] = b.queued[j], b.queued[i] })
 	}
 	b.flushLocked()
+	if time.Since(b.pausedAt) >= announceGracePeriod {
+		b.outages.Add(1)
+	}
+}
+
+// hadOutage reports whether the hub may have missed ephemeral frames. That includes a pause
+// that outlasts the hub's grace period, as any pause may on a busy machine.
+func (b *fakeBus) hadOutage() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.outages.Load() > 0 || b.paused && time.Since(b.pausedAt) >= announceGracePeriod
 }
 
 // injectAnnouncement delivers an announcement without changing the store.

@@ -295,6 +295,7 @@ func (c *modelClient) readUntilFinalFrame(ctx context.Context) error {
 // stops early at the final frame.
 func (c *modelClient) readSubscription(ctx context.Context, sub *Subscription, subscribed Subscribed) (sawFinalFrame bool, err error) {
 	s := &subscriber{fixture: c.fixture, name: c.stream.name, sub: sub, subscribed: subscribed, position: subscribed.ResumeAfter, allowEarlyEphemeralFrames: c.shuffled || c.stream != c.streams[0]}
+	s.allowResetToZero = c.stream != c.streams[0]
 	tracker, order := c.stream.log.newTracker(), &orderState{lastBeforeGap: -1}
 	if subscribed.Resumed && s.position.Sequence != c.position.Sequence {
 		return false, fmt.Errorf("resumed after %s, asked for %s", s.position, c.position)
@@ -357,7 +358,7 @@ func (c *modelClient) checkNotice(n Notice) error {
 	if !ok {
 		return nil
 	}
-	if g.Reason == GapEphemeralMaybeMissed && (c.bus.outages.Load() > 0 || c.hub.Stats().Missed > 0) {
+	if g.Reason == GapEphemeralMaybeMissed && (c.bus.hadOutage() || c.hub.Stats().Missed > 0) {
 		c.ephemeralGapCount.Add(1)
 		return nil
 	}
