@@ -16,6 +16,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -245,6 +246,7 @@ func TestConsole(t *testing.T) {
 	t.Parallel()
 	ips := []string{startReplica(t), startReplica(t), startReplica(t)}
 	proxy := startProxy(t, haproxytest.Config(t), ips...)
+	send(t, proxy.HTTP, http.MethodGet, "/healthz") // the first request chooses the replica
 	page := browsertest.Start(t).Open("http://" + proxy.HTTP + "/")
 	page.Wait("the console shows a ready replica", `document.querySelector('a.state.good')`, `document.body.innerText`)
 
@@ -254,9 +256,15 @@ func TestConsole(t *testing.T) {
 		require.NoError(t, json.Unmarshal([]byte(healthz), &health))
 		return health.Started
 	}
+	// Several consoles may poll at once.
+	bodies := make([]string, 24)
+	var requests sync.WaitGroup
+	for i := range bodies {
+		requests.Go(func() { _, bodies[i] = send(t, proxy.HTTP, http.MethodGet, "/healthz") })
+	}
+	requests.Wait()
 	startTimes := map[string]bool{}
-	for range 6 {
-		_, body := send(t, proxy.HTTP, http.MethodGet, "/healthz")
+	for _, body := range bodies {
 		startTimes[started(body)] = true
 	}
 	require.Len(t, startTimes, 1)
