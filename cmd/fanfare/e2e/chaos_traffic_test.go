@@ -388,10 +388,13 @@ func (p *chaosPublisher) withFollower(ctx context.Context, s backlog.StreamName,
 }
 
 // publishNewStream checks that a subscriber to a stream that does not exist yet receives
-// its first frames.
-func (p *chaosPublisher) publishNewStream(ctx context.Context) error {
+// its first frames. The function keeps running after trafficCtx ends, because a follower
+// that is canceled right after a publish would seem to have missed the frame.
+func (p *chaosPublisher) publishNewStream(trafficCtx context.Context) error {
 	p.chaosRun.noDataLoss.RLock()
 	defer p.chaosRun.noDataLoss.RUnlock()
+	ctx, cancel := context.WithTimeout(p.chaosRun.ctx, chaosTimeout)
+	defer cancel()
 	s := chaosStream("new", p.sent)
 	err := p.withFollower(ctx, s, nil, func(f *servicetest.Follower) error {
 		err := f.AwaitSubscribed(ctx)
@@ -407,7 +410,8 @@ func (p *chaosPublisher) publishNewStream(ctx context.Context) error {
 		}
 		return err
 	})
-	sleepContext(ctx, p.randomDelay(time.Second))
+	assert.NoError(p.chaosRun.t, err, s) // startPublisher ignores errors after the end of traffic
+	sleepContext(trafficCtx, p.randomDelay(time.Second))
 	return err
 }
 
