@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -117,7 +118,11 @@ const markedDown = `Server (grpc|http)/\w+ is DOWN, reason`
 func TestBalancing_Overload(t *testing.T) {
 	const subscribers, streams, publishers = 2000, 100, 64
 	d := newDeployment(t, 3, "--quota-subscriptions", "10000", "--quota-calls", "100000", "--quota-publish-rate", "1000000000")
-	d.start(d.nodes...)
+	// Bypass the nodes' links to the database. They run in this process, which the load saturates,
+	// so they would delay one replica's queries by seconds, as a faulty network does.
+	for _, n := range d.nodes {
+		d.serve(n, d.databaseURL)
+	}
 	proxy := haproxytest.Start(t, ipsOf(d.nodes)...)
 	proxy.AwaitUp(t, 3, "grpc", "http", "ready")
 	client, err := clientlib.Dial(proxy.GRPC, clientlib.WithToken(d.token("load")))
@@ -169,6 +174,9 @@ func TestBalancing_Overload(t *testing.T) {
 	}
 	publishing.Wait()
 	t.Logf("%d frames sent, %d delivered, %d subscribers reconnected", published.Load(), delivered.Load(), subscribed.Load()-subscribers)
+	for _, n := range d.nodes {
+		t.Logf("%s was not ready %d times", n.ip, strings.Count(n.process.Log(), `msg="not ready"`))
+	}
 	assert.Positive(t, delivered.Load())
 	assert.NotRegexp(t, markedDown, proxy.Log())
 }

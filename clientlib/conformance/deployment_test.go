@@ -113,8 +113,12 @@ func (d *deployment) addresses() (addresses []string) {
 
 func (d *deployment) start(nodes ...*node) {
 	for _, n := range nodes {
-		n.process, _ = servicetest.Serve(d.t, append([]string{"--store", n.link.URL(d.databaseURL), "--grpc", n.address(), "--http", n.ip + ":7480"}, d.flags...)...)
+		d.serve(n, n.link.URL(d.databaseURL))
 	}
+}
+
+func (d *deployment) serve(n *node, storeURL string) {
+	n.process, _ = servicetest.Serve(d.t, append([]string{"--store", storeURL, "--grpc", n.address(), "--http", n.ip + ":7480"}, d.flags...)...)
 }
 
 func (d *deployment) awaitStable(nodes ...*node) {
