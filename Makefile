@@ -177,7 +177,7 @@ vulncheck: $(GOVULNCHECK) # Check the Go code and toolchain against the Go vulne
 proto-baseline: $(BUF) # Record the protobuf API of a release, which lint-proto then protects
 	$(BUF) build --exclude-source-info --output proto/baseline.binpb
 
-.PHONY: lint lint-go lint-docs lint-proto lint-python lint-browser lint-console lint-actions lint-version generate browser console docs
+.PHONY: lint lint-go lint-docs lint-proto lint-python lint-browser lint-console lint-actions lint-version generate generate-copy browser console docs
 
 lint: lint-go lint-docs lint-proto lint-python lint-browser lint-console lint-actions lint-version ## Run all linters
 
@@ -194,8 +194,8 @@ lint-proto: $(GENERATORS) # Lint the protobuf files, and check for breaking chan
 	$(BUF) lint
 	$(BUF) breaking --against proto/baseline.binpb
 	$(BUF) format --diff --exit-code
-	@$(MAKE) --silent generate OUT='$(abspath $(BIN))/_generated'
-	@diff -r -x __pycache__ '$(BIN)/_generated/gen' gen || { echo 'gen/ is out of date: run make generate'; exit 1; }
+	@$(MAKE) --silent generate-copy
+	@diff -r -x __pycache__ bin/_generated/gen gen || { echo 'gen/ is out of date: run make generate'; exit 1; }
 
 lint-python: $(PYTHON_LINT)/installed # Check the Python client and examples/llm-stream with ruff and mypy
 	cd clientlib/python && export PATH='$(PYTHON_LINT)/bin':"$$PATH" && \
@@ -215,9 +215,12 @@ lint-actions: $(ACTIONLINT) # Lint the GitHub Actions workflows
 lint-version: # Check that the changelog, the clients and the chart have the same version
 	deploy/dev/version.sh
 
-OUT := $(CURDIR)
+# The generators delete directories under OUT, so the command line must not set it.
+generate: override OUT := $(CURDIR)
+generate-copy: override OUT := $(CURDIR)/bin/_generated
 
-generate: $(GENERATORS) ## Regenerate gen/ from proto/
+generate: ## Regenerate gen/ from proto/
+generate generate-copy: $(GENERATORS)
 	$(BUF_GENERATE) --template proto/buf.gen.yaml --output '$(OUT)'
 	rm -rf '$(OUT)/gen/python' && mkdir '$(OUT)/gen/python'
 	'$(GRPCIO_TOOLS)/bin/python' -m grpc_tools.protoc -I proto --{python,pyi,grpc_python}_out='$(OUT)/gen/python' proto/fanfare/v1/*.proto

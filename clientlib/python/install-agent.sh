@@ -5,6 +5,7 @@
 #   DIRECTORY/bin/python DIRECTORY/conformance_agent.py [asyncio]
 set -euo pipefail
 install_dir=$(cd "${1:?usage: install-agent.sh DIRECTORY}" && pwd)
+[ -z "$(ls -A "$install_dir")" ] || { echo "install-agent.sh: $install_dir is not empty; choose an empty directory" >&2; exit 1; }
 cd "$(dirname "${BASH_SOURCE[0]}")"
 # Keep the source directory off the module path, where python.sh would put it. pip would
 # take an egg-info directory from an earlier build for an installed client and skip the wheel.

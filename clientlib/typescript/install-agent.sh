@@ -4,6 +4,7 @@
 # get it. Run the agent with: node DIRECTORY/agent.mjs
 set -euo pipefail
 project=$(cd "${1:?usage: install-agent.sh DIRECTORY}" && pwd)
+[ -z "$(ls -A "$project")" ] || { echo "install-agent.sh: $project is not empty; choose an empty directory" >&2; exit 1; }
 cd "$(dirname "${BASH_SOURCE[0]}")"
 ./setup.sh
 npm pack --ignore-scripts --loglevel=error --pack-destination "$project"

@@ -3,7 +3,8 @@
 #
 #   deploy/dev/debian.sh DIRECTORY PACKAGE...
 #
-# DIRECTORY receives the packages and dependencies that are not already installed.
+# DIRECTORY receives the packages and dependencies that are not already installed. It must
+# be absent, empty, or the result of an earlier run, which is left as it is.
 # "DIRECTORY/run COMMAND" then runs a command with those packages on its search paths.
 #
 # If DEBIAN_SUITE is set, the packages and all their dependencies, including the C library,
@@ -21,17 +22,21 @@ if ! command -v apt-get >/dev/null || ! command -v dpkg >/dev/null; then
 	fail "apt-get not found; Debian 12 or 13 or Ubuntu 24.04 is required to unpack: ${*:2}"
 fi
 
-target=$1
+target=$(realpath --canonicalize-missing -- "$1")
 shift
+if [ -e "$target" ] && [ -n "$(ls -A "$target")" ] && [ ! -x "$target/run" ]; then
+	fail "$target is not empty; choose a new directory"
+fi
 mkdir -p "$(dirname "$target")"
 # Serialize concurrent runs for the same directory, and stop if an earlier run has filled it.
 if command -v flock >/dev/null; then
-	exec 9>"$target.lock"
+	exec 9>>"$target.lock"
 	flock 9
-	[ ! -x "$target/run" ] || exit 0
 fi
+[ ! -x "$target/run" ] || exit 0
 
-tmp=$(mktemp -d)
+# Work on the target's file system, so that the final rename is atomic.
+tmp=$(mktemp -d "$target.XXXXXX")
 trap 'rm -rf "$tmp"' EXIT
 mkdir -p "$tmp/lists/partial" "$tmp/cache/archives/partial" "$tmp/debs" "$tmp/root"
 
@@ -82,5 +87,5 @@ export CLASSPATH="$here/usr/share/java/*:/usr/share/java/*${CLASSPATH:+:$CLASSPA
 exec "$@"
 RUN
 chmod 755 "$tmp/root" "$tmp/root/run"
-rm -rf "$target"
-mv "$tmp/root" "$target"
+# This fails rather than replace a directory that has files.
+mv --no-target-directory "$tmp/root" "$target"

@@ -19,6 +19,8 @@ fail() {
 }
 
 version=${POSTGRES_VERSION:-}
+# The version becomes part of the name of a directory that conda replaces.
+[[ $version != *[^0-9a-z.]* ]] || fail "invalid POSTGRES_VERSION \"$version\"; use a major version such as 17"
 
 # has_binaries succeeds if directory $1 holds PostgreSQL of the requested version. The
 # pattern matches output such as "postgres (PostgreSQL) 17.2".
@@ -45,13 +47,15 @@ find_installed() {
 	return 1
 }
 
-# install_from_conda installs PostgreSQL from conda-forge and prints its directory.
+# install_from_conda installs PostgreSQL from conda-forge and prints its directory. It installs
+# outside the checkout, because initdb passes its own path to a shell without escaping it.
 install_from_conda() {
-	local conda prefix=$repo_root/.tools/postgresql$version package='postgresql>=15'
+	local conda prefix package='postgresql>=15'
 	[ -z "$version" ] || package=postgresql=$version
 	# If this script runs as root, the server runs as another user, who may be unable to read
-	# the checkout. Install outside the checkout in that case.
-	[ "$(id -u)" != 0 ] || prefix=/var/cache/fanfare/postgresql$version
+	# root's home directory.
+	prefix=/var/cache/fanfare/postgresql$version
+	[ "$(id -u)" = 0 ] || prefix=${XDG_CACHE_HOME:-$HOME/.cache}/fanfare/postgresql$version
 	if ! has_binaries "$prefix/bin"; then
 		conda=$(command -v micromamba || command -v mamba || command -v conda) &&
 			"$conda" create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "$package" >&2 ||

@@ -12,8 +12,6 @@ module=github.com/fanfare-io/fanfare
 tmp=$(mktemp -d)
 # Without root, buildah's storage belongs to subordinate user IDs.
 trap 'rm -rf "$tmp" 2>/dev/null || buildah unshare rm -rf "$tmp"' EXIT
-rm -rf "$out" "$root/bin/goproxy"
-mkdir -p "$out"
 
 # A temporary clone keeps untracked files out of the artifacts, and holds the tag that
 # GoReleaser and the go command need.
@@ -24,6 +22,10 @@ git fetch --quiet --no-tags --update-shallow "$root" HEAD
 git checkout --quiet FETCH_HEAD
 version=$(deploy/dev/version.sh)
 git tag --no-sign "v$version"
+
+# Delete the previous output only now that $root is known to be a checkout of Fanfare.
+rm -rf "$out" "$root/bin/goproxy"
+mkdir -p "$out"
 
 echo 'Building the Go module'
 # The go command creates the module zip from the clone, as a public proxy would from GitHub.

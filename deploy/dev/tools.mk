@@ -2,6 +2,21 @@
 # so changing a version here triggers a new install.
 TOOLS := $(CURDIR)/.tools
 
+# Make cannot quote file names, and the tools also put their paths into scripts and search paths.
+# If the checkout's path has special characters, allow only targets that use neither a tool nor
+# an absolute path. The shell reads the path itself, so that it is never parsed as a command.
+PORTABLE_TARGETS := help build run test test-unit orders approvals docs clean
+PLAIN_PATH := $(shell LC_ALL=C; cd -P . && [[ $${PWD//[\/._+@-]} != *[[:space:][:punct:]]* ]] && echo yes)
+ifneq ($(findstring \,$(CURDIR)),)
+$(error unsupported checkout path "$(CURDIR)": go:embed fails in a path with a backslash; move the checkout)
+else ifneq ($(PLAIN_PATH),yes)
+ifneq ($(filter-out $(PORTABLE_TARGETS),$(MAKECMDGOALS)),)
+$(error unsupported checkout path "$(CURDIR)" for $(filter-out $(PORTABLE_TARGETS),$(MAKECMDGOALS)); move the checkout to a path with only letters, digits and / . _ + @ -)
+endif
+# The rules below do not run, but make still parses them.
+TOOLS := .tools
+endif
+
 GOLANGCI_LINT := $(TOOLS)/golangci-lint-v2.15.0/golangci-lint
 ACTIONLINT := $(TOOLS)/actionlint-v1.7.12/actionlint
 GOVULNCHECK := $(TOOLS)/govulncheck-v1.11.0/govulncheck
