@@ -107,8 +107,9 @@ test-python-versions: $(GRPCIO_TOOLS)/installed # Test the Python client with th
 	FANFARE_TEST_PYTHON='$(TOOLS)/python-newest/bin/python' clientlib/python/test.sh
 
 .PHONY: test-upgrade
-test-upgrade: $(FANFARE_TEST_PREVIOUS_RELEASE) # Upgrade from the previous release under load, and run 40 trial migrations beside an application
+test-upgrade: $(FANFARE_TEST_PREVIOUS_SOURCE)/bin/fanfare # Upgrade from the previous release and roll back, test its clients and edge, and run 40 trial migrations beside an application
 	$(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -v -run 'Upgrade$$' ./service/compat
+	$(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 -run '^TestPreviousRelease$$' ./clientlib/conformance
 	FANFARE_LONG=1 $(WITH_POSTGRES) $(GO_TEST) -count 1 -v -run '^TestMigrate_UnderTraffic' ./backlog/pgbacklog
 
 test-compat: $(COMPAT_TOOLS) test-metrics test-existing-application test-sse-clients test-web-guides test-java test-python-versions # Test Prometheus, SSE clients, React 18, Django, Vue, Java, Python, SQL drivers, migration tools and PgBouncer

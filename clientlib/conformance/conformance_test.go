@@ -10,6 +10,7 @@ import (
 	"embed"
 	"encoding/json"
 	"fmt"
+	"io/fs"
 	"maps"
 	"os"
 	"os/exec"
@@ -37,11 +38,16 @@ func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
 var lastChannelID atomic.Int64
 
 func TestConformance(t *testing.T) {
-	testCases, err := loadCases()
+	runSuite(t, agentCommands(t), cases)
+}
+
+// runSuite runs every case in the "cases" directory of files with every agent.
+func runSuite(t *testing.T, commands map[string][]string, files fs.FS) {
+	testCases, err := loadCases(files)
 	require.NoError(t, err)
 	// Authentication cases do not stop replicas, so all agents share one cluster for them.
 	authCluster := newCluster(t, authFlags(t)...)
-	for name, command := range agentCommands(t) {
+	for name, command := range commands {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			modes := []string{"subscribe"}
@@ -103,20 +109,25 @@ func agentCommands(t *testing.T) map[string][]string {
 	if command := os.Getenv(agentEnvVar); command != "" {
 		return map[string][]string{"custom": strings.Fields(command)}
 	}
-	installDir := installAgent(t, "python")
+	return installAgents(t, testenv.Root(t), testenv.Build(t, "clientlib/conformance/goagent"))
+}
+
+// installAgents installs the agents of the source tree at root, and returns their commands.
+func installAgents(t *testing.T, root, goAgent string) map[string][]string {
+	installDir := installAgent(t, root, "python")
 	python, script := filepath.Join(installDir, "bin", "python"), filepath.Join(installDir, "conformance_agent.py")
 	return map[string][]string{
-		"go":             {testenv.Build(t, "clientlib/conformance/goagent")},
+		"go":             {goAgent},
 		"python":         {python, script},
 		"python asyncio": {python, script, "asyncio"},
-		"typescript":     {"node", filepath.Join(installAgent(t, "typescript"), "agent.mjs")},
+		"typescript":     {"node", filepath.Join(installAgent(t, root, "typescript"), "agent.mjs")},
 	}
 }
 
 // installAgent installs a client's built package and its agent into a new directory.
-func installAgent(t *testing.T, language string) string {
+func installAgent(t *testing.T, root, language string) string {
 	installDir := t.TempDir()
-	output, err := exec.CommandContext(t.Context(), filepath.Join("..", language, "install-agent.sh"), installDir).CombinedOutput()
+	output, err := exec.CommandContext(t.Context(), filepath.Join(root, "clientlib", language, "install-agent.sh"), installDir).CombinedOutput()
 	require.NoError(t, err, "%s", output)
 	return installDir
 }
@@ -310,14 +321,14 @@ func decodeStrict(raw []byte, v any) error {
 }
 
 // loadCases returns the cases by name.
-func loadCases() (map[string]testCase, error) {
-	entries, err := cases.ReadDir("cases")
+func loadCases(files fs.FS) (map[string]testCase, error) {
+	entries, err := fs.ReadDir(files, "cases")
 	if err != nil {
 		return nil, err
 	}
 	testCases := make(map[string]testCase)
 	for _, e := range entries {
-		raw, err := cases.ReadFile(path.Join("cases", e.Name()))
+		raw, err := fs.ReadFile(files, path.Join("cases", e.Name()))
 		if err != nil {
 			return nil, err
 		}

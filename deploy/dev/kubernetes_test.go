@@ -142,7 +142,7 @@ func TestKubernetes(t *testing.T) {
 			require.Equal(t, tt.wantReplicas, n.deployment(".spec.replicas"), name)
 			after := n.deployment(".spec.template.spec" + security)
 			require.Equal(t, "65532", n.deployment(".spec.template.spec.containers[0].securityContext.runAsGroup"), name)
-			require.Equal(t, before, strings.Replace(after, `,"runAsGroup":65532`, "", 1), name)
+			require.Equal(t, before, after, name)
 		}
 	})
 

@@ -124,14 +124,15 @@ $(FANFARE_TEST_WEB_GUIDES)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(WEB_GUIDES_NPM)
 	deploy/dev/venv.sh '$(@D)' $(WEB_GUIDES_PYPI)
 
-# The release from which test-upgrade and test-deploy upgrade: 0.2.0.
-PREVIOUS_RELEASE := 8f17db49
-export FANFARE_TEST_PREVIOUS_RELEASE ?= $(TOOLS)/fanfare-$(PREVIOUS_RELEASE)/fanfare
+# The release from which test-upgrade and test-deploy upgrade: 0.3.0.
+PREVIOUS_RELEASE := acd75ecc
+export FANFARE_TEST_PREVIOUS_SOURCE ?= $(TOOLS)/source-$(PREVIOUS_RELEASE)
 
-$(TOOLS)/fanfare-%/fanfare:
-	@git cat-file -e '$*^{commit}' || { echo 'commit $* not found; fetch the Git history, or set FANFARE_TEST_PREVIOUS_RELEASE to its binary' >&2; exit 1; }
-	source=$$(mktemp -d); trap 'rm -rf "$$source"' EXIT; git archive '$*' | tar -x -C "$$source"; \
-		go build -C "$$source" -trimpath -o '$@' ./cmd/fanfare
+$(TOOLS)/source-%/bin/fanfare:
+	@git cat-file -e '$*^{commit}' || { echo 'commit $* not found; fetch the Git history, or set FANFARE_TEST_PREVIOUS_SOURCE to its source tree after "make build"' >&2; exit 1; }
+	mkdir -p '$(@D)'
+	git archive '$*' | tar -x -C '$(TOOLS)/source-$*'
+	go build -C '$(TOOLS)/source-$*' -buildvcs=false -trimpath -o '$@' ./cmd/fanfare
 
 export FANFARE_TEST_PREVIOUS_CHART ?= $(TOOLS)/chart-$(PREVIOUS_RELEASE).tgz
 

@@ -35,8 +35,7 @@ import (
 
 // upgradeBinaries returns the previous release and a build of the working tree.
 func upgradeBinaries(t *testing.T) (oldBinary, newBinary string) {
-	oldBinary = os.Getenv("FANFARE_TEST_PREVIOUS_RELEASE")
-	require.NotEmpty(t, oldBinary, "run make test-upgrade to build the previous release")
+	_, oldBinary = testenv.PreviousRelease(t)
 	return oldBinary, testenv.Build(t, "cmd/fanfare")
 }
 
@@ -86,6 +85,8 @@ func TestRollingUpgrade(t *testing.T) {
 			pgtest.Exec(t, pgtest.Dial(t, upgradedURL), serverGrantsSQL)
 			d.step("upgrade the first replica", func() { d.replace(0, newBinary) })
 			d.step("upgrade the second replica", func() { d.replace(1, newBinary) })
+			d.step("roll back the first replica", func() { d.replace(0, oldBinary) })
+			d.step("roll back the second replica", func() { d.replace(1, oldBinary) })
 			d.finish()
 			require.Equal(t, dumpSchema(t, server, freshURL), dumpSchema(t, server, upgradedURL))
 		})
