@@ -156,6 +156,21 @@ type StreamState struct {
 	Updated time.Time
 }
 
+// NeverStored reports whether the stream exists only because of ephemeral frames. Retention soon
+// removes such a stream, and its epoch with it. Clients therefore get the position 0-0, as for
+// a stream that does not exist, which stays valid after the removal.
+func (s *StreamState) NeverStored() bool {
+	return s.Exists && s.Head.Sequence == 0 && !s.EverClosed && !s.Sealed
+}
+
+// VisibleHead returns the head as clients see it: 0-0 if NeverStored, and otherwise Head.
+func (s *StreamState) VisibleHead() Position {
+	if s.NeverStored() {
+		return Position{}
+	}
+	return s.Head
+}
+
 // ChangedFrom reports whether a cached state is stale compared with s: the stream epoch,
 // head, flags or bounds differ, or frames that the cached state considers replayable may
 // have been deleted. Other fields are ignored.
@@ -182,6 +197,9 @@ type LoadRequest struct {
 	MaxFrames, MaxBytes int
 	// LookupSequences lists the sequences whose positions to return in Loaded.LookupResults.
 	LookupSequences []uint64
+	// NextEpochAfter, if not nil, requests Loaded.NextEpoch. It is a closed stream epoch, or 0
+	// to ask for the stream's first epoch.
+	NextEpochAfter *uint64
 }
 
 // Loaded is the result of a LoadRequest.
@@ -206,6 +224,17 @@ type Loaded struct {
 	LookupAliases []Position
 	// Holes lists the missing rows that the load found. They all precede Frames.
 	Holes []Hole
+	// NextEpoch is the retired epoch that directly follows LoadRequest.NextEpochAfter. It is zero
+	// if that epoch is the current one, has been deleted after its grace period, or was retired
+	// by a version before 0.4.0. Epochs from before the stream last expired are never returned.
+	NextEpoch RetiredEpoch
+}
+
+// RetiredEpoch is an earlier epoch of a reopened stream, which ReadPage can still read.
+type RetiredEpoch struct {
+	StreamEpoch uint64
+	// Floor is the position before the epoch's oldest stored frame.
+	Floor Position
 }
 
 // Hole is a run of frames whose rows are missing from the table, although retention has not
@@ -244,7 +273,8 @@ type PageRequest struct {
 	// StreamEpoch selects the epoch to read; 0 means the current one. A closed or
 	// replaced epoch stays readable for the grace period.
 	StreamEpoch uint64
-	After       Position
+	// After may be 0-0 for the start of StreamEpoch.
+	After Position
 	// SubscriptionEstablished is true if the subscription has already started, and so may
 	// read any frame that is still stored. Otherwise frames up to the stream's Base count as
 	// trimmed.

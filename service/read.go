@@ -113,7 +113,7 @@ func (s *Server) readFramesOnce(ctx context.Context, r readFramesParams) (*fanfa
 	}
 	resolved := hub.ResolveStart(r.start, loaded)
 	response := newPageResponse(loaded.State, resolved)
-	if resolved.WaitsForOpen || resolved.After == loaded.State.Head {
+	if resolved.WaitsForOpen || resolved.After == loaded.State.VisibleHead() {
 		return response, nil
 	}
 	request := backlog.PageRequest{
@@ -147,7 +147,7 @@ func (s *Server) readFramesOnce(ctx context.Context, r readFramesParams) (*fanfa
 func newPageResponse(state backlog.StreamState, resolved hub.StartResult) *fanfarev1.ReadFramesResponse {
 	response := &fanfarev1.ReadFramesResponse{
 		Next:   positionProto(resolved.After),
-		Head:   positionProto(state.Head),
+		Head:   positionProto(state.VisibleHead()),
 		Closed: state.Closed,
 		Sealed: state.Sealed,
 	}

@@ -41,7 +41,7 @@ func frameProto(f backlog.Frame) *fanfarev1.Frame {
 }
 
 func (s *Server) streamProto(state backlog.StreamState) *fanfarev1.Stream {
-	head, oldest := state.Head, state.Base.Sequence+1
+	head, oldest := state.VisibleHead(), state.Base.Sequence+1
 	if state.Closed {
 		// A closed stream has no backlog, and its next frame has sequence 1.
 		head, oldest = backlog.ReopenPosition(state.StreamEpoch), 1

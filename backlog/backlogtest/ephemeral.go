@@ -165,9 +165,11 @@ func testCloseEphemeralOnly(h *harness) {
 	s := h.expectOnlyEphemeral(stream)
 	wrongEpoch := s.Head.Epoch ^ 1
 	_, err := h.CloseStream(h.context(), stream, &wrongEpoch)
-	expectHeadMismatch(h, "wrong epoch", err, s.Head)
-	_, err = h.CloseStream(h.context(), stream, &s.Head.Epoch)
-	require.NoError(h, err)
+	expectHeadMismatch(h, "wrong epoch", err, backlog.Position{})
+	for _, epoch := range []uint64{0, 0, s.Head.Epoch} { // a close and two retries
+		_, err = h.CloseStream(h.context(), stream, &epoch)
+		require.NoError(h, err)
+	}
 	equal(h, "second close", h.close(stream), backlog.CloseOutcome{Last: s.Head, AlreadyClosed: true})
 	closedState := h.state(stream)
 	equal(h, "closed", closedState.Closed && closedState.EverClosed && closedState.Ephemeral, true)
@@ -199,7 +201,7 @@ func testEphemeralAfterRestart(h *harness) {
 	equalAll(h, "states after more ephemeral frames", h.states(newStream, existingStream, closedStream), before)
 	head := before[0].Head
 	_, err := h.tryPublish(withExpectedHead(durable(newStream, "x"), 0, head.Epoch^1))
-	expectHeadMismatch(h, "wrong epoch", err, head)
+	expectHeadMismatch(h, "wrong epoch", err, backlog.Position{})
 	equal(h, "sequence", h.publish(withExpectedHead(durable(newStream, "1"), 0, head.Epoch)).Sequence, 1)
 }
 
@@ -269,17 +271,16 @@ func testEphemeralExpectations(h *harness) {
 	h.publishEphemeral(ephemeral(newStream, "x"))
 	start := h.state(newStream).Head
 	for label, p := range map[string]backlog.Publication{
-		"sequence counting the ephemeral frame":     withExpectedHead(durable(newStream, "x"), 1),
-		"the epoch of a stream that does not exist": withExpectedHead(durable(newStream, "x"), 0, 0),
-		"wrong epoch": withExpectedHead(durable(newStream, "x"), 0, start.Epoch^1),
+		"sequence counting the ephemeral frame": withExpectedHead(durable(newStream, "x"), 1),
+		"wrong epoch":                           withExpectedHead(durable(newStream, "x"), 0, start.Epoch^1),
 	} {
 		_, err := h.tryPublish(p)
-		expectHeadMismatch(h, label, err, start)
+		expectHeadMismatch(h, label, err, backlog.Position{})
 	}
 	_, err := h.tryPublish(withExpectedHead(durable(existingStream, "x"), 2))
 	expectHeadMismatch(h, "the next sequence", err, firstPosition)
 	h.publish(withExpectedHead(durable(existingStream, "2"), firstPosition.Sequence, firstPosition.Epoch))
-	h.publish(withExpectedHead(durable(newStream, "1"), 0, start.Epoch))
+	h.publish(withExpectedHead(durable(newStream, "1"), 0, 0))
 
 	ephemeralOnly := streamName("expected", "ephemeral-only")
 	h.publishEphemeral(ephemeral(ephemeralOnly, "x"))
@@ -400,13 +401,10 @@ func testEphemeralBatchExpectations(h *harness) {
 	expectHeadMismatch(h, "rejected", err, p[4])
 
 	newStream := streamName("expectations", "fresh")
-	_, err = h.PublishBatch(h.context(), []backlog.Publication{ephemeral(newStream, "x"), withExpectedHead(durable(newStream, "1"), 0, 0)})
-	expectationErr := requireErrorAs[*backlog.ExpectationError](h, "the epoch of a stream that does not exist", err)
-	if expectationErr.Head.Sequence != 0 || expectationErr.Head.Epoch == 0 {
-		h.Errorf("ExpectationError.Head = %s, want a nonzero epoch and sequence 0", expectationErr.Head)
-	}
+	_, err = h.PublishBatch(h.context(), []backlog.Publication{ephemeral(newStream, "x"), withExpectedHead(durable(newStream, "1"), 0, 1)})
+	expectHeadMismatch(h, "wrong epoch", err, backlog.Position{})
 	equal(h, "exists", h.state(newStream).Exists, false)
-	h.publish(withExpectedHead(durable(newStream, "1"), 0, 0))
+	h.publishBatch([]backlog.Publication{ephemeral(newStream, "x"), withExpectedHead(durable(newStream, "1"), 0, 0)})
 }
 
 // A duplicate batch must not republish its ephemeral frames, although they have no

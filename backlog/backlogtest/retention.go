@@ -252,6 +252,8 @@ var closingTests = []test{
 	{"ExpectedEpoch", testCloseEpoch},
 	{"ReopeningStartsNewEpoch", testReopening},
 	{"OldEpochKeptForGracePeriod", testOldEpoch},
+	{"NextEpoch", testNextEpoch},
+	{"NextEpochAfterExpiry", testNextEpochAfterExpiry},
 	{"FramesKeptForGracePeriod", testClosedFrames},
 	{"RemovedAfterStreamRetention", testStreamRetention},
 }
@@ -348,6 +350,63 @@ func testOldEpoch(h *harness) {
 	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageRequestAfter(stream, oldPositions[1]), oldEpoch))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "old stream epoch after the grace period")
 	equalAll(h, "new stream epoch after the grace period", payloads(h.load(allFramesRequest(stream)).Frames), []string{"new"})
+}
+
+func (h *harness) nextEpoch(stream backlog.StreamName, after uint64) backlog.RetiredEpoch {
+	return h.load(backlog.LoadRequest{Stream: stream, NextEpochAfter: &after}).NextEpoch
+}
+
+// closeEpoch closes a stream, and describes the epoch that ended.
+func (h *harness) closeEpoch(stream backlog.StreamName) backlog.RetiredEpoch {
+	state := h.state(stream)
+	h.close(stream)
+	return backlog.RetiredEpoch{StreamEpoch: state.StreamEpoch, Floor: state.Base}
+}
+
+func testNextEpoch(h *harness) {
+	stream, none := streamName("next"), backlog.RetiredEpoch{}
+	equal(h, "missing stream", h.nextEpoch(stream, 0), none)
+	h.setBounds(backlog.Bounds{Backlog: 1, StreamRetention: time.Hour})
+	trimmed := h.publishMany(stream, 3)[1]
+	h.hooks.Sweep(h.T, h.Store)
+	first := h.closeEpoch(stream)
+	equal(h, "floor", first.Floor, trimmed)
+	// Each way to reopen a stream records the predecessor.
+	h.publishEphemeral(ephemeral(stream, "x"))
+	second := h.closeEpoch(stream)
+	_, err := h.SealStream(h.context(), stream)
+	require.NoError(h, err)
+	third := h.closeEpoch(stream)
+	h.publish(durable(stream, "x"))
+
+	equal(h, "first epoch", h.nextEpoch(stream, 0), first)
+	equal(h, "second epoch", h.nextEpoch(stream, first.StreamEpoch), second)
+	equal(h, "third epoch", h.nextEpoch(stream, second.StreamEpoch), third)
+	equal(h, "current epoch", h.nextEpoch(stream, third.StreamEpoch), none)
+	equal(h, "unknown epoch", h.nextEpoch(stream, first.StreamEpoch^1), none)
+	equal(h, "not requested", h.load(allFramesRequest(stream)).NextEpoch, none)
+	h.hooks.Sweep(h.T, h.Store)
+	equal(h, "after the grace period", h.nextEpoch(stream, 0), none)
+}
+
+// A stream can expire while its retired epochs are still in their grace period.
+func testNextEpochAfterExpiry(h *harness) {
+	stream := streamName("next")
+	h.setBounds(backlog.Bounds{Backlog: 1, StreamRetention: time.Second})
+	h.publish(durable(stream, "x"))
+	expired := h.closeEpoch(stream)
+	_, err := h.SealStream(h.context(), stream)
+	require.NoError(h, err)
+	h.hooks.Age(h.T, h.Store, stream, 2*time.Second)
+	h.hooks.SweepDue(h.T, h.Store)
+	equal(h, "exists", h.state(stream).Exists, false)
+	equal(h, "frames of the expired stream", len(h.page(forEstablishedSubscription(pageRequestAfter(stream, expired.Floor), expired.StreamEpoch)).Frames), 1)
+
+	h.setBounds(backlog.Bounds{Backlog: 1, StreamRetention: time.Hour})
+	h.publish(durable(stream, "y"))
+	first := h.closeEpoch(stream)
+	h.publish(durable(stream, "z"))
+	equal(h, "first epoch", h.nextEpoch(stream, 0), first)
 }
 
 func testClosedFrames(h *harness) {

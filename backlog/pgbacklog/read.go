@@ -48,10 +48,12 @@ func originAtSQL(sequence string) string {
 //
 // $1 to $7 have one element per request: channel, scope, exclusive starting sequence,
 // maximum frames, maximum bytes, and the first and last index (1-based) of the request's
-// part of $8. $8 is the concatenation of every request's LoadRequest.LookupSequences.
+// part of $8. $8 is the concatenation of every request's LoadRequest.LookupSequences. $9 has
+// each request's NextEpochAfter. A stream that expired and was created again has another
+// "created" than the retired epochs of its predecessor.
 var loadSQL = `
 with stream as materialized (
-  select r.ord, s.*, least(s.head, case when s.stored_bytes <= r.max_bytes then greatest(r.after, s.floor, s.head - r.max_frames)
+  select r.ord, r.next_epoch_after, s.*, least(s.head, case when s.stored_bytes <= r.max_bytes then greatest(r.after, s.floor, s.head - r.max_frames)
            else (select min(c.sequence) - 1
                    from (select n.sequence, sum(n.size) over newest as bytes, row_number() over newest as count
                            from fanfare.channel_frames n
@@ -63,8 +65,8 @@ with stream as materialized (
                    (select f.origin from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence > s.floor
                        and f.sequence <= v.sequence order by f.sequence desc limit 1), s.floor_origin) end]
                  from (select ($8::bigint[])[i] as sequence from generate_series(r.lookup_first, r.lookup_last) i) v) as lookup_origins
-    from unnest($1::text[], $2::text[], $3::bigint[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[]) with ordinality
-           as r(channel, scope, after, max_frames, max_bytes, lookup_first, lookup_last, ord)
+    from unnest($1::text[], $2::text[], $3::bigint[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[], $9::bigint[]) with ordinality
+           as r(channel, scope, after, max_frames, max_bytes, lookup_first, lookup_last, next_epoch_after, ord)
     cross join lateral (select * from fanfare.stream_states s where s.channel = r.channel and s.scope = r.scope order by s.generation desc limit 1) s)
 ` + serverRowSQL + `, null::bigint[]
 union all
@@ -78,7 +80,13 @@ select 2, s.ord, f.sequence, s.epoch # f.origin, f.payload, f.headers, f.content
 union all
 select 3, r.ord, null, null, null, null, null, null, null, null, null, null
   from unnest($1::text[], $2::text[]) with ordinality r(channel, scope, ord)
- where case when r.channel = 'fanfare.feed' then fanfare._feed_backlog(r.scope) is null end`
+ where case when r.channel = 'fanfare.feed' then fanfare._feed_backlog(r.scope) is null end
+union all
+select 5, s.ord, e.floor, e.floor_origin, null, null, null, null, null, null, array[e.epoch], null
+  from stream s cross join lateral (
+    select * from fanfare.retired_streams e
+     where e.channel = s.channel and e.scope = s.scope and e.created = s.created and e.previous_epoch = s.next_epoch_after limit 1) e
+ where s.next_epoch_after not in (s.epoch, coalesce(s.previous_epoch, 0))`
 
 // row is a result row of the read statements. The meaning of a column depends on the row's
 // kind.
@@ -134,6 +142,7 @@ const (
 	rowFrame        = 2
 	rowFeedDisabled = 3
 	rowBeforeNext   = 4 // has the sequence and epoch of the position before a page's first stored frame
+	rowNextEpoch    = 5 // like a rowState for a retired epoch's floor, but stateEpoch is the only state field
 )
 
 // Indexes into the integer array of stateColumns.
@@ -267,6 +276,7 @@ func loadArguments(requests []backlog.LoadRequest) []any {
 	lookupFirst := make([]int64, n)
 	lookupLast := make([]int64, n)
 	lookups := []int64{}
+	nextEpochAfter := make([]*int64, n)
 	for i, r := range requests {
 		channels[i], scopes[i] = r.Stream.Channel, r.Stream.Scope
 		after[i] = clampToBigint(r.After)
@@ -277,8 +287,11 @@ func loadArguments(requests []backlog.LoadRequest) []any {
 			lookups = append(lookups, clampToBigint(sequence))
 		}
 		lookupLast[i] = int64(len(lookups))
+		if r.NextEpochAfter != nil {
+			nextEpochAfter[i] = new(clampToBigint(*r.NextEpochAfter))
+		}
 	}
-	return []any{channels, scopes, after, maxFrames, maxBytes, lookupFirst, lookupLast, lookups}
+	return []any{channels, scopes, after, maxFrames, maxBytes, lookupFirst, lookupLast, lookups, nextEpochAfter}
 }
 
 // clampToBigint clamps n to PostgreSQL's bigint range, which no sequence exceeds.
@@ -307,6 +320,9 @@ func collectLoad(rows pgx.Rows, requests []backlog.LoadRequest) (serverIdentity,
 			return fmt.Errorf("request index %d out of range [1, %d]", n, len(requests))
 		case r.kind == rowState:
 			r.decodeLoaded(&result.Streams[n-1])
+		case r.kind == rowNextEpoch:
+			epoch := uint64(r.stateFields[stateEpoch].Int64)
+			result.Streams[n-1].NextEpoch = backlog.RetiredEpoch{StreamEpoch: epoch, Floor: r.startPosition(epoch)}
 		case r.kind == rowFeedDisabled:
 			result.Streams[n-1].FeedDisabled = true
 		default:

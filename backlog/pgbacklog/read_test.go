@@ -2,6 +2,7 @@ package pgbacklog
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"regexp"
 	"strconv"
@@ -87,7 +88,8 @@ func TestRead_UsesPrimaryKey(t *testing.T) {
 	runReads := func() {
 		t.Helper()
 		for range 10 { // PostgreSQL may switch to a generic plan after five executions
-			_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: testStream, After: 1, MaxFrames: 2, MaxBytes: 9, LookupSequences: []uint64{1, 2}}})
+			_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: testStream, After: 1, MaxFrames: 2, MaxBytes: 9,
+				LookupSequences: []uint64{1, 2}, NextEpochAfter: new(uint64(1))}})
 			require.NoError(t, err)
 			_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, After: p[0], MaxFrames: 2, MaxBytes: 9})
 			require.NoError(t, err)
@@ -189,7 +191,8 @@ func TestLoad_PlanIsLinear(t *testing.T) {
 	s := openStore(t)
 	requests := make([]backlog.LoadRequest, streams)
 	for i := range requests {
-		requests[i] = backlog.LoadRequest{Stream: backlog.StreamName{Channel: "c", Scope: strconv.Itoa(i)}, MaxFrames: 9, MaxBytes: 9, LookupSequences: []uint64{1, 2}}
+		requests[i] = backlog.LoadRequest{Stream: backlog.StreamName{Channel: "c", Scope: strconv.Itoa(i)}, MaxFrames: 9, MaxBytes: 9,
+			LookupSequences: []uint64{1, 2}, NextEpochAfter: new(uint64(1))}
 	}
 	execute(t, s.url, fmt.Sprintf(`select count(*) from generate_series(0, %d) i, generate_series(1, %d), fanfare.publish('c', i::text, 'xxxx')`, streams-1, frames))
 	conn := pgtest.Dial(t, s.url)
@@ -200,7 +203,9 @@ func TestLoad_PlanIsLinear(t *testing.T) {
 	require.NoError(t, err)
 	var lists []string
 	for _, list := range loadArguments(requests) {
-		lists = append(lists, fmt.Sprintf("'{%s}'", strings.Join(strings.Fields(strings.Trim(fmt.Sprint(list), "[]")), ",")))
+		elements, err := json.Marshal(list)
+		require.NoError(t, err)
+		lists = append(lists, fmt.Sprintf("'{%s}'", strings.Trim(string(elements), "[]")))
 	}
 	rows, err := conn.Query(t.Context(), "explain (analyze, costs off) execute load("+strings.Join(lists, ",")+")", pgx.QueryExecModeSimpleProtocol)
 	require.NoError(t, err)

@@ -225,6 +225,8 @@ func TestHead(t *testing.T) {
 	s := openStore(t)
 	head := func() string { return query[string](t, s.url, "select fanfare.head('c', 's')") }
 	require.Equal(t, "0-0", head())
+	s.execute(t, "select fanfare.publish_ephemeral('c', 's', 'x')")
+	require.Equal(t, "0-0", head())
 	first := mustPublish(t, s.Store, publication("s", "x")).Position.String()
 	// A new origin changes the epoch of later frames, but not the position of the current
 	// head.

@@ -64,7 +64,7 @@ func TestJanitor_MultipleBatches(t *testing.T) {
 		require.NoError(t, err)
 	}
 	s.execute(t, `insert into retired_streams with recursive n(i) as (select 1 union all select i + 1 from n where i < ?1)
-		select i, 'r', i, 1, 1, 1, 0, 1, ?2, ?2 from n`, 3*trimBatchSize, now)
+		select i, 'r', i, 1, 1, 1, 0, 1, ?2, ?2, null from n`, 3*trimBatchSize, now)
 
 	// Expired frames are kept for a grace period, so this sweep deletes only idempotency keys.
 	frames := s.countRows(t, "channel_frames")

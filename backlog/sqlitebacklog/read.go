@@ -108,6 +108,9 @@ func (s *Store) load(ctx context.Context, snap *snapshot, requests []backlog.Loa
 	if err := snap.readFrames(ctx, ranges); err != nil {
 		return result, err
 	}
+	if err := snap.readNextEpochs(ctx, requests, rows, result.Streams); err != nil {
+		return result, err
+	}
 	for i := range rows {
 		result.Streams[i].State = rows[i].state()
 		result.Streams[i].FeedDisabled = rows[i].name.Channel == backlog.FeedChannel && s.feedBacklog(rows[i].name.Scope) == nil
@@ -118,6 +121,22 @@ func (s *Store) load(ctx context.Context, snap *snapshot, requests []backlog.Loa
 	}
 	result.Origin = s.origin
 	return result, nil
+}
+
+// readNextEpochs sets the NextEpoch of each result, using at most one query.
+func (snap *snapshot) readNextEpochs(ctx context.Context, requests []backlog.LoadRequest, rows []epochRow, results []backlog.Loaded) error {
+	var batch queryBatch[*backlog.Loaded]
+	for i := range rows {
+		row, after := &rows[i], requests[i].NextEpochAfter
+		if after != nil && *after != uint64(row.epoch) && *after != uint64(row.previousEpoch.Int64) {
+			batch.add(&results[i], row.name.Channel, row.name.Scope, row.created, *after)
+		}
+	}
+	var next epochRow
+	return forEachBatchRow(ctx, snap, snap.statements.nextEpoch, &batch, []any{&next.epoch, &next.floor, &next.floorOrigin}, func(result *backlog.Loaded) error {
+		result.NextEpoch = backlog.RetiredEpoch{StreamEpoch: uint64(next.epoch), Floor: next.position(next.floor, next.floorOrigin)}
+		return nil
+	})
 }
 
 // sequenceBeforeLoad returns the sequence just before the first frame to load.

@@ -21,7 +21,7 @@ type readState struct {
 // readStatements are prepared once per read connection.
 type readStatements struct {
 	streams, retired, oldestUnexpired, origins       *sql.Stmt
-	newestSizes, oldestSizes, frames                 *sql.Stmt
+	newestSizes, oldestSizes, frames, nextEpoch      *sql.Stmt
 	listAll, listChannel, retentionLag, ping         *sql.Stmt
 	taskGroup, listTasks, listGroupTasks, listGroups *sql.Stmt
 	nextGroupDue, lastDeadTaskTime, members          *sql.Stmt
@@ -36,7 +36,7 @@ func (s *Store) initReads(ctx context.Context) error {
 		sql       string
 	}{
 		{&r.streams, streamsSQL}, {&r.retired, retiredSQL}, {&r.oldestUnexpired, oldestUnexpiredSQL}, {&r.origins, originsSQL},
-		{&r.newestSizes, newestSizesSQL}, {&r.oldestSizes, oldestSizesSQL}, {&r.frames, framesSQL},
+		{&r.newestSizes, newestSizesSQL}, {&r.oldestSizes, oldestSizesSQL}, {&r.frames, framesSQL}, {&r.nextEpoch, nextEpochSQL},
 		{&r.listAll, listAllSQL}, {&r.listChannel, listChannelSQL}, {&r.retentionLag, oldestCleanupSQL}, {&r.ping, pingSQL},
 		{&r.taskGroup, taskGroupSQL}, {&r.listTasks, listTasksSQL}, {&r.listGroupTasks, listGroupTasksSQL}, {&r.listGroups, listGroupsSQL},
 		{&r.nextGroupDue, nextGroupDueSQL}, {&r.lastDeadTaskTime, lastDeadTaskTimeSQL}, {&r.members, membersSQL},
@@ -207,6 +207,10 @@ const (
 	retiredSQL = `select r.channel, r.scope, r.stream_id, r.epoch, null, r.head, r.head_origin, r.floor, r.floor_origin,
 		1, 0, 1, 0, 9223372036854775807, r.created, r.retired
 		from retired_streams r where r.channel = ?1 and r.scope = ?2 and r.epoch = ?3`
+	// nextEpochSQL takes [channel, scope, created, previous_epoch] tuples. A stream that expired and
+	// was created again has another "created" than the retired epochs of its predecessor.
+	nextEpochSQL = `select j.key, r.epoch, r.floor, r.floor_origin from json_each(?1) j cross join retired_streams r
+		on r.channel = j.value->>0 and r.scope = j.value->>1 and r.created = j.value->>2 and r.previous_epoch = j.value->>3`
 	// oldestUnexpiredSQL takes [stream_id, after, cutoff] tuples and finds the first frame
 	// created at or after cutoff. Timestamps never decrease within a stream.
 	oldestUnexpiredSQL = `select j.key, (select f.sequence from channel_frames f

@@ -30,8 +30,8 @@ const (
 		values (?1, ?2, ?3, ?4, ?5 + coalesce(?6, (select idempotency_window from settings)))`
 	// insertRetiredSQL records the previous epoch of a reopened stream, whose frames are kept
 	// until the grace period ends.
-	insertRetiredSQL = `insert into retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired)
-		values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)`
+	insertRetiredSQL = `insert into retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired, previous_epoch)
+		values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)`
 )
 
 // sqliteConn lists the methods of the driver's connection that database/sql and the store

@@ -137,7 +137,7 @@ func (t *transaction) applyPublication(ctx context.Context, p *publication) (rej
 	}
 	head := row.headForExpectation()
 	if e := p.Expected; e != nil {
-		wrongEpoch := e.Epoch != nil && *e.Epoch != head.Epoch
+		wrongEpoch := e.Epoch != nil && *e.Epoch != head.Epoch && (row.closed || !row.hasEpoch(*e.Epoch))
 		if e.Sequence != head.Sequence || wrongEpoch {
 			return &backlog.ExpectationError{Head: head}, nil
 		}
@@ -282,9 +282,11 @@ func (t *transaction) applyClose(ctx context.Context, c *closeRequest) (rejectio
 		return nil, err
 	}
 	last := row.position()
+	// The retry of a close that expected 0-0 finds an empty, closed stream.
+	isRetry := c.epoch != nil && *c.epoch == 0 && row.closed && row.head == 0
 	switch {
-	case row.exists && c.epoch != nil && *c.epoch != last.Epoch:
-		return &backlog.ExpectationError{Head: last}, nil
+	case row.exists && c.epoch != nil && !row.hasEpoch(*c.epoch) && !isRetry:
+		return &backlog.ExpectationError{Head: row.visibleHead()}, nil
 	case !row.exists || row.closed:
 		c.outcome = backlog.CloseOutcome{Last: last, AlreadyClosed: true}
 		return nil, nil
@@ -392,7 +394,7 @@ func (t *transaction) write(ctx context.Context) error {
 	for i := range t.retired {
 		r := &t.retired[i]
 		if _, err := t.conn.ExecContext(ctx, insertRetiredSQL, r.streamID, r.name.Channel, r.name.Scope, r.epoch, r.head, r.headOrigin, r.floor, r.floorOrigin,
-			r.created, t.now); err != nil {
+			r.created, t.now, r.previousEpoch); err != nil {
 			return err
 		}
 	}
@@ -493,10 +495,24 @@ func (r *streamRow) position() backlog.Position {
 // headForExpectation returns the position that a conditional publish must expect: the
 // head, or the zero position if the stream is closed or does not exist.
 func (r *streamRow) headForExpectation() backlog.Position {
-	if r.closed || r.head == 0 && !r.ephemeral {
+	if r.closed {
+		return backlog.Position{}
+	}
+	return r.visibleHead()
+}
+
+// visibleHead returns the head as clients see it; see [backlog.StreamState.NeverStored].
+func (r *streamRow) visibleHead() backlog.Position {
+	if r.head == 0 && !r.everClosed && !r.sealed {
 		return backlog.Position{}
 	}
 	return r.position()
+}
+
+// hasEpoch reports whether an expected epoch is that of the head. The stored epoch is accepted as
+// well as the visible one, because 0.3.0 reported it.
+func (r *streamRow) hasEpoch(epoch uint64) bool {
+	return epoch == r.visibleHead().Epoch || epoch == r.position().Epoch
 }
 
 func (r *streamRow) create(origin, now int64) {

@@ -227,6 +227,22 @@ func TestGetStream_ReportsSlowestSubscriberLag(t *testing.T) {
 	testenv.Eventually(t, "zero lag", func() bool { return fx.getStream(testStream).GetBehind() == 0 })
 }
 
+func TestNeverStoredStream_IsAtZero(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t))
+	fx.publish(&fanfarev1.FrameInput{Channel: testStream.Channel, Scope: testStream.Scope, Ephemeral: true})
+	page, err := fx.replicaA.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, Scope: testStream.Scope})
+	require.NoError(t, err)
+	for name, position := range map[string]*fanfarev1.Position{
+		"GetStream":       fx.getStream(testStream).GetHead(),
+		"ListStreams":     fx.listStreams("")[0].GetHead(),
+		"ReadFrames head": page.GetHead(),
+		"ReadFrames next": page.GetNext(),
+	} {
+		require.Zero(t, position.GetEpoch(), name)
+	}
+}
+
 // setPolicyAndAwaitOldest sets a policy and waits until new subscriptions to testStream
 // report wantOldest as the oldest sequence number.
 func (fx *fixture) setPolicyAndAwaitOldest(policy *fanfarev1.Policy, wantOldest uint64) {

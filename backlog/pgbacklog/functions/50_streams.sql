@@ -157,8 +157,9 @@ begin
   foreach n in array v_changed loop
     if p_old[n].closed then
       insert into retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor,
-                                   floor_origin, created, retired)
-      select s.stream_id, s.channel, s.scope, s.epoch, s.head, s.head_origin, s.floor, s.floor_origin, s.created, p_now
+                                   floor_origin, created, retired, previous_epoch)
+      select s.stream_id, s.channel, s.scope, s.epoch, s.head, s.head_origin, s.floor, s.floor_origin, s.created, p_now,
+             coalesce(s.previous_epoch, 0)
         from unnest(array[p_old[n]]) s;
     elsif _trim_is_due(p_old[n].head, p_new[n].head) then
       perform _trim(p_new[n].channel, p_new[n].scope) from _policy(p_new[n].channel, p_new[n].scope) p
@@ -170,6 +171,18 @@ end $$;
 -- Reports whether a row exists only because this transaction inserted it as a lock.
 create or replace function _is_unused(s streams) returns boolean language sql immutable as $$
   select s.head = 0 and not s.ephemeral and not s.closed and not s.sealed
+$$;
+
+-- Returns the epoch of a stream's head as clients see it, which is 0 if the stream has had only
+-- ephemeral frames. See backlog.StreamState.NeverStored.
+create or replace function _visible_epoch(s streams) returns bigint language sql immutable as $$
+  select case when s.head = 0 and not s.ever_closed and not s.sealed then 0 else s.epoch # s.head_origin end
+$$;
+
+-- Reports whether an expected epoch differs from that of a stream's head. The stored epoch is
+-- accepted as well as the visible one, because replicas of 0.3.0 report it.
+create or replace function _is_wrong_epoch(s streams, p_epoch bigint) returns boolean language sql immutable as $$
+  select p_epoch <> _visible_epoch(s) and p_epoch <> s.epoch # s.head_origin
 $$;
 
 -- Undoes the creation of streams whose frames were all rejected.
@@ -383,7 +396,9 @@ begin
   end if;
   epoch := s.epoch # s.head_origin;
   sequence := s.head;
-  if p_expected_epoch <> epoch then
+  -- The retry of a close that expected 0-0 finds an empty, closed stream.
+  if _is_wrong_epoch(s, p_expected_epoch) and not (p_expected_epoch = 0 and s.closed and s.head = 0) then
+    epoch := _visible_epoch(s);
     outcome := 'epoch_mismatch';
   elsif s.closed then
     outcome := 'already_closed';

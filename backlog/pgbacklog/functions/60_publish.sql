@@ -140,9 +140,10 @@ begin
 
     s := rows[p_stream[i]];
     if s.sealed or p_expected[i] is not null then
-      epoch[i] := case when s.closed or _is_unused(s) then 0 else s.epoch # s.head_origin end;
+      epoch[i] := case when s.closed then 0 else _visible_epoch(s) end;
       sequence[i] := case when s.closed then 0 else s.head end;
-      if s.sealed or p_expected[i] <> sequence[i] or p_expected_epoch[i] <> epoch[i] then
+      if s.sealed or p_expected[i] <> sequence[i]
+         or (case when s.closed then p_expected_epoch[i] <> 0 else _is_wrong_epoch(s, p_expected_epoch[i]) end) then
         status[i] := case when s.sealed then 'sealed' else 'expectation_failed' end::publish_status;
         continue;
       end if;

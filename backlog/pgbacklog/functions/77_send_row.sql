@@ -244,8 +244,9 @@ begin
   return null;
 end $$;
 
--- Returns a stream's newest position, which is 0-0 if the stream does not exist. STABLE makes
--- it use the snapshot of the calling statement. The stream may be a feed. Error: 22023 invalid argument.
+-- Returns a stream's newest position, which is 0-0 if the stream does not exist or has had only
+-- ephemeral frames. STABLE makes it use the snapshot of the calling statement. The stream may be
+-- a feed. Error: 22023 invalid argument.
 --
 -- For a closed stream, it returns the position between the close and the reopening: the stream
 -- epoch with bit 62 cleared, and sequence 0. See backlog.ReopenPosition.
@@ -265,7 +266,7 @@ begin
     perform _check_text('channel', channel, 1, 255), _check_text('scope', scope, 0, 255);
   end if;
   return coalesce((select case when s.closed then format('%s-0', s.epoch # (1::bigint << 62))
-                               else format('%s-%s', s.epoch # s.head_origin, s.head) end
+                               else format('%s-%s', _visible_epoch(s), s.head) end
                      from streams s
                     where s.channel = head.channel collate "C" and s.scope = head.scope collate "C"
                     order by s.generation desc limit 1), '0-0');

@@ -128,8 +128,8 @@ func (s *stream) cachedState(sessionID uint64) (state backlog.StreamState, ok bo
 	state = s.state
 	state.Stream = s.name
 	state.Ephemeral = s.hasEphemerals
-	state.Sealed = t.isSealed()
-	if t.streamEpoch != 0 {
+	state.Sealed = t.state == tailSealed
+	if t.state != tailWaiting {
 		state.StreamEpoch = t.streamEpoch
 		state.Head = t.head
 		state.Base.Sequence = t.backlogBase

@@ -96,16 +96,12 @@
 // # Tail states
 //
 // A stream has no tail until its first load, and holds all announcements until then.
-// After that, each of its tails is in one of these states:
+// After that, each of its tails has one tailState. The file state.go lists the states and
+// every transition between them.
 //
-//	waiting   the stream does not exist or is closed; sequence 1 comes next
-//	active    frames of one stream epoch are being appended
-//	sealed    subscriptions end at the head, and new subscriptions are still allowed
-//	closing   a read found that the epoch ended; the close is not announced yet
-//	draining  a new epoch has begun; the old epoch's last frames are being read
-//	closed    subscriptions get the remaining frames, Closed and io.EOF
-//	diverged  the store no longer matches the tail; subscriptions get the remaining
-//	          frames and a Gap, then move on to the next tail
+// Only the store says which epoch follows a close. If a stream is opened, closed and reopened
+// between two reads, the second read returns the missed epoch as [backlog.Loaded.NextEpoch].
+// The waiting subscriptions get its frames and then [Closed], or a [Gap] if it is gone.
 //
 // # Concurrency
 //

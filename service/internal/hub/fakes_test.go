@@ -43,14 +43,15 @@ type fakeStream struct {
 // fakeEpoch holds a stream's frames from its creation or reopening until it is closed.
 // floor is the sequence of the last trimmed frame, so rows[i] has the sequence floor+1+i.
 type fakeEpoch struct {
-	streamEpoch uint64
-	rows        []backlog.Frame
-	head        uint64
-	headOrigin  uint64
-	floor       uint64
-	floorOrigin uint64
-	closed      bool
-	sealed      bool
+	streamEpoch   uint64
+	previousEpoch uint64
+	rows          []backlog.Frame
+	head          uint64
+	headOrigin    uint64
+	floor         uint64
+	floorOrigin   uint64
+	closed        bool
+	sealed        bool
 	// deleted holds the sequences of the rows that reads do not find.
 	deleted map[uint64]bool
 }
@@ -85,8 +86,9 @@ func newFakeStore() *fakeStore {
 	}
 }
 
-// randomID returns a random, nonzero 63-bit number, for use as an origin or stream epoch.
-func randomID() uint64 { return rand.Uint64()>>1 | 1 }
+// randomID returns a random, nonzero 62-bit number. As in the real stores, a stream epoch also
+// has bit 62 set, and an origin does not.
+func randomID() uint64 { return rand.Uint64()>>2 | 1 }
 
 // openLocked returns the stream and its open epoch, creating them if necessary.
 func (f *fakeStore) openLocked(name backlog.StreamName) (*fakeStream, *fakeEpoch) {
@@ -97,10 +99,11 @@ func (f *fakeStore) openLocked(name backlog.StreamName) (*fakeStream, *fakeEpoch
 		f.committed[name] = make(map[backlog.Position]string)
 	}
 	if epoch := s.current; epoch == nil || epoch.closed {
+		s.current = &fakeEpoch{streamEpoch: randomID() | 1<<62, floorOrigin: f.origin, headOrigin: f.origin}
 		if epoch != nil {
 			s.pastEpochs = append(s.pastEpochs, epoch)
+			s.current.previousEpoch = epoch.streamEpoch
 		}
-		s.current = &fakeEpoch{streamEpoch: randomID(), floorOrigin: f.origin, headOrigin: f.origin}
 	}
 	return s, s.current
 }
@@ -193,6 +196,33 @@ func (f *fakeStore) remove(name backlog.StreamName) {
 	delete(f.streams, name)
 }
 
+// removePastEpochs deletes a stream's earlier epochs, as the end of their grace period does.
+func (f *fakeStore) removePastEpochs(name backlog.StreamName) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.streams[name].pastEpochs = nil
+}
+
+// backUp returns a copy of a stream for restore, or nil if the stream does not exist.
+func (f *fakeStore) backUp(name backlog.StreamName) *fakeStream {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.streams[name] == nil {
+		return nil
+	}
+	s := *f.streams[name]
+	s.current, s.pastEpochs = new(*s.current), slices.Clone(s.pastEpochs)
+	s.current.rows = slices.Clone(s.current.rows)
+	return &s
+}
+
+// restore replaces a stream with a result of backUp, and changes the origin.
+func (f *fakeStore) restore(name backlog.StreamName, s *fakeStream) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.streams[name], f.origin = s, randomID()
+}
+
 // restart simulates a database restart: the origin changes, but no commits are lost.
 func (f *fakeStore) restart() {
 	f.mu.Lock()
@@ -268,16 +298,9 @@ func (f *fakeStore) stateLocked(name backlog.StreamName) backlog.StreamState {
 	}
 	return backlog.StreamState{
 		Stream: name, Exists: true, StreamEpoch: epoch.streamEpoch, Head: epoch.headPosition(), Base: epoch.position(base), Floor: epoch.floor,
-		Closed: epoch.closed, EverClosed: s.everClosed, PreviousStreamEpoch: s.previousEpoch(), Backlog: f.backlogLimit, RetentionAge: f.retentionAge,
+		Closed: epoch.closed, EverClosed: s.everClosed, PreviousStreamEpoch: epoch.previousEpoch, Backlog: f.backlogLimit, RetentionAge: f.retentionAge,
 		Ephemeral: s.ephemeral, Sealed: epoch.sealed,
 	}
-}
-
-func (s *fakeStream) previousEpoch() uint64 {
-	if n := len(s.pastEpochs); n > 0 {
-		return s.pastEpochs[n-1].streamEpoch
-	}
-	return 0
 }
 
 func (f *fakeStore) setBeforeRead(hook func(op string)) {
@@ -361,6 +384,11 @@ func (f *fakeStore) loadLocked(r backlog.LoadRequest) backlog.Loaded {
 	if epoch == nil {
 		return loaded
 	}
+	for _, past := range f.streams[r.Stream].pastEpochs {
+		if r.NextEpochAfter != nil && *r.NextEpochAfter == past.previousEpoch {
+			loaded.NextEpoch = backlog.RetiredEpoch{StreamEpoch: past.streamEpoch, Floor: past.position(past.floor)}
+		}
+	}
 	if f.retentionAge > 0 {
 		loaded.NotBefore = time.Now().Add(-f.retentionAge)
 	}
@@ -394,9 +422,10 @@ func (f *fakeStore) ReadPage(ctx context.Context, origin uint64, r backlog.PageR
 		return page, backlog.ErrEpochGone
 	case r.After.Sequence < epoch.floor:
 		return page, backlog.ErrTrimmed
-	case epoch.position(r.After.Sequence) != r.After:
+	case !r.After.IsZero() && epoch.position(r.After.Sequence) != r.After:
 		return page, backlog.ErrEpochGone
 	}
+	page.State.Closed = epoch.closed
 	last := r.After.Sequence
 	for epoch.deleted[last+1] {
 		last++
@@ -481,6 +510,7 @@ type fakeBus struct {
 	// pausedAt is when the last pause began.
 	pausedAt time.Time
 	queued   []backlog.Announcement
+	shuffle  func(n int, swap func(i, j int))
 	// copiesToDeliver, if set, returns how many copies of an announcement to deliver.
 	// Ephemeral frames are never duplicated, and dropping one calls OnMissed.
 	copiesToDeliver func() int
@@ -491,7 +521,7 @@ type fakeBus struct {
 }
 
 func newFakeBus(store *fakeStore) *fakeBus {
-	return &fakeBus{store: store, changed: make(chan struct{})}
+	return &fakeBus{store: store, changed: make(chan struct{}), shuffle: rand.Shuffle}
 }
 
 func (b *fakeBus) Ensure(ctx context.Context) (backlog.ListenSession, error) {
@@ -616,7 +646,7 @@ func (b *fakeBus) endPause(shuffled bool) {
 	defer b.mu.Unlock()
 	b.paused = false
 	if shuffled {
-		rand.Shuffle(len(b.queued), func(i, j int) { b.queued[i], b.queued[j] = b.queued[j], b.queued[i] })
+		b.shuffle(len(b.queued), func(i, j int) { b.queued[i], b.queued[j] = b.queued[j], b.queued[i] })
 	}
 	b.flushLocked()
 	if time.Since(b.pausedAt) >= announceGracePeriod {

@@ -134,14 +134,6 @@ type subscriber struct {
 	// allowEarlyEphemeralFrames accepts an ephemeral frame even if the durable frame
 	// published before it was not delivered.
 	allowEarlyEphemeralFrames bool
-	// allowResetToZero accepts the zero position in place of another position at sequence 0.
-	// The hub makes that change without a notice if a failover loses all of a stream's frames.
-	allowResetToZero bool
-}
-
-// isAt reports whether a notice may give p as the subscriber's position.
-func (s *subscriber) isAt(p backlog.Position) bool {
-	return p == s.position || s.allowResetToZero && p.IsZero() && s.position.Sequence == 0
 }
 
 // next reads and records one delivery.
@@ -185,12 +177,12 @@ func (s *subscriber) record(d Delivery) error {
 	switch n := d.Notice.(type) {
 	case nil:
 	case Gap:
-		if !s.isAt(n.Requested) {
+		if n.Requested != s.position {
 			return fmt.Errorf("gap starts at %s, position is %s", n.Requested, s.position)
 		}
 		s.position = n.ResumeAfter
 	case CaughtUp:
-		if !s.isAt(n.Position) {
+		if n.Position != s.position {
 			return fmt.Errorf("caught up at %s, position is %s", n.Position, s.position)
 		}
 	case Closed:

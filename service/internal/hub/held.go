@@ -117,53 +117,6 @@ func (h *heldQueue) takeAll() []heldAnnouncement {
 // isEmpty reports whether there are no held announcements and no evicted frames to report.
 func (h *heldQueue) isEmpty() bool { return len(h.list) == 0 && !h.lossUnreported }
 
-// findMissedEpochLocked returns the earliest held announcement that starts a stream epoch
-// which the waiting tail has missed, or nil if there is none. state is the result of the read
-// that began at snap.
-//
-// An announcement that arrived during the read may start an epoch that is newer than the read.
-// It counts only if the store shows that an epoch was missed, and only if it arrived before
-// the announcements of the epoch that was read.
-func (s *stream) findMissedEpochLocked(snap readSnapshot, state backlog.StreamState) *backlog.Announcement {
-	acceptLate := state.PreviousStreamEpoch != s.current.previousEpoch
-	for i := range s.held.list {
-		switch a := &s.held.list[i]; {
-		case a.StreamEpoch == state.StreamEpoch:
-			acceptLate = false
-		case a.id > snap.lastHeldID && !acceptLate:
-			return nil
-		case a.startsEpoch() && !s.endedEpochs.has(a.StreamEpoch):
-			return &a.Announcement
-		}
-	}
-	return nil
-}
-
-// startsEpoch reports whether a is the first announcement of a stream epoch. An epoch lasts
-// from the stream's creation or reopening until its close. It starts with frame 1, or with an
-// ephemeral frame or a seal at sequence 0.
-func (a *heldAnnouncement) startsEpoch() bool {
-	switch a.Kind {
-	case backlog.AnnounceClosed:
-		return false
-	case backlog.AnnounceEphemeral, backlog.AnnounceSealed:
-		return a.Frame.Position.Sequence == 0
-	default:
-		return a.Frame.Position.Sequence == 1
-	}
-}
-
-// closePosition returns the position in the held announcement that closes streamEpoch. It
-// returns the zero position if there is no such announcement.
-func (h *heldQueue) closePosition(streamEpoch uint64) backlog.Position {
-	for i := range h.list {
-		if a := &h.list[i]; a.Kind == backlog.AnnounceClosed && a.StreamEpoch == streamEpoch {
-			return a.Frame.Position
-		}
-	}
-	return backlog.Position{}
-}
-
 // recentEpochs is a ring buffer of the most recently ended stream epochs. The hub ignores
 // announcements that arrive late for these epochs.
 type recentEpochs struct {
@@ -197,11 +150,7 @@ func (h *heldQueue) reportableOutageCount(count uint64) uint64 {
 // goes to the tail of its stream epoch. Ephemeral frames and outages are passed on to
 // subscribers in the order in which they occurred.
 func (s *stream) reconcileHeldAnnouncementsLocked(snap readSnapshot, loaded backlog.Loaded, origin uint64, hooks *wakeHooks) {
-	if s.held.lossUnreported {
-		s.held.lossUnreported = false
-		s.hasEphemerals = true
-		s.reportOutageToAllLocked(hooks)
-	}
+	s.reportEvictedEphemeralsLocked(hooks)
 	for _, hole := range loaded.Holes {
 		s.recordHoleLocked(cmp.Or(s.closedTail, s.current), hole)
 	}
@@ -224,6 +173,15 @@ func (s *stream) reconcileHeldAnnouncementsLocked(snap readSnapshot, loaded back
 	}
 }
 
+// reportEvictedEphemeralsLocked reports an outage if held ephemeral frames were evicted.
+func (s *stream) reportEvictedEphemeralsLocked(hooks *wakeHooks) {
+	if s.held.lossUnreported {
+		s.held.lossUnreported = false
+		s.hasEphemerals = true
+		s.reportOutageToAllLocked(hooks)
+	}
+}
+
 // applyHeldLocked applies a held announcement after a store read. It skips durable frames,
 // which come from the store. It applies ephemeral frames, and it applies a close or seal
 // announcement if the tail is waiting for that announcement before it ends its
@@ -233,10 +191,10 @@ func (s *stream) applyHeldLocked(a *heldAnnouncement, atArrival arrivalState, ho
 		s.applyToFinishingTailLocked(t, &a.Announcement, a.ephemeralFrame, atArrival, hooks)
 		return
 	}
-	if t := s.current; a.Kind == backlog.AnnounceSealed && a.Frame.Position == t.head && !t.seal.readAt.IsZero() {
-		t.sealAt(t.head, hooks)
+	if t := s.current; a.Kind == backlog.AnnounceSealed && a.Frame.Position == t.head && !t.endReadAt.IsZero() {
+		s.transitionLocked(t, tailSealed, hooks)
 	}
-	if a.ephemeralFrame != nil && s.current.streamEpoch != 0 && s.current.streamEpoch == a.StreamEpoch {
+	if a.ephemeralFrame != nil && s.current.state != tailWaiting && s.current.streamEpoch == a.StreamEpoch {
 		s.handleEphemeralLocked(s.current, &a.Announcement, a.ephemeralFrame, atArrival, hooks)
 	}
 }
@@ -249,7 +207,7 @@ func (s *stream) recordIfDroppedLocked(a *backlog.Announcement) {
 	if s.closedTail != nil && s.closedTail.streamEpoch == a.StreamEpoch {
 		t = s.closedTail
 	}
-	isCurrentEpoch := a.StreamEpoch == t.streamEpoch || (t.streamEpoch == 0 && !s.isPastEpochLocked(a.StreamEpoch))
+	isCurrentEpoch := a.StreamEpoch == t.streamEpoch || (t.state == tailWaiting && !s.isPastEpochLocked(a.StreamEpoch))
 	if !announcesRow(a) || !isCurrentEpoch {
 		return
 	}

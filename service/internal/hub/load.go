@@ -214,6 +214,9 @@ func (s *stream) loadRequestLocked(starts []*pendingStart, maxBytes int) backlog
 	} else {
 		r.After = s.loadStartSequenceLocked(starts, r.MaxBytes)
 		r.MaxFrames = s.hub.cfg.TailFrames
+		if t.state == tailWaiting {
+			r.NextEpochAfter = new(t.previousEpoch)
+		}
 		r.LookupSequences = append(r.LookupSequences, t.head.Sequence)
 		if announcedSeq := t.maxAnnouncedSequence(); s.hasEphemerals && announcedSeq > t.head.Sequence {
 			r.LookupSequences = append(r.LookupSequences, announcedSeq)
@@ -307,11 +310,6 @@ func (s *stream) finishLoad(load *streamLoad, session backlog.ListenSession, loa
 	if s.removed {
 		return
 	}
-	if len(load.starts) > 0 && s.shouldAwaitMissedEpochLocked(loaded.State) {
-		s.pending = append(load.starts, s.pending...)
-		s.queueLoadAfter(overdueCheckInterval)
-		return
-	}
 	if session.ID == 0 || s.hub.sessionID.Load() > session.ID {
 		s.retryLoadLocked(load)
 		return
@@ -338,26 +336,6 @@ func (s *stream) finishLoad(load *streamLoad, session backlog.ListenSession, loa
 		s.queueLoadLocked()
 	}
 	s.refreshIfStaleLocked(load.snapshot.readID)
-}
-
-// shouldAwaitMissedEpochLocked reports whether a load must be retried later because the hub
-// has missed a whole stream epoch. This happens when subscriptions are waiting for a stream
-// to open, and the stream is opened, closed and reopened before any announcement arrives.
-// Applying the load now would give those subscriptions a Gap instead of the frames
-// published before the close. The hub stops waiting for the announcements after about
-// announceGracePeriod.
-func (s *stream) shouldAwaitMissedEpochLocked(state backlog.StreamState) bool {
-	t := s.current
-	if t == nil || t.streamEpoch != 0 || t.readers == 0 || !s.expectsAnnouncementsLocked() {
-		return false
-	}
-	if !state.Exists || state.StreamEpoch == t.previousEpoch || state.PreviousStreamEpoch == t.previousEpoch {
-		return false
-	}
-	if t.epochMissedAt.IsZero() {
-		t.epochMissedAt = time.Now()
-	}
-	return !isOverdue(t.epochMissedAt, time.Now())
 }
 
 // refreshIfStaleLocked queues a refresh in two cases. Either a refresh was requested during

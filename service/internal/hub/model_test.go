@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // modelRun is one run of a randomized test. It applies random publishes and faults while
@@ -74,7 +75,7 @@ func TestModel(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			seed := rand.Uint64()
+			seed := testenv.Scale(1, rand.Uint64())
 			t.Logf("seed %d", seed)
 			newModelRun(t, seed, faults).run(rounds)
 		})
@@ -91,6 +92,7 @@ func newModelRun(t *testing.T, seed uint64, faults string) *modelRun {
 		shuffled: strings.Contains(faults, "shuffle"),
 	}
 	m.store.backlogLimit = 1 << 40
+	m.bus.shuffle = m.random.Shuffle
 	for i := range 4 {
 		m.streams = append(m.streams, &modelStream{
 			name:          streamName(i),
@@ -109,8 +111,8 @@ func newModelRun(t *testing.T, seed uint64, faults string) *modelRun {
 func (m *modelRun) addFaults(names string) {
 	faults := map[string]func(){
 		// The callback returns the number of times to deliver an announcement.
-		"drop":      func() { m.bus.setCopiesToDeliver(func() int { return rand.IntN(2) }) },
-		"duplicate": func() { m.bus.setCopiesToDeliver(func() int { return 1 + rand.IntN(2) }) },
+		"drop":      func() { m.bus.setCopiesToDeliver(func() int { return m.random.IntN(2) }) },
+		"duplicate": func() { m.bus.setCopiesToDeliver(func() int { return 1 + m.random.IntN(2) }) },
 		"shuffle":   func() { m.bus.pause(); m.publishRandomFrames(); m.publishRandomFrames(); m.bus.resumeShuffled() },
 		"lag": func() {
 			m.bus.pause()
@@ -295,7 +297,6 @@ func (c *modelClient) readUntilFinalFrame(ctx context.Context) error {
 // stops early at the final frame.
 func (c *modelClient) readSubscription(ctx context.Context, sub *Subscription, subscribed Subscribed) (sawFinalFrame bool, err error) {
 	s := &subscriber{fixture: c.fixture, name: c.stream.name, sub: sub, subscribed: subscribed, position: subscribed.ResumeAfter, allowEarlyEphemeralFrames: c.shuffled || c.stream != c.streams[0]}
-	s.allowResetToZero = c.stream != c.streams[0]
 	tracker, order := c.stream.log.newTracker(), &orderState{lastBeforeGap: -1}
 	if subscribed.Resumed && s.position.Sequence != c.position.Sequence {
 		return false, fmt.Errorf("resumed after %s, asked for %s", s.position, c.position)

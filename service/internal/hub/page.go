@@ -243,6 +243,8 @@ func (h *Hub) readPage(ctx context.Context, p *page) error {
 	case errors.Is(err, backlog.ErrTrimmed), errors.Is(err, backlog.ErrEpochGone):
 	case err != nil:
 		return fmt.Errorf("page after %s: %w", p.after, err)
+	case p.forEndedEpoch && !result.State.Closed:
+		err = backlog.ErrEpochGone // a restore has undone the close
 	default:
 		err = checkPage(p, result.Frames)
 	}
@@ -319,8 +321,7 @@ func (h *Hub) finishPage(p *page, entries []*entry, err error) {
 	s := p.stream
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	hole, isHole := errors.AsType[*backlog.Hole](err)
-	if isHole {
+	if hole, ok := errors.AsType[*backlog.Hole](err); ok {
 		s.recordHoleLocked(p.tail, *hole)
 	} else if err == nil {
 		p.tail.forgetAwaited(func(a backlog.Announcement) bool {
@@ -329,18 +330,7 @@ func (h *Hub) finishPage(p *page, entries []*entry, err error) {
 		})
 	}
 	if p.forEndedEpoch {
-		if isHole {
-			// Skip the hole. Each reader gets a Gap when its own page read reaches the hole.
-			p.tail.merge(hole.Last, nil)
-			s.updateTailBytesLocked(p.tail)
-			p.tail.headWaiters.wake(&hooks)
-		} else if err != nil {
-			entries = nil
-			p.tail.closesWhenDrained = false
-		}
-		if isHole || s.applyDrainPageLocked(p.tail, entries, &hooks) {
-			h.pageQueue.push(&page{stream: s, tail: p.tail, after: p.tail.head, forEndedEpoch: true})
-		}
+		s.applyDrainPageLocked(p.tail, entries, err, &hooks)
 		return
 	}
 	p.done, p.err = true, err

@@ -104,20 +104,13 @@ type StartResult struct {
 // end of the backlog, the reason is GapEpochChanged.
 func ResolveStart(start Start, loaded backlog.Loaded) StartResult {
 	result := resolveStart(start, loaded)
-	if neverStored(loaded.State) {
+	if loaded.State.NeverStored() {
 		result.After = backlog.Position{}
 		if result.Gap != nil {
-			result.Gap.Head, result.Gap.ResumeAfter = backlog.Position{}, backlog.Position{}
+			result.Gap.ResumeAfter = backlog.Position{}
 		}
 	}
 	return result
-}
-
-// neverStored reports whether a stream exists only because of ephemeral frames. Retention soon
-// removes such a stream, and its epoch with it. Subscribers therefore get the zero position, as
-// for a stream that does not exist, which stays valid after the removal.
-func neverStored(state backlog.StreamState) bool {
-	return state.Exists && state.Head.Sequence == 0 && !state.EverClosed && !state.Sealed
 }
 
 func resolveStart(start Start, loaded backlog.Loaded) StartResult {
@@ -233,7 +226,7 @@ func gapResult(reason GapReason, requested backlog.Position, state backlog.Strea
 		Reason:      reason,
 		Requested:   requested,
 		Oldest:      oldestReplayable(state, waitsForOpen),
-		Head:        state.Head,
+		Head:        state.VisibleHead(),
 		ResumeAfter: result.After,
 	}
 	return result
@@ -312,15 +305,12 @@ func (s *stream) placementForLocked(res StartResult, state backlog.StreamState) 
 		target.tail = s.closedTail
 	}
 	target.subscribed = Subscribed{
-		Head:        state.Head,
+		Head:        state.VisibleHead(),
 		Oldest:      oldestReplayable(state, res.WaitsForOpen),
 		ResumeAfter: res.After,
 		Resumed:     res.Resumed,
 		Closed:      state.Closed,
 		Sealed:      state.Sealed,
-	}
-	if neverStored(state) {
-		target.subscribed.Head = backlog.Position{}
 	}
 	if res.Gap != nil {
 		target.subscribed.ResumeAfter = res.Gap.Requested
@@ -384,7 +374,11 @@ func (p *pendingStart) placeLocked(target placement, hooks *wakeHooks) {
 	if p.sub.closed {
 		return
 	}
-	p.sub.placeLocked(target, p.isNew)
+	if p.isNew {
+		p.sub.startLocked(target)
+	} else {
+		p.sub.finishRepositionLocked(target)
+	}
 	hooks.add(p.sub)
 }
 

@@ -618,18 +618,3 @@ func TestStart_DoesNotDisturbExistingSubscriptions(t *testing.T) {
 		})
 	}
 }
-
-// The stream is created, closed and reopened, but no announcement arrives. The hub must
-// stop waiting for the announcements and send the existing subscriber a gap.
-func TestStart_StopsWaitingForLostAnnouncements(t *testing.T) {
-	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(ordersStream, Oldest())
-		s.expectCaughtUp()
-		fx.bus.pause()
-		fx.bus.publish(ordersStream, "lost")
-		fx.bus.close(ordersStream)
-		head := fx.bus.publish(ordersStream, "reopened")
-		require.Equal(t, head, fx.subscribe(ordersStream, Live()).subscribed.Head)
-		s.expectGap(GapEpochChanged)
-	})
-}

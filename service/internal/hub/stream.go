@@ -1,6 +1,7 @@
 package hub
 
 import (
+	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -100,18 +101,18 @@ func (s *stream) handleAnnouncementLocked(a *backlog.Announcement, frame *entry,
 	switch {
 	case t == nil:
 		s.holdLocked(a, frame, atArrival)
-	case a.StreamEpoch != t.streamEpoch && s.finishingTailLocked(a.StreamEpoch) != nil:
+	case s.origin != atArrival.origin:
+		// The tail was read from a different server. Apply and ignore nothing until a read has
+		// shown that no commits were lost. The loss of a close brings an ended epoch back.
+		s.holdAndRefreshLocked(a, frame, atArrival)
+	case s.finishingTailLocked(a.StreamEpoch) != nil:
 		s.applyToFinishingTailLocked(s.finishingTailLocked(a.StreamEpoch), a, frame, atArrival, hooks)
 	case a.StreamEpoch != 0 && a.StreamEpoch != t.streamEpoch && s.endedEpochs.has(a.StreamEpoch) && s.state.Exists:
 		// Ignore a late announcement for a stream epoch that has ended. This case does not
 		// apply if the last read found no stream: a database restore may have brought the
 		// epoch back, so the next case checks with a refresh.
 		s.recordIfDroppedLocked(a)
-	case t.streamEpoch == 0 || a.StreamEpoch != t.streamEpoch:
-		s.holdAndRefreshLocked(a, frame, atArrival)
-	case s.origin != atArrival.origin:
-		// The tail was read from a different server. Append nothing until a read has
-		// shown that no commits were lost.
+	case t.state == tailWaiting || a.StreamEpoch != t.streamEpoch:
 		s.holdAndRefreshLocked(a, frame, atArrival)
 	case a.Kind == backlog.AnnounceClosed:
 		s.handleCloseAnnouncementLocked(a, atArrival, hooks)
@@ -124,7 +125,7 @@ func (s *stream) handleAnnouncementLocked(a *backlog.Announcement, frame *entry,
 	case p.Sequence <= t.head.Sequence:
 		// A read has already passed this frame, but may not have found its row.
 		s.recordIfDroppedLocked(a)
-	case a.Kind == backlog.AnnounceFrame && p == backlog.Position{Epoch: t.streamEpoch ^ atArrival.origin, Sequence: t.head.Sequence + 1}:
+	case a.Kind == backlog.AnnounceFrame && t.state == tailActive && p == backlog.Position{Epoch: t.streamEpoch ^ atArrival.origin, Sequence: t.head.Sequence + 1}:
 		s.appendLocked(t, a, hooks)
 	default:
 		s.holdAndRefreshLocked(a, nil, atArrival)
@@ -135,6 +136,9 @@ func (s *stream) handleAnnouncementLocked(a *backlog.Announcement, frame *entry,
 // closing (waiting for the close announcement) or draining (reading its remaining frames).
 // Otherwise it returns nil.
 func (s *stream) finishingTailLocked(streamEpoch uint64) *tail {
+	if streamEpoch == s.current.streamEpoch {
+		return nil
+	}
 	for _, t := range s.formerTails {
 		if t.streamEpoch == streamEpoch && t.isFinishing() {
 			return t
@@ -150,17 +154,20 @@ func (s *stream) applyToFinishingTailLocked(t *tail, a *backlog.Announcement, fr
 	switch {
 	case a.Kind == backlog.AnnounceEphemeral:
 		s.handleEphemeralLocked(t, a, frame, atArrival, hooks)
-	case announcesRow(a) && t.draining && a.Frame.Position.Sequence > t.head.Sequence:
+	case announcesRow(a) && a.Frame.Position.Sequence > t.head.Sequence:
 		t.await(a)
-	case a.Kind != backlog.AnnounceClosed:
-	case t.draining:
-		t.closePosition = a.Frame.Position
-		if !t.closingSince.IsZero() {
-			t.closingSince = time.Time{}
-			s.startDrainLocked(t)
-		}
-	default:
-		s.endTailLocked(t, endedClosed, hooks)
+	case a.Kind == backlog.AnnounceClosed:
+		s.stopAwaitingCloseLocked(t, hooks)
+	}
+}
+
+// stopAwaitingCloseLocked lets t finish if it is waiting for its close announcement.
+func (s *stream) stopAwaitingCloseLocked(t *tail, hooks *wakeHooks) {
+	switch t.state {
+	case tailClosing:
+		s.transitionLocked(t, tailClosed, hooks)
+	case tailRetiring:
+		s.transitionLocked(t, tailDraining, hooks)
 	}
 }
 
@@ -179,13 +186,9 @@ func (s *stream) appendLocked(t *tail, a *backlog.Announcement, hooks *wakeHooks
 // tail if the tail has every frame and subscribers have been told of all earlier outages.
 // Otherwise it holds the announcement.
 func (s *stream) handleCloseAnnouncementLocked(a *backlog.Announcement, atArrival arrivalState, hooks *wakeHooks) {
-	t, last := s.current, a.Frame.Position
-	if last == t.head && s.handledOutages >= atArrival.outages {
+	if t := s.current; a.Frame.Position == t.head && s.handledOutages >= atArrival.outages {
 		s.closeLocked(t, true, hooks)
 		return
-	}
-	if last.Sequence > t.head.Sequence {
-		t.closePosition = last
 	}
 	s.holdAndRefreshLocked(a, nil, atArrival)
 }
@@ -193,7 +196,7 @@ func (s *stream) handleCloseAnnouncementLocked(a *backlog.Announcement, atArriva
 // holdAndRefreshLocked holds an announcement and queues a refresh to check it against
 // the store.
 func (s *stream) holdAndRefreshLocked(a *backlog.Announcement, frame *entry, atArrival arrivalState) {
-	if t := s.current; t.streamEpoch != 0 && t.streamEpoch == a.StreamEpoch {
+	if t := s.current; t.state != tailWaiting && t.streamEpoch == a.StreamEpoch {
 		t.maxHeldSequence = max(t.maxHeldSequence, a.Frame.Position.Sequence)
 	}
 	s.holdLocked(a, frame, atArrival)
@@ -224,18 +227,14 @@ func (s *stream) holdLocked(a *backlog.Announcement, frame *entry, atArrival arr
 // more ephemeral frames can arrive or because their possible loss was just reported.
 func (s *stream) closeLocked(t *tail, endNow bool, hooks *wakeHooks) {
 	s.state.Closed, s.state.EverClosed, s.state.Head = true, true, t.head
-	t.seal = sealState{}
-	s.releaseClosedTailLocked()
-	s.closedTail = t
-	s.current = newWaitingTail(t.streamEpoch)
-	awaitAnnouncement := !endNow && s.expectsEphemeralsLocked(t)
+	state := tailClosed
+	if !endNow && s.expectsEphemeralsLocked(t) {
+		state = tailClosing
+	}
+	s.closedTail, s.current = t, &tail{previousEpoch: t.streamEpoch}
 	s.formerTails = append(s.formerTails, t)
 	s.completeDeferredStartsLocked(hooks)
-	if awaitAnnouncement {
-		s.startCloseGracePeriodLocked(t)
-		return
-	}
-	s.endTailLocked(t, endedClosed, hooks)
+	s.transitionLocked(t, state, hooks)
 }
 
 // expectsEphemeralsLocked reports whether ephemeral frames for t's readers may be in
@@ -244,19 +243,11 @@ func (s *stream) expectsEphemeralsLocked(t *tail) bool {
 	return s.hasEphemerals && !s.hub.cfg.PollOnly && s.hasReadersLocked(t)
 }
 
-// expectsAnnouncementsLocked reports whether the commits since the last applied read will
-// be announced in the current listen session.
-func (s *stream) expectsAnnouncementsLocked() bool {
-	return !s.hub.cfg.PollOnly && s.lastReadSessionID == s.hub.sessionID.Load()
-}
-
-// startCloseGracePeriodLocked starts the grace period during which t waits for its close
-// announcement.
-func (s *stream) startCloseGracePeriodLocked(t *tail) {
-	t.closingSince = time.Now()
-	t.closingSession = s.hub.sessionID.Load()
-	if !t.closeReadAt.IsZero() {
-		t.closingSince = t.closeReadAt
+// awaitEndAnnouncementLocked starts the grace period during which t waits for the announcement
+// of its close or seal, unless that period has already started.
+func (s *stream) awaitEndAnnouncementLocked(t *tail) {
+	if t.endReadAt.IsZero() {
+		t.endReadAt = time.Now()
 	}
 	s.scheduleOverdueCheckLocked()
 }
@@ -266,16 +257,10 @@ func (s *stream) startCloseGracePeriodLocked(t *tail) {
 // tail's readers, then drains or ends the tail.
 func (s *stream) timeOutCloseAnnouncementsLocked(sessionID uint64, hooks *wakeHooks) {
 	for _, t := range slices.Clone(s.formerTails) {
-		if t.closingSince.IsZero() || (t.closingSession == sessionID && !isOverdue(t.closingSince, time.Now())) {
-			continue
+		if t.awaitsClose() && (t.closingSession != sessionID || isOverdue(t.endReadAt, time.Now())) {
+			s.reportOutageLocked(t, hooks)
+			s.stopAwaitingCloseLocked(t, hooks)
 		}
-		s.reportOutageLocked(t, hooks)
-		if t.draining {
-			t.closingSince = time.Time{}
-			s.startDrainLocked(t)
-			continue
-		}
-		s.endTailLocked(t, endedClosed, hooks)
 	}
 }
 
@@ -285,18 +270,6 @@ func (s *stream) releaseClosedTailLocked() {
 		s.closedTail = nil
 		s.freeIfUnusedLocked(t)
 	}
-}
-
-// endTailLocked records why the former tail t ended, and wakes its waiting readers.
-func (s *stream) endTailLocked(t *tail, end tailEnd, hooks *wakeHooks) {
-	t.draining = false
-	t.closingSince = time.Time{}
-	t.end = end
-	if t.streamEpoch != 0 {
-		s.endedEpochs.add(t.streamEpoch)
-	}
-	t.headWaiters.wake(hooks)
-	s.freeIfUnusedLocked(t)
 }
 
 // freeIfUnusedLocked frees t if it has no readers and no subscription can start in it.
@@ -420,41 +393,42 @@ func (s *stream) refreshDueLocked() bool {
 // committed after the query ran, and their absence from the result would look like data
 // loss.
 type readSnapshot struct {
-	tail         *tail
-	streamEpoch  uint64
-	base, head   backlog.Position
-	readID       uint64 // orders the stream's reads by start time
-	lastHeldID   uint64 // ID of the newest held announcement
-	ephemeralID  uint64 // ID of the tail's newest ephemeral item
-	outages      uint64 // Hub.outages
-	announcedSeq uint64 // highest announced sequence
-	sealKnown    bool   // the tail's seal had been read or announced
-	startedAt    time.Time
+	tail          *tail
+	streamEpoch   uint64
+	previousEpoch uint64
+	base, head    backlog.Position
+	readID        uint64 // orders the stream's reads by start time
+	lastHeldID    uint64 // ID of the newest held announcement
+	ephemeralID   uint64 // ID of the tail's newest ephemeral item
+	outages       uint64 // Hub.outages
+	announcedSeq  uint64 // highest announced sequence
+	endKnown      bool   // the tail was sealed, or a read had found a close or seal
+	startedAt     time.Time
 }
 
 func (s *stream) snapshotLocked() readSnapshot {
 	s.lastReadID++
 	snap := readSnapshot{tail: s.current, lastHeldID: s.held.lastID, readID: s.lastReadID, outages: s.hub.outages.Load(), startedAt: time.Now()}
 	if t := s.current; t != nil {
-		snap.streamEpoch = t.streamEpoch
+		snap.streamEpoch, snap.previousEpoch = t.streamEpoch, t.previousEpoch
 		snap.base = t.base
 		snap.head = t.head
 		snap.ephemeralID = t.ephemerals.lastID
 		snap.announcedSeq = t.maxAnnouncedSequence()
-		snap.sealKnown = t.seal != sealState{}
+		snap.endKnown = t.state == tailSealed || !t.endReadAt.IsZero()
 	}
 	return snap
 }
 
 // applyLoadLocked updates the stream from a load. newEntries holds the loaded frames
 // that the tail did not have when snap was taken. It returns false and changes nothing
-// if the current tail or its stream epoch changed during the read.
+// if the current tail or its epochs changed during the read.
 //
 // Here and in the functions it calls, outageReported means that subscriptions have just
 // been notified of an outage, so there is no need to wait for ephemeral frames in transit.
 func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEntries []*entry, sessionID uint64, hooks *wakeHooks) bool {
 	t := s.current
-	if t != snap.tail || (t != nil && t.streamEpoch != snap.streamEpoch) {
+	if t != snap.tail || t != nil && (t.streamEpoch != snap.streamEpoch || t.previousEpoch != snap.previousEpoch) {
 		return false
 	}
 	s.markHasEphemeralsLocked(loaded.State.Ephemeral, hooks)
@@ -468,17 +442,19 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 		return true
 	}
 	removed := !loaded.State.Exists || loaded.State.StreamEpoch != t.streamEpoch && loaded.State.PreviousStreamEpoch == 0
-	if removed && neverStored(s.state) && t.maxAnnouncedSequence() == 0 && t.seal == (sealState{}) {
+	if removed && t.state == tailActive && s.state.NeverStored() && t.maxAnnouncedSequence() == 0 {
 		// Nothing was lost, so t waits for the stream to be created again.
-		t.streamEpoch, t.epochAtSeqZero, t.base, t.head = 0, 0, backlog.Position{}, backlog.Position{}
+		t.streamEpoch, t.base, t.head = 0, backlog.Position{}, backlog.Position{}
+		s.transitionLocked(t, tailWaiting, hooks)
 	}
 	// Report outages before adding the loaded frames, because a lost ephemeral frame may have
 	// been published before any of those frames.
+	s.reportEvictedEphemeralsLocked(hooks)
 	outageReported := s.reportNewOutagesLocked(s.held.reportableOutageCount(snap.outages), hooks)
 	l, newEntries, outageReported := s.withholdLocked(snap, loaded, newEntries, sessionID, outageReported, hooks)
 	outageReported = outageReported && s.held.ephemeral.count == 0
-	if t.streamEpoch == 0 {
-		s.activateTailLocked(t, snap, l, newEntries, outageReported, hooks)
+	if t.state == tailWaiting {
+		s.advanceWaitingTailLocked(t, l, newEntries, outageReported, hooks)
 	} else {
 		s.advanceTailLocked(t, snap, l, newEntries, outageReported, hooks)
 	}
@@ -513,68 +489,55 @@ func (s *stream) replayCutoffLocked() time.Time {
 
 // createTailsLocked creates the stream's tails from a load.
 func (s *stream) createTailsLocked(l backlog.Loaded, newEntries []*entry, hooks *wakeHooks) {
+	s.current = &tail{}
 	if !l.State.Exists {
-		s.current = newWaitingTail(0)
 		return
 	}
-	s.current = newTail(l, newEntries)
-	s.current.maxHeldSequence = s.held.maxAnnouncedSequence(s.current.streamEpoch)
-	s.enforceLimitsLocked(s.current, hooks)
-	if l.State.Closed {
-		s.closeLocked(s.current, true, hooks)
+	if !l.State.NeverStored() {
+		s.current.start = l.State.Base
 	}
+	s.activateTailLocked(s.current, l, newEntries, true, hooks)
 }
 
-// activateTailLocked assigns a new stream epoch to the empty, waiting tail t, provided that
-// no other epoch started and ended while t was waiting.
-func (s *stream) activateTailLocked(t *tail, snap readSnapshot, l backlog.Loaded, newEntries []*entry, outageReported bool, hooks *wakeHooks) {
+// advanceWaitingTailLocked gives the waiting tail t the epoch that follows t.previousEpoch. Only
+// the store can say which epoch that is, because announcements can be late or lost.
+func (s *stream) advanceWaitingTailLocked(t *tail, l backlog.Loaded, newEntries []*entry, outageReported bool, hooks *wakeHooks) {
 	switch {
 	case !l.State.Exists:
 		// The stream never existed, or retention removed it.
 		s.releaseClosedTailLocked()
 		t.previousEpoch = 0
-		return
-	case l.State.Closed && l.State.StreamEpoch == t.previousEpoch:
-		return
-	case s.recoverMissedEpochLocked(t, snap, l, outageReported, hooks):
-		return
-	case l.State.PreviousStreamEpoch != t.previousEpoch:
-		// An entire stream epoch was missed, so subscriptions need a Gap.
+	case l.State.Closed && s.closedTail != nil && l.State.Head == s.closedTail.head:
+		// The stream is still closed.
+	case l.State.PreviousStreamEpoch == t.previousEpoch:
+		s.releaseClosedTailLocked()
+		s.activateTailLocked(t, l, newEntries, outageReported, hooks)
+		s.hub.counters.loadedFrames.Add(t.head.Sequence - l.Before.Sequence)
+	case l.NextEpoch.StreamEpoch != 0:
+		// The stream was opened, closed and reopened since the last read.
+		t.streamEpoch, t.head = l.NextEpoch.StreamEpoch, l.NextEpoch.Floor
+		t.base = t.head
+		s.transitionLocked(t, tailActive, hooks)
+		s.retireTailLocked(t, l, outageReported, hooks)
+	default:
 		s.replaceTailLocked(t, GapEpochChanged, l, hooks)
-		s.endTailLocked(t, endedDiverged, hooks)
-		return
+		s.transitionLocked(t, tailDiverged, hooks)
 	}
-	s.releaseClosedTailLocked()
+}
+
+// activateTailLocked gives the waiting tail t the epoch and frames of a load. If that epoch is
+// closed, endNow is passed to closeLocked.
+func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*entry, endNow bool, hooks *wakeHooks) {
 	t.streamEpoch = l.State.StreamEpoch
-	t.epochAtSeqZero = loadedPositionAt(l, 0).Epoch
 	t.base, t.head = l.Before, l.Before
 	t.maxHeldSequence = s.held.maxAnnouncedSequence(t.streamEpoch)
 	t.backlogBase = l.State.Base.Sequence
 	t.add(newEntries)
-	s.hub.counters.loadedFrames.Add(t.head.Sequence - l.Before.Sequence)
 	s.enforceLimitsLocked(t, hooks)
-	t.headWaiters.wake(hooks)
+	s.transitionLocked(t, tailActive, hooks)
 	if l.State.Closed {
-		s.closeLocked(t, outageReported, hooks)
+		s.closeLocked(t, endNow, hooks)
 	}
-}
-
-// recoverMissedEpochLocked handles a stream that was opened, closed and reopened between
-// two reads, so that neither read saw the first of the two epochs. It assigns the missed
-// epoch to t, so that t delivers the epoch's stored rows. It returns false and does nothing
-// if t has no readers or no held announcement identifies the epoch.
-func (s *stream) recoverMissedEpochLocked(t *tail, snap readSnapshot, l backlog.Loaded, outageReported bool, hooks *wakeHooks) bool {
-	firstAnnouncement := s.findMissedEpochLocked(snap, l.State)
-	if firstAnnouncement == nil || t.readers == 0 {
-		return false
-	}
-	t.streamEpoch = firstAnnouncement.StreamEpoch
-	t.epochAtSeqZero = firstAnnouncement.Frame.Position.Epoch
-	t.head = backlog.Position{Epoch: t.epochAtSeqZero}
-	t.closePosition = s.held.closePosition(t.streamEpoch)
-	s.replaceTailLocked(t, GapEpochChanged, l, hooks)
-	s.retireTailLocked(t, outageReported, hooks)
-	return true
 }
 
 // advanceTailLocked extends the active tail t, or ends t if the load shows that the stream
@@ -582,13 +545,12 @@ func (s *stream) recoverMissedEpochLocked(t *tail, snap readSnapshot, l backlog.
 func (s *stream) advanceTailLocked(t *tail, snap readSnapshot, l backlog.Loaded, newEntries []*entry, outageReported bool, hooks *wakeHooks) {
 	state := l.State
 	if !state.Exists || state.StreamEpoch != t.streamEpoch {
-		s.replaceTailLocked(t, GapEpochChanged, l, hooks)
-		s.retireTailLocked(t, outageReported, hooks)
+		s.retireTailLocked(t, l, outageReported, hooks)
 		return
 	}
 	if reason, ok := checkDivergence(snap.head, l); ok {
 		s.replaceTailLocked(t, reason, l, hooks)
-		s.endTailLocked(t, endedDiverged, hooks)
+		s.transitionLocked(t, tailDiverged, hooks)
 		return
 	}
 	t.backlogBase = state.Base.Sequence
@@ -633,50 +595,60 @@ func (s *stream) replaceTailLocked(t *tail, reason GapReason, l backlog.Loaded, 
 	}
 }
 
-// retireTailLocked ends a tail whose stream epoch was replaced. If the tail has readers, it
-// first drains: its remaining frames are read from the store and delivered. Ephemeral
-// frames of the same epoch may still be in transit. To keep the order, draining starts only
-// after the close is announced, unless an outage was reported.
-func (s *stream) retireTailLocked(t *tail, outageReported bool, hooks *wakeHooks) {
-	if t.readers == 0 {
-		s.endTailLocked(t, endedDiverged, hooks)
-		return
+// retireTailLocked replaces a tail whose stream epoch is no longer the current one in load l.
+// The tail then drains: its remaining frames are read from the store and delivered. If the stream
+// was reopened, ephemeral frames of the tail's epoch may still be in transit. To keep the order,
+// draining then starts only after the close is announced, unless an outage was reported.
+func (s *stream) retireTailLocked(t *tail, l backlog.Loaded, outageReported bool, hooks *wakeHooks) {
+	s.replaceTailLocked(t, GapEpochChanged, l, hooks)
+	switch {
+	case t.readers == 0:
+		s.transitionLocked(t, tailDiverged, hooks)
+	case t.state == tailSealed: // no frames remain
+	case l.State.PreviousStreamEpoch != 0 && !outageReported && s.expectsEphemeralsLocked(t):
+		s.transitionLocked(t, tailRetiring, hooks)
+	default:
+		s.transitionLocked(t, tailDraining, hooks)
 	}
-	t.draining = true
-	t.closesWhenDrained = t.next.streamEpoch != 0 && s.expectsAnnouncementsLocked()
-	if !outageReported && s.expectsEphemeralsLocked(t) && s.held.closePosition(t.streamEpoch).IsZero() {
-		s.startCloseGracePeriodLocked(t)
-		return
-	}
-	s.startDrainLocked(t)
 }
 
-func (s *stream) startDrainLocked(t *tail) {
-	s.hub.pageQueue.push(&page{stream: s, tail: t, after: t.pageStart(t.head), forEndedEpoch: true})
+func (s *stream) queueDrainPageLocked(t *tail) {
+	s.hub.pageQueue.push(&page{stream: s, tail: t, after: pageStart(t.head), forEndedEpoch: true})
 }
 
-// applyDrainPageLocked appends a page to a draining tail and reports whether to read
-// another. An empty page ends the tail.
-func (s *stream) applyDrainPageLocked(t *tail, entries []*entry, hooks *wakeHooks) bool {
-	if len(entries) > 0 && t.readers > 0 {
-		oldHead := t.head
+// applyDrainPageLocked applies the result of a page read to a draining tail, and either reads the
+// next page or ends the tail.
+func (s *stream) applyDrainPageLocked(t *tail, entries []*entry, err error, hooks *wakeHooks) {
+	switch hole, isHole := errors.AsType[*backlog.Hole](err); {
+	case t.readers == 0:
+		s.transitionLocked(t, tailDiverged, hooks)
+		return
+	case isHole:
+		// Skip the hole. Each reader gets a Gap when its own page read reaches the hole.
+		t.merge(hole.Last, nil)
+	case err != nil:
+		s.endDrainLocked(t, tailDiverged, hooks)
+		return
+	case len(entries) == 0:
+		s.endDrainLocked(t, tailClosed, hooks)
+		return
+	default:
 		t.add(entries)
-		s.hub.counters.loadedFrames.Add(t.head.Sequence - oldHead.Sequence)
-		s.enforceLimitsLocked(t, hooks)
-		t.headWaiters.wake(hooks)
-		return true
+		s.hub.counters.loadedFrames.Add(uint64(len(entries)))
 	}
+	s.enforceLimitsLocked(t, hooks)
+	t.headWaiters.wake(hooks)
+	s.queueDrainPageLocked(t)
+}
+
+// endDrainLocked ends a draining tail, and logs the announced frames that it did not find.
+func (s *stream) endDrainLocked(t *tail, state tailState, hooks *wakeHooks) {
 	for i := range t.awaited {
-		if a := &t.awaited[i]; len(entries) == 0 && a.Frame.Position.Sequence > t.head.Sequence {
+		if a := &t.awaited[i]; a.Frame.Position.Sequence > t.head.Sequence {
 			s.recordDropped(a)
 		}
 	}
-	end := endedDiverged
-	if t.closesWhenDrained || t.isSealed() || (t.head == t.closePosition && t.streamEpoch != 0) {
-		end = endedClosed
-	}
-	s.endTailLocked(t, end, hooks)
-	return false
+	s.transitionLocked(t, state, hooks)
 }
 
 // enforceLimitsLocked trims t to the configured limits.

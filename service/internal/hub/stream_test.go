@@ -347,24 +347,13 @@ func TestStream_CloseFollowsUnreadFrames(t *testing.T) {
 				}
 				s.readUntil("the first epoch's frames", func() bool { return len(s.durable) == 3 })
 				expectPayloads(t, s.durable, durablePayloads(0, 3))
-				switch n := s.nextNotice().(type) {
-				case Closed:
-					require.Equal(t, last, n.Last)
-				case Gap:
-					require.True(t, reopened)
-					require.Equal(t, GapEpochChanged, n.Reason)
-					require.Equal(t, last, n.Requested)
-					expectPayloads(t, s.readDurables(5)[3:], durablePayloads(100, 2))
-				default:
-					t.Errorf("unexpected notice %+v", n)
-				}
+				require.Equal(t, last, s.expectClosed())
 			})
 		}
 	}
 }
 
-// The subscription receives the remaining frames from before the close, then a Gap, and
-// then the frames of the reopened stream.
+// The subscription receives the remaining frames from before the close, and then Closed.
 func TestStream_ReopenedWhileDisconnected(t *testing.T) {
 	for _, atHead := range []bool{true, false} {
 		withHub(t, Config{TailFrames: 8, PageFrames: 5}, func(t *testing.T, fx *fixture) {
@@ -379,12 +368,7 @@ func TestStream_ReopenedWhileDisconnected(t *testing.T) {
 			fx.publishDurables(ordersStream, 100, 20)
 			fx.bus.listen()
 			expectPayloads(t, s.readDurables(50), durablePayloads(0, 50))
-			g, ok := s.readUntilGap()
-			require.True(t, ok)
-			require.Equal(t, GapEpochChanged, g.Reason)
-			require.Equal(t, last, g.Requested)
-			require.Zero(t, g.ResumeAfter.Sequence)
-			expectPayloads(t, s.readDurables(70)[50:], durablePayloads(100, 20))
+			s.expectCaughtUpThenClosed(last)
 		})
 	}
 }
@@ -405,70 +389,6 @@ func TestStream_RecreatedWhileDisconnected(t *testing.T) {
 	})
 }
 
-func TestStream_ClosedWhileDisconnected(t *testing.T) {
-	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishDurables(ordersStream, 0, 3)
-		s := fx.subscribe(ordersStream, Oldest())
-		s.expectCaughtUp()
-		fx.bus.disconnect()
-		fx.bus.close(ordersStream)
-		fx.publishDurables(ordersStream, 10, 3)
-		last := fx.bus.close(ordersStream)
-		fx.bus.listen()
-		s.expectGap(GapEpochChanged)
-		s.expectCaughtUp()
-		expectPayloads(t, s.durable[3:], durablePayloads(10, 3))
-		require.Equal(t, last, s.expectClosed())
-		waitingSub := fx.subscribe(ordersStream, Oldest())
-		waitingSub.expectCaughtUp()
-		fx.bus.disconnect()
-		fx.publishDurables(ordersStream, 20, 2)
-		fx.bus.close(ordersStream)
-		fx.bus.listen()
-		// The stream reopened only once while the bus was disconnected, so the waiting
-		// subscription can still read every frame and receives no Gap.
-		expectPayloads(t, waitingSub.readDurables(2), durablePayloads(20, 2))
-		waitingSub.expectClosed()
-	})
-}
-
-// An epoch lasts from when a stream is created or reopened until it is closed. In the next
-// two tests, a whole epoch passes while the bus is disconnected.
-func TestStream_MissedEpochYieldsGap(t *testing.T) {
-	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(ordersStream, Oldest())
-		s.expectCaughtUp()
-		fx.bus.disconnect()
-		fx.publishDurables(ordersStream, 0, 3)
-		fx.bus.close(ordersStream)
-		fx.publishDurables(ordersStream, 100, 2)
-		fx.bus.listen()
-		g := s.expectGap(GapEpochChanged)
-		require.Zero(t, g.Requested)
-		require.Zero(t, g.ResumeAfter.Sequence)
-		require.Equal(t, fx.store.head(ordersStream), g.Head)
-		s.expectCaughtUp()
-		expectPayloads(t, s.readDurables(2), durablePayloads(100, 2))
-	})
-}
-
-func TestStream_MissedEpochThenClosedAgain(t *testing.T) {
-	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(ordersStream, Oldest())
-		s.expectCaughtUp()
-		fx.bus.disconnect()
-		fx.publishDurables(ordersStream, 0, 3)
-		fx.bus.close(ordersStream)
-		fx.publishDurables(ordersStream, 100, 2)
-		fx.bus.close(ordersStream)
-		fx.bus.listen()
-		s.expectGap(GapEpochChanged)
-		s.expectCaughtUp()
-		expectPayloads(t, s.readDurables(2), durablePayloads(100, 2))
-		s.expectClosed()
-	})
-}
-
 func TestStream_DeliversOldFramesAnnouncedAfterReopen(t *testing.T) {
 	withHub(t, Config{TailFrames: 4}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(ordersStream, Oldest())
@@ -480,67 +400,6 @@ func TestStream_DeliversOldFramesAnnouncedAfterReopen(t *testing.T) {
 		fx.bus.resume()
 		expectPayloads(t, s.readDurables(30), durablePayloads(0, 30))
 		require.Equal(t, last, s.expectClosed())
-	})
-}
-
-// A read finds a new epoch, and the stream is closed and reopened before the read is applied.
-// The hub must not mistake the later epoch for an earlier one that it has missed.
-func TestStream_ReopenedDuringFirstReadOfEpoch(t *testing.T) {
-	for name, tc := range map[string]struct {
-		missedEpoch, loseAnnouncements bool
-	}{
-		"all announced":        {},
-		"announcements lost":   {loseAnnouncements: true},
-		"after a missed epoch": {missedEpoch: true},
-	} {
-		t.Run(name, func(t *testing.T) {
-			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-				s := fx.subscribe(ordersStream, Oldest())
-				s.expectCaughtUp()
-				fx.withoutAnnouncements(func() {
-					if tc.missedEpoch {
-						fx.bus.publish(ordersStream, "missed")
-						fx.bus.close(ordersStream)
-					}
-					fx.publishDurables(ordersStream, 0, 3)
-				})
-				fx.store.afterRead = func(string) {
-					fx.store.afterRead = nil
-					if tc.loseAnnouncements {
-						fx.store.close(ordersStream)
-					} else {
-						fx.bus.close(ordersStream)
-					}
-					fx.publishDurables(ordersStream, 100, 2)
-				}
-				fx.bus.requestRefresh()
-				if tc.missedEpoch {
-					s.expectGap(GapEpochChanged)
-					s.expectCaughtUp()
-				}
-				s.expectClosed()
-				expectPayloads(t, s.durable, durablePayloads(0, 3))
-			})
-		})
-	}
-}
-
-// The announcements of a missed epoch arrive during the read that finds the next epoch.
-func TestStream_MissedEpochAnnouncedDuringRead(t *testing.T) {
-	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(ordersStream, Oldest())
-		s.expectCaughtUp()
-		fx.bus.pause()
-		fx.publishDurables(ordersStream, 0, 3)
-		last := fx.bus.close(ordersStream)
-		fx.publishDurables(ordersStream, 100, 2)
-		fx.store.afterRead = func(string) {
-			fx.store.afterRead = nil
-			fx.bus.resume()
-		}
-		fx.bus.requestRefresh()
-		require.Equal(t, last, s.expectClosed())
-		expectPayloads(t, s.durable, durablePayloads(0, 3))
 	})
 }
 

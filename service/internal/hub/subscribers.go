@@ -145,7 +145,7 @@ func (h *Hub) AwaitedStreams() []backlog.StreamName {
 	var names []backlog.StreamName
 	for _, s := range h.residentStreams() {
 		s.mu.Lock()
-		if s.current != nil && s.current.streamEpoch == 0 && s.closedTail == nil && !s.hasEphemerals {
+		if s.current != nil && s.current.state == tailWaiting && s.closedTail == nil && !s.hasEphemerals {
 			names = append(names, s.name)
 		}
 		s.mu.Unlock()
@@ -207,22 +207,22 @@ func (s *Subscription) lagLocked(state *backlog.StreamState) uint64 {
 	lag := saturatingSub(t.head.Sequence, cursor.Sequence)
 	// A tail that diverged from the store, for example in a failover, is followed by a
 	// new tail. The subscription has yet to deliver that tail's frames too.
-	for ; t.end == endedDiverged; t = t.next {
+	for ; t.state == tailDiverged; t = t.next {
 		lag += saturatingSub(t.next.head.Sequence, t.next.start.Sequence)
 	}
 	return lag + t.lag(state)
 }
 
 // lag returns the number of stored frames beyond the tail's head. If the tail is waiting
-// for the stream to be created or reopened (streamEpoch is 0), the lag is the number of
+// for the stream to be created or reopened, the lag is the number of
 // frames published since the creation or reopening.
 func (t *tail) lag(state *backlog.StreamState) uint64 {
 	switch {
-	case t.end != 0 || !state.Exists:
+	case t.hasEnded() || !state.Exists:
 		return 0
 	case t.streamEpoch == state.StreamEpoch:
 		return saturatingSub(state.Head.Sequence, t.head.Sequence)
-	case t.streamEpoch == 0 && !state.Closed && t.previousEpoch != state.StreamEpoch:
+	case t.state == tailWaiting && !state.Closed && t.previousEpoch != state.StreamEpoch:
 		return state.Head.Sequence
 	}
 	return 0

@@ -108,7 +108,7 @@ func (s *Subscription) resumePositionLocked() backlog.Position {
 	switch t := s.tail; {
 	case !s.cursor.PrecedesOpen(), t == nil:
 		return s.cursor
-	case s.pendingGap != nil && s.pendingGap.gap.Reason != 0:
+	case s.pendingGap != nil && s.pendingGap.atStart:
 		return s.cursor // resuming must report the Gap again
 	case t.previousEpoch != 0:
 		// The cursor may be 0-0, which causes a Gap on a stream that was ever closed.
@@ -299,7 +299,7 @@ func (s *Subscription) stepLocked(maxBytes int) (Delivery, stepResult) {
 	case s.page != nil:
 		return s.deliverFromPageLocked(maxBytes)
 	case s.cursor.Sequence < t.base.Sequence:
-		s.page = s.hub.acquirePageLocked(s.stream, t, t.pageStart(s.cursor))
+		s.page = s.hub.acquirePageLocked(s.stream, t, pageStart(s.cursor))
 		return Delivery{}, stepContinue
 	case s.cursor.Sequence < t.head.Sequence:
 		frames, last := t.framesAfter(s.cursor.Sequence, s.maxBatchSequence(), maxBytes)
@@ -369,24 +369,24 @@ func (s *Subscription) nextPageLocked() {
 	p := s.page
 	s.page = nil
 	if t := s.tail; s.cursor.Sequence < t.base.Sequence {
-		s.page = s.hub.acquirePageLocked(s.stream, t, t.pageStart(s.cursor))
+		s.page = s.hub.acquirePageLocked(s.stream, t, pageStart(s.cursor))
 	}
 	s.hub.releasePageLocked(p)
 }
 
 // handleEndOfTailLocked handles a cursor at the tail's head.
 func (s *Subscription) handleEndOfTailLocked() (Delivery, stepResult) {
-	switch t := s.tail; {
-	case t.end == endedClosed, t.end == 0 && t.isSealed():
+	switch t := s.tail; t.state {
+	case tailClosed, tailSealed:
 		s.err = io.EOF
 		s.cursor = t.head // the cursor is still zero if the stream had no durable frames
 		s.leaveTailLocked()
 		resume := backlog.ReopenPosition(t.streamEpoch)
-		if t.isSealed() {
+		if t.state == tailSealed {
 			resume = t.head
 		}
-		return Delivery{Last: t.head, Resume: resume, Notice: Closed{Last: t.head, Sealed: t.isSealed()}}, stepDelivered
-	case t.end == endedDiverged:
+		return Delivery{Last: t.head, Resume: resume, Notice: Closed{Last: t.head, Sealed: t.state == tailSealed}}, stepDelivered
+	case tailDiverged:
 		s.queueDivergenceGapLocked()
 		return Delivery{}, stepContinue
 	default:
@@ -398,7 +398,7 @@ func (s *Subscription) handleEndOfTailLocked() (Delivery, stepResult) {
 // armWakeIfAtEndLocked arms the wake hook and returns true if nothing is left to deliver.
 func (s *Subscription) armWakeIfAtEndLocked() bool {
 	t := s.tail
-	if t == nil || t.end != 0 || t.isSealed() {
+	if t == nil || t.hasEnded() {
 		return false
 	}
 	hasFrames := s.cursor.Sequence != t.head.Sequence || s.ephemeralID != t.ephemerals.lastID
@@ -414,7 +414,7 @@ func (s *Subscription) armWakeIfAtEndLocked() bool {
 // queues a store read to find where delivery can continue, as for a new subscription.
 func (s *Subscription) repositionLocked() {
 	s.repositioning = true
-	s.stream.pending = append(s.stream.pending, &pendingStart{start: After(s.cursor), sub: s})
+	s.stream.pending = append(s.stream.pending, &pendingStart{start: After(s.resumePositionLocked()), sub: s})
 	if s.repositioned {
 		s.stream.queueLoadAfter(repositionDelay)
 	} else {
@@ -454,6 +454,8 @@ type pendingGap struct {
 	gap   Gap
 	tail  *tail
 	after backlog.Position
+	// atStart is true if the Gap concerns the position that the subscriber asked to start after.
+	atStart bool
 	// needsEphemeralGap is true if a GapEphemeralMaybeMissed must be delivered first, because
 	// a hub that only polls the store (Config.PollOnly) cannot deliver the stream's ephemeral
 	// frames.
@@ -469,7 +471,7 @@ func (s *Subscription) queueDivergenceGapLocked() {
 		Reason:      t.reason,
 		Requested:   s.cursor,
 		Oldest:      next.start.Sequence + 1,
-		Head:        next.head,
+		Head:        next.visibleHead(),
 		ResumeAfter: next.start,
 	}}
 }
@@ -490,6 +492,7 @@ func (s *Subscription) deliverGapLocked(maxBytes int) (Delivery, stepResult) {
 	s.pendingGap = nil
 	s.enterTailLocked(pending.tail, pending.after)
 	if pending.gap.Reason == 0 {
+		s.replayEnd = min(s.replayEnd, pending.tail.head.Sequence) // a failover may have lost the rest
 		return Delivery{}, stepContinue
 	}
 	s.replayEnd = pending.tail.head.Sequence
@@ -497,34 +500,44 @@ func (s *Subscription) deliverGapLocked(maxBytes int) (Delivery, stepResult) {
 	return Delivery{Last: pending.after, Notice: pending.gap}, stepDelivered
 }
 
-// placeLocked moves the subscription to target, the tail and position at which delivery
-// starts or continues.
-func (s *Subscription) placeLocked(target placement, isNew bool) {
+// startLocked places a new subscription at target, and queues its first notices.
+func (s *Subscription) startLocked(target placement) {
+	s.subscribed = &target.subscribed
+	s.subscribed.Ephemeral = s.stream.hasEphemerals
+	s.stream.subscribers.add(s)
+	s.enterTailLocked(target.tail, target.subscribed.ResumeAfter)
+	// Skip ephemeral items that arrived before the subscription.
+	s.ephemeralID = target.tail.ephemerals.lastID
+	s.startSequence = target.tail.head.Sequence
+	s.replayEnd = s.startSequence
+	s.statusVersion = s.hub.initialStatusVersion()
+	if polls := s.stream.hasUndeliverableEphemeralsLocked(); polls || target.gap != nil {
+		s.pendingGap = target.pendingGap()
+		s.pendingGap.atStart, s.pendingGap.needsEphemeralGap = target.gap != nil, polls
+	}
+}
+
+// finishRepositionLocked continues delivery at target after repositionLocked.
+func (s *Subscription) finishRepositionLocked(target placement) {
 	s.repositioning = false
-	if isNew {
-		s.subscribed = &target.subscribed
-		s.subscribed.Ephemeral = s.stream.hasEphemerals
-		s.stream.subscribers.add(s)
-		s.enterTailLocked(target.tail, target.subscribed.ResumeAfter)
-		// Skip ephemeral items that arrived before the subscription.
-		s.ephemeralID = target.tail.ephemerals.lastID
-		s.startSequence = target.tail.head.Sequence
-		s.replayEnd = s.startSequence
-		s.statusVersion = s.hub.initialStatusVersion()
+	if target.gap == nil && s.cursor.Sequence == 0 {
+		if target.tail == s.tail {
+			return // read the page again
+		}
+		// The store accepts 0-0 even after the stream has expired, but the subscription's tail
+		// had frames that can no longer be read.
+		target.gap = &Gap{Reason: GapEpochChanged, Oldest: target.subscribed.Oldest, Head: target.subscribed.Head, ResumeAfter: target.after}
 	}
-	switch {
-	case target.gap != nil:
-		s.pendingGap = &pendingGap{gap: *target.gap, tail: target.tail, after: target.after}
-	case target.tail != s.tail && s.ephemeralID < s.tail.ephemerals.lastID:
-		s.pendingGap = &pendingGap{tail: target.tail, after: target.after}
-	case isNew && s.stream.hasUndeliverableEphemeralsLocked():
-		s.pendingGap = &pendingGap{tail: target.tail, after: target.after}
-	default:
-		s.enterTailLocked(target.tail, target.after)
+	s.pendingGap = target.pendingGap()
+	s.pendingGap.gap.Requested = s.cursor
+}
+
+func (p placement) pendingGap() *pendingGap {
+	pending := &pendingGap{tail: p.tail, after: p.after}
+	if p.gap != nil {
+		pending.gap = *p.gap
 	}
-	if s.pendingGap != nil {
-		s.pendingGap.needsEphemeralGap = isNew && s.stream.hasUndeliverableEphemeralsLocked()
-	}
+	return pending
 }
 
 // enterTailLocked moves the cursor into t. A subscription that comes from another tail
@@ -649,7 +662,7 @@ func (s *Subscription) isDueLocked(item *ephemeralItem, position backlog.Positio
 	case !s.caughtUp && position.Sequence >= s.replayEnd:
 		return false // CaughtUp is next
 	default:
-		return item.predecessorSeq <= position.Sequence || (t.end != 0 && position.Sequence >= t.head.Sequence)
+		return item.predecessorSeq <= position.Sequence || (t.hasEnded() && position.Sequence >= t.head.Sequence)
 	}
 }
 
@@ -672,12 +685,12 @@ func (s *Subscription) outageGapLocked() Delivery {
 	t, state := s.tail, &s.stream.state
 	head := t.head
 	oldest := t.replayBase(state.Backlog, s.stream.replayCutoffLocked()) + 1
-	if neverStored(*state) && head.Sequence == 0 {
+	if head.Sequence == 0 && state.NeverStored() {
 		head = backlog.Position{}
-	} else if t.streamEpoch == 0 {
+	} else if t.state == tailWaiting {
 		// The stream is closed or does not exist yet. Report its last head and an empty
 		// backlog, as the Subscribed notice does.
-		head, oldest = state.Head, state.Head.Sequence+1
+		head, oldest = state.VisibleHead(), state.Head.Sequence+1
 	}
 	return Delivery{Last: s.cursor, Notice: Gap{
 		Reason:      GapEphemeralMaybeMissed,

@@ -22,41 +22,24 @@ type entry struct {
 
 func (e *entry) bytes() int { return len(e.frame[0]) }
 
-// tailEnd describes how a tail ended. Zero means that it has not ended.
-type tailEnd uint8
-
-const (
-	// endedClosed means that the stream was closed, and head is its final position.
-	endedClosed tailEnd = iota + 1
-	// endedDiverged means that the frames in the store no longer follow on from the tail's
-	// head, because commits were lost or the stream was replaced. Subscriptions move to the
-	// next tail after a Gap.
-	endedDiverged
-)
-
 // tail is the in-memory window of the newest frames of one stream epoch. A stream epoch
 // lasts from the stream's creation or reopening until its close. Frames reach the tail
-// through announcements (NOTIFY messages) or through reads from the store. The package
-// comment lists a tail's states. stream.mu guards all fields.
+// through announcements (NOTIFY messages) or through reads from the store. stream.mu guards
+// all fields.
 type tail struct {
+	state tailState
 	// streamEpoch is 0 while the tail is waiting for the stream to be created or
 	// reopened.
 	streamEpoch uint64
 	// previousEpoch is set if this tail was created to wait for a closed stream to reopen. It
 	// is the stream's epoch before the close.
 	previousEpoch uint64
-	// epochAtSeqZero is the Position.Epoch of the stream's starting point (sequence 0), or 0
-	// if unknown. Reading frames from the store requires an epoch. A subscription that
-	// started before the stream was created or reopened has no epoch yet, so it uses this
-	// value.
-	epochAtSeqZero uint64
 
 	// base is the position before entries[0]; its epoch is 0 if not known. The
 	// entries are contiguous and end at head.
 	base       backlog.Position
 	entries    []*entry
 	head       backlog.Position
-	seal       sealState
 	ephemerals ephemeralQueue
 	// bytes is the size of entries and ephemerals.
 	bytes int
@@ -79,36 +62,19 @@ type tail struct {
 	// unannounced tracks frames that were read from the store but are withheld from the
 	// tail until their announcements arrive.
 	unannounced unannouncedRanges
-	// closeReadAt is when a read first found the stream closed while frames were still
-	// being withheld.
-	closeReadAt time.Time
-	// closePosition is the position at which the stream was closed, if known. The close
-	// takes effect only once head reaches this position.
-	closePosition backlog.Position
-	// draining is true if this tail's stream epoch has been replaced, but its last frames
-	// must still be read from the store.
-	draining bool
+	// endReadAt is when a read first found a close or seal whose announcement the tail is
+	// still waiting for, or zero.
+	endReadAt time.Time
+	// closingSession is the listen session in which the close announcement is expected.
+	closingSession uint64
 	// awaited identifies the announced frames that a page has yet to read, so that those
 	// without a row can be logged.
 	awaited []backlog.Announcement
 	// holes lists the latest missing rows that reads found, so that late announcements of those
 	// rows can be logged.
 	holes []backlog.Hole
-	// closesWhenDrained is true if the epoch was replaced while the hub was receiving
-	// announcements. In that case the close announcement is probably in transit, so
-	// subscriptions get Closed instead of a Gap after the remaining frames.
-	closesWhenDrained bool
-	// epochMissedAt is when a store read first showed that the hub had missed a whole stream
-	// epoch: the stream was opened, closed and reopened before any announcement arrived. It
-	// is set only on a tail that is waiting for the stream to open.
-	epochMissedAt time.Time
-	// closingSince and closingSession record when, and on which LISTEN connection, the tail
-	// started waiting for its close announcement; see closeLocked and retireTailLocked.
-	closingSince   time.Time
-	closingSession uint64
-	end            tailEnd
-	// reason and next are set if the tail has diverged or is draining. reason is reported in
-	// the Gap, and next is the tail that the subscriptions move to.
+	// reason and next are set once the tail has been replaced. If it diverges, reason is
+	// reported in the Gap, and next is the tail that the subscriptions move to.
 	reason GapReason
 	next   *tail
 
@@ -126,28 +92,6 @@ type tail struct {
 	// not they are in use.
 	recentPages []*page
 }
-
-// newTail creates an active tail from the result of a store read. newEntries holds that
-// result's frames, encoded.
-func newTail(l backlog.Loaded, newEntries []*entry) *tail {
-	t := &tail{
-		streamEpoch: l.State.StreamEpoch,
-		base:        l.Before,
-		head:        l.Before,
-		start:       l.State.Base,
-		backlogBase: l.State.Base.Sequence,
-
-		epochAtSeqZero: loadedPositionAt(l, 0).Epoch,
-	}
-	t.add(newEntries)
-	return t
-}
-
-// isFinishing reports whether the tail's stream epoch has ended, but the tail is still
-// waiting for its last frames or its close announcement.
-func (t *tail) isFinishing() bool { return t.draining || !t.closingSince.IsZero() }
-
-func newWaitingTail(previousEpoch uint64) *tail { return &tail{previousEpoch: previousEpoch} }
 
 // add appends the entries that continue from the head and skips the rest.
 func (t *tail) add(entries []*entry) {
@@ -308,11 +252,19 @@ func collectFrames(entries []*entry, maxSequence uint64, maxBytes int) ([][]byte
 }
 
 // pageStart returns the position after which to read from the store for a subscription at
-// cursor. A cursor that was waiting for the stream to open is replaced with sequence 0 of the
-// tail's epoch.
-func (t *tail) pageStart(cursor backlog.Position) backlog.Position {
-	if cursor.Sequence == 0 && t.epochAtSeqZero != 0 {
-		return backlog.Position{Epoch: t.epochAtSeqZero}
+// cursor. A cursor at sequence 0 may belong to no epoch, and a page request takes 0-0 for the
+// start of any epoch.
+func pageStart(cursor backlog.Position) backlog.Position {
+	if cursor.Sequence == 0 {
+		return backlog.Position{}
 	}
 	return cursor
+}
+
+// visibleHead returns the head as subscribers see it; see [backlog.StreamState.NeverStored].
+func (t *tail) visibleHead() backlog.Position {
+	if t.head.Sequence == 0 {
+		return t.start
+	}
+	return t.head
 }

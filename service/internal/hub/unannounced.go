@@ -94,7 +94,7 @@ func (s *stream) withholdLocked(snap readSnapshot, l backlog.Loaded, newEntries 
 	case !truncate:
 		t.unannounced = nil
 		return l, newEntries, outageReported
-	case outageReported, t.streamEpoch != 0 && t.unannounced.overdue(snap.startedAt), s.lastReadSessionID != sessionID:
+	case outageReported, t.state != tailWaiting && t.unannounced.overdue(snap.startedAt), s.lastReadSessionID != sessionID:
 		if !outageReported {
 			s.reportOutageLocked(t, hooks)
 		}
@@ -110,7 +110,7 @@ func (s *stream) withholdLocked(snap readSnapshot, l backlog.Loaded, newEntries 
 // truncationPointLocked reports whether a load must be truncated, and at which position.
 func (s *stream) truncationPointLocked(snap readSnapshot, l backlog.Loaded) (upTo backlog.Position, truncate bool) {
 	t := s.current
-	if !l.State.Exists || !s.expectsEphemeralsLocked(t) || (t.streamEpoch == 0 && t.previousEpoch == l.State.StreamEpoch) {
+	if !l.State.Exists || !s.expectsEphemeralsLocked(t) || (t.state == tailWaiting && t.previousEpoch == l.State.StreamEpoch) {
 		return upTo, false
 	}
 	// Truncating requires a full position: a sequence and its epoch. The first candidate is
@@ -161,10 +161,9 @@ func (s *stream) startGracePeriodLocked(l backlog.Loaded) {
 		return
 	}
 	t := s.current
-	now := time.Now()
-	t.unannounced.add(l.State.Head.Sequence, now)
-	if l.State.Closed && t.closeReadAt.IsZero() {
-		t.closePosition, t.closeReadAt = l.State.Head, now
+	t.unannounced.add(l.State.Head.Sequence, time.Now())
+	if l.State.Closed {
+		s.awaitEndAnnouncementLocked(t)
 	}
 	s.scheduleOverdueCheckLocked()
 }
@@ -172,7 +171,7 @@ func (s *stream) startGracePeriodLocked(l backlog.Loaded) {
 // isBehindLocked reports whether the current tail ends before the load's head.
 func (s *stream) isBehindLocked(l backlog.Loaded) bool {
 	t := s.current
-	return t.streamEpoch != 0 && t.streamEpoch == l.State.StreamEpoch && t.head.Sequence < l.State.Head.Sequence
+	return t.state != tailWaiting && t.streamEpoch == l.State.StreamEpoch && t.head.Sequence < l.State.Head.Sequence
 }
 
 // isWithheldLocked reports whether an announcement refers to the withheld part of a
@@ -198,11 +197,11 @@ func (s *stream) checkGracePeriods(now time.Time) (waiting, overdue bool) {
 	defer s.mu.Unlock()
 	if t := s.current; t != nil && !s.removed {
 		t.unannounced.prune(t.maxAnnouncedSequence())
-		waiting = len(t.unannounced) > 0 || !t.closeReadAt.IsZero() || !t.seal.readAt.IsZero()
-		overdue = t.unannounced.overdue(now) || isOverdue(t.closeReadAt, now) || isOverdue(t.seal.readAt, now)
+		waiting = len(t.unannounced) > 0 || !t.endReadAt.IsZero()
+		overdue = t.unannounced.overdue(now) || isOverdue(t.endReadAt, now)
 		for _, formerTail := range s.formerTails {
-			waiting = waiting || !formerTail.closingSince.IsZero()
-			overdue = overdue || isOverdue(formerTail.closingSince, now)
+			waiting = waiting || !formerTail.endReadAt.IsZero()
+			overdue = overdue || isOverdue(formerTail.endReadAt, now)
 		}
 	}
 	s.awaitingAnnouncements = waiting && !overdue
