@@ -68,6 +68,11 @@ var (
 	// frame failed. The sealing frame was not sent. To seal anyway, use [Client.Publish] or
 	// [Client.SealStream].
 	ErrStreamIncomplete = errors.New("stream not sealed because an earlier frame failed")
+	// ErrOutOfOrder means that a [Publisher] stored a frame at [Error.Position], but that a resend
+	// may have reordered it with another frame of its stream. Do not publish the frame again. The
+	// error also matches [ErrOutcomeUnknown], like every error of a frame that may be stored.
+	// Reopening the stream or reusing an idempotency key during a resend can cause a false alarm.
+	ErrOutOfOrder = errors.New("frame stored, possibly out of order")
 	// ErrStreamNotFound means that a stream was never used or has been deleted.
 	ErrStreamNotFound = errors.New("stream not found")
 	// ErrTaskNotOpen means that a task has finished or is not leased to the caller.
@@ -104,7 +109,7 @@ type Error struct {
 	Message string
 	// Position depends on Reason. It is the stream's head for EXPECTATION_FAILED, the
 	// existing frame's position for KEY_CONFLICT, and the subscription's position for
-	// SLOW_SUBSCRIBER.
+	// SLOW_SUBSCRIBER. For [ErrOutOfOrder], it is the frame's position.
 	Position Position
 	// RetryIn is the minimum retry delay requested by the server, or zero.
 	RetryIn time.Duration

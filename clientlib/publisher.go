@@ -41,7 +41,8 @@ const maxCombinedBytes = 64 << 10
 // If the RPC fails or exceeds [WithIdleTimeout], the publisher reconnects and resends
 // unacknowledged frames. Frames of one stream are stored in the order of the Publish
 // calls. To preserve that order, a transiently rejected frame is retried only if no
-// later frame of its stream was stored; otherwise [Pending.Wait] returns the error. A
+// later frame of its stream was stored; otherwise [Pending.Wait] returns the error. If
+// the responses were lost, a resend can still reorder frames, which [ErrOutOfOrder] reports. A
 // frame with a generated idempotency key fails with [ErrRetryTimeout] after 10 minutes.
 //
 // A failed frame does not stop later frames. However, once a durable frame has failed,
@@ -173,6 +174,9 @@ type Pending struct {
 	maybeStored bool
 	// sendFailed is true if the frame counts as in flight, but its message never left the client.
 	sendFailed bool
+	// sends counts the attempts. order is nil before the first one.
+	sends int
+	order *streamOrder
 
 	// done is closed once result and err are set.
 	done   chan struct{}
@@ -181,7 +185,8 @@ type Pending struct {
 }
 
 // Wait blocks until the frame has a result. It may be called repeatedly and
-// concurrently. Errors are as for [Client.Publish]. If ctx is done first, Wait returns
+// concurrently. Errors are as for [Client.Publish], plus [ErrStreamIncomplete] and
+// [ErrOutOfOrder], which comes with a valid result. If ctx is done first, Wait returns
 // its cause and the publish continues.
 func (p *Pending) Wait(ctx context.Context) (Published, error) {
 	select {
@@ -528,6 +533,7 @@ type pipeline struct {
 
 // streamState tracks a stream that has in-flight or held frames.
 type streamState struct {
+	order    *streamOrder
 	inFlight int
 	// rejected holds the frames awaiting a retry.
 	rejected []*Pending
@@ -602,12 +608,12 @@ func (p *Publisher) nextMessage() (frames []*Pending, finished bool) {
 		}
 		p.queue[0] = nil
 		p.queue = p.queue[1:]
-		if p.failIfKeyExpiredLocked(f) || p.rejectSealIfIncompleteLocked(f) {
+		if p.failIfKeyExpiredLocked(f) || p.failIfOvertakenLocked(f) || p.rejectSealIfIncompleteLocked(f) {
 			continue
 		}
 		state := p.streams[f.input.Stream]
 		if state == nil {
-			state = &streamState{}
+			state = &streamState{order: cmp.Or(f.order, &streamOrder{})}
 			p.streams[f.input.Stream] = state
 		}
 		if state.blocks(f) {
@@ -615,6 +621,8 @@ func (p *Publisher) nextMessage() (frames []*Pending, finished bool) {
 			continue
 		}
 		state.inFlight++
+		f.sends++
+		f.order = state.order
 		if len(p.inFlight) == 0 {
 			p.ackTimers.start()
 		}
@@ -751,10 +759,14 @@ func (p *Publisher) handleAckLocked(r *fanfarev1.PublishPipelineResponse) {
 	if r.GetError() == nil {
 		p.backoff.reset()
 		p.failOvertakenLocked(state, f.id)
-		p.resolveLocked(f, f.toPublished(r.GetPublished()), nil)
+		result := f.toPublished(r.GetPublished())
+		p.resolveLocked(f, result, f.order.acknowledge(f, result.Position, r.GetPublished().GetDuplicate()))
 	} else if e := errorFromProto(r.GetError()); e.retryableWithoutKey() || f.idempotent() && e.mayHaveStored() {
 		f.rejection = e
 		f.maybeStored = f.maybeStored || e.mayHaveStored()
+		if f.maybeStored {
+			f.order.lastUncertainID = max(f.order.lastUncertainID, f.id)
+		}
 		state.rejected = append(state.rejected, f)
 	} else {
 		f.maybeStored = f.maybeStored || e.mayHaveStored()
@@ -773,6 +785,17 @@ func (p *Publisher) failOvertakenLocked(state *streamState, storedID uint64) {
 		p.resolveLocked(f, Published{}, f.rejectionError(f.rejection))
 		return true
 	})
+}
+
+// failIfOvertakenLocked checks whether resending f would reorder its stream. If so, it fails f
+// and returns true. Unlike failOvertakenLocked, it covers a frame whose response was late or lost.
+func (p *Publisher) failIfOvertakenLocked(f *Pending) bool {
+	if f.order == nil || !f.order.overtaken(f) {
+		return false
+	}
+	lastErr := cmp.Or(f.rejection, p.callError, &Error{Code: codes.Unavailable, Message: "the RPC ended without a response"})
+	p.resolveLocked(f, Published{}, f.rejectionError(lastErr))
+	return true
 }
 
 // advanceStreamLocked schedules a retry of the stream's rejected frames once it has

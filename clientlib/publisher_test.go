@@ -1,11 +1,13 @@
 package clientlib_test
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -50,8 +52,12 @@ func (c *publishCall) expect(payloads ...string) {
 }
 
 func (c *publishCall) ack(payload string) {
+	c.ackWith(payload, &fanfarev1.PublishResponse{Position: fakePosition(c.requestIDs[payload])})
+}
+
+func (c *publishCall) ackWith(payload string, result *fanfarev1.PublishResponse) {
 	c.respond(&fanfarev1.PublishPipelineResponse{RequestId: c.requestIDs[payload], Outcome: &fanfarev1.PublishPipelineResponse_Published{
-		Published: &fanfarev1.PublishResponse{Position: fakePosition(c.requestIDs[payload])},
+		Published: result,
 	}})
 }
 
@@ -191,6 +197,61 @@ func TestPublisher_RetriesRejectedFrameBehindUnansweredOnes(t *testing.T) {
 		server.acceptPublishPipeline().expectAndAck("1", "3", "4")
 		_ = requireClientError(t, waitErr(t, pending[1]), codes.ResourceExhausted)
 		requirePublished(t, pending[0], pending[2], pending[3])
+	})
+}
+
+// lossyStream keeps its first frame from being stored, and breaks instead of delivering a response.
+type lossyStream struct{ grpc.ClientStream }
+
+func (s lossyStream) SendMsg(message any) error {
+	if message.(*fanfarev1.PublishPipelineRequest).GetRequestId() == 1 {
+		return nil
+	}
+	return s.ClientStream.SendMsg(message)
+}
+
+func (s lossyStream) RecvMsg(message any) error {
+	return cmp.Or(s.ClientStream.RecvMsg(message), plainError(codes.Unavailable))
+}
+
+func TestPublisher_ReportsReorderingAfterLostResponses(t *testing.T) {
+	t.Parallel()
+	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
+		var called atomic.Bool
+		lossyFirstCall := grpc.WithStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, next grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
+			stream, err := next(ctx, desc, cc, method, options...)
+			if err == nil && method == fanfarev1.FanfareService_PublishPipeline_FullMethodName && !called.Swap(true) {
+				stream = lossyStream{stream}
+			}
+			return stream, err
+		})
+		conn := clienttest.Connect(t, []string{servicetest.Start(t, db.URL).Addr}, lossyFirstCall)
+		p := clienttest.FromConn(t, conn).NewPublisher(t.Context())
+		pending := append(enqueue(t, p, "s", "first", "second"), enqueueFrame(t, p, sealingFrame("s", "last")))
+
+		requirePublished(t, pending[0])
+		err := waitErr(t, pending[1])
+		require.ErrorIs(t, err, clientlib.ErrOutOfOrder)
+		require.EqualValues(t, 1, requireClientError(t, err, codes.Unknown).Position.Sequence)
+		require.ErrorIs(t, waitErr(t, pending[2]), clientlib.ErrStreamIncomplete)
+	})
+}
+
+func TestPublisher_AcceptsLowerSequencesThatResendsDidNotCause(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, p := newFakePublisher(t)
+		pending := slices.Concat(enqueue(t, p, "s", "first", "reopened"), enqueue(t, p, "t", "other stream"))
+		call := server.acceptPublishPipeline()
+		call.expect("first", "reopened", "other stream")
+		call.end(plainError(codes.Unavailable))
+		call = server.acceptPublishPipeline()
+		pending = append(pending, enqueue(t, p, "s", "reused key")...)
+		call.expect("first", "reopened", "other stream", "reused key")
+		call.ackWith("first", &fanfarev1.PublishResponse{Position: fakePosition(9)})
+		call.ackWith("reopened", &fanfarev1.PublishResponse{Position: fakePosition(2)})
+		call.ackWith("other stream", &fanfarev1.PublishResponse{Position: fakePosition(1), Duplicate: true})
+		call.ackWith("reused key", &fanfarev1.PublishResponse{Position: fakePosition(1), Duplicate: true})
+		requirePublished(t, pending...)
 	})
 }
 

@@ -13,7 +13,7 @@ import grpc
 from ._auth import Metadata
 from ._requests import published_from_proto
 from ._retry import after_ambiguous_attempt, is_ambiguous, retryable_without_effect
-from .errors import AttemptFailed, FanfareError, from_proto_error, outcome_unknown
+from .errors import OUTCOME_UNKNOWN, AttemptFailed, FanfareError, OutOfOrder, from_proto_error, outcome_unknown
 from .frames import Published
 from .v1 import fanfare_pb2 as pb
 
@@ -40,26 +40,38 @@ class Batch:
         self._published: dict[int, Published] = {}
         self._maybe_stored: set[int] = set()
         self._final_error: Optional[FanfareError] = None
+        self._resent = False
+        self._resent_sequences: dict[tuple[str, str], int] = {}  # the highest of each stream
+        self._out_of_order: dict[int, OutOfOrder] = {}
+
+    @property
+    def failed(self) -> bool:
+        """Whether any frame has failed, once the retries have ended."""
+        return bool(self.unpublished or self._out_of_order)
 
     def finish_attempt(self) -> None:
         """Records the attempt's results. Raises `AttemptFailed` if the retry policy should take over."""
         errors: dict[int, FanfareError] = {}
         rejected_streams: set[tuple[str, str]] = set()
+        unanswered_streams: set[tuple[str, str]] = set()
         overtaken = False
         for index in self.unpublished:
             response = self.responses.pop(index, None)
-            frame = self.frames[index]
+            stream = (self.frames[index].channel, self.frames[index].scope)
             if response is None:
                 assert self.call_error is not None
                 errors[index] = self.call_error
+                unanswered_streams.add(stream)
+                overtaken |= stream in rejected_streams and is_ambiguous(self.call_error)
             elif response.HasField("error"):
                 errors[index] = from_proto_error(response.error)
-                rejected_streams.add((frame.channel, frame.scope))
-                continue
+                rejected_streams.add(stream)
             else:
                 self._published[index] = published_from_proto(response.published)
-            if rejected_streams and (frame.channel, frame.scope) in rejected_streams:
-                overtaken = overtaken or index not in errors or is_ambiguous(errors[index])
+                overtaken |= stream in rejected_streams or stream in unanswered_streams
+                if self._resent:
+                    self._check_order(index, stream)
+        self._resent = True
         self.unpublished = list(errors)
         if not errors:
             return
@@ -74,18 +86,37 @@ class Batch:
             return
         raise AttemptFailed(errors[ambiguous[0]] if ambiguous and retryable_without_effect(error) else error)
 
+    def _check_order(self, index: int, stream: tuple[str, str]) -> None:
+        """Detects that an earlier attempt stored this resent frame, but not a frame before it.
+
+        Epochs are ignored, because they change when the database restarts.
+        """
+        position = self._published[index].position
+        if position is None:
+            return
+        highest = self._resent_sequences.get(stream, 0)
+        self._resent_sequences[stream] = max(highest, position.sequence)
+        if self._published[index].duplicate and position.sequence < highest:
+            self._out_of_order[index] = OutOfOrder(
+                grpc.StatusCode.UNKNOWN,
+                f"frame stored, possibly out of order, at position {position}; read the stream to check its order",
+                reason=OUTCOME_UNKNOWN,
+                position=position,
+            )
+
     def results(self, count: int, error: Optional[Exception]) -> list[Union[Published, Exception]]:
         """Returns the results of the first ``count`` frames of the queue, given the error that ended the retries."""
-        results: dict[int, Union[Published, Exception]] = dict(self._published)
-        error = error or self._final_error
+        results: dict[int, Union[Published, Exception]] = {**self._published, **self._out_of_order}
+        error = error or self._final_error or next(iter(self._out_of_order.values()), None)
         if error is None:
             return [results[index] for index in range(count)]
         aborted = FanfareError(grpc.StatusCode.ABORTED, f"frame not published because an earlier frame failed: {error}")
-        first = self.unpublished[0]
-        if isinstance(error, FanfareError):
-            results.update(dict.fromkeys(self._maybe_stored - results.keys(), outcome_unknown(error)))
-            error = after_ambiguous_attempt(error) if first in self._maybe_stored else error
-        results[first] = error
+        if self.unpublished:
+            first = self.unpublished[0]
+            if isinstance(error, FanfareError):
+                results.update(dict.fromkeys(self._maybe_stored - results.keys(), outcome_unknown(error)))
+                error = after_ambiguous_attempt(error) if first in self._maybe_stored else error
+            results[first] = error
         return [results.get(index, aborted) for index in range(count)]
 
 

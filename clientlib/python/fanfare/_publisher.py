@@ -25,7 +25,7 @@ class _QueuedFrame(NamedTuple):
 
 
 class PublisherBase(abc.ABC):
-    """Keeps one batch in flight at a time, so that retries cannot reorder frames."""
+    """Keeps one batch in flight at a time, so that retries cannot reorder batches."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()  # guards the fields below
@@ -97,11 +97,11 @@ class PublisherBase(abc.ABC):
     def _finish(self, batch: Batch, error: Optional[Exception]) -> None:
         """Reports the results of a batch. If a frame failed, stops the publisher."""
         with self._lock:
-            count = len(self._queue) if batch.unpublished else len(batch.frames)
+            count = len(self._queue) if batch.failed else len(batch.frames)
             finished = [self._queue.popleft() for _ in range(count)]
             self._bytes -= sum(queued.size for queued in finished)
             results = batch.results(count, error)
-            if batch.unpublished:
+            if batch.failed:
                 self._failure = next(result for result in results if isinstance(result, Exception))
         for queued, result in zip(finished, results):
             if isinstance(result, Exception):

@@ -561,7 +561,8 @@ class Publisher(PublisherBase):
     The publisher stops at the first frame that fails, and never seals an incomplete stream.
     Later frames fail with ABORTED. However, after a database failure or `StreamSealed`, later
     frames of the same batch may have been stored, as their futures report. A frame with an
-    expectation or your own idempotency key ends its batch.
+    expectation or your own idempotency key ends its batch. If a retry after lost responses has
+    reordered frames, the frame that was stored too early fails with `OutOfOrder`.
 
     Call `flush`, or leave a ``with`` block, before closing the client.
     """

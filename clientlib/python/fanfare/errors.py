@@ -82,6 +82,14 @@ class OutcomeUnknown(FanfareError):
     """
 
 
+class OutOfOrder(OutcomeUnknown):
+    """A publisher stored the frame at ``position``, possibly before an earlier frame of its stream.
+
+    Do not publish the frame again. Reopening the stream or reusing an idempotency key during a
+    retry can cause a false alarm.
+    """
+
+
 _CLASS_BY_REASON: dict[str, type[FanfareError]] = {
     "INVALID_FIELD": InvalidField,
     "KEY_CONFLICT": KeyConflict,

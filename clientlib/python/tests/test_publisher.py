@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import itertools
 import threading
 import unittest
 from collections.abc import Iterator
@@ -11,7 +13,20 @@ from unittest import mock
 
 import grpc
 
-from fanfare import Client, ExpectationFailed, FanfareError, FrameInput, InvalidField, Published, StreamSealed, aio
+from fanfare import (
+    Client,
+    ExpectationFailed,
+    FanfareError,
+    FrameInput,
+    InvalidField,
+    OutOfOrder,
+    Position,
+    Published,
+    StreamSealed,
+    aio,
+)
+from fanfare._pipeline import Batch
+from fanfare.errors import AttemptFailed
 from fanfare.v1 import fanfare_pb2 as pb
 from fanfare.v1 import fanfare_pb2_grpc as rpc
 
@@ -23,6 +38,9 @@ RESPONSES: dict[str, dict[str, Any]] = {
     "unknown": {"error": {"code": 2, "reason": pb.ERROR_REASON_OUTCOME_UNKNOWN}},
     "skipped": {"error": {"code": 10}},
     "conflict": {"error": {"code": 6, "reason": pb.ERROR_REASON_KEY_CONFLICT}},
+    # A frame that is stored now, or is a duplicate, with its sequence.
+    **{f"new{n}": {"published": {"position": {"epoch": 1, "sequence": n}}} for n in (1, 2, 3)},
+    **{f"dup{n}": {"published": {"position": {"epoch": 2, "sequence": n}, "duplicate": True}} for n in (1, 2, 3)},
 }
 ENDINGS = {
     "drain": (grpc.StatusCode.UNAVAILABLE, "DRAINING"),
@@ -66,6 +84,15 @@ class RetryTest(unittest.IsolatedAsyncioTestCase):
             ("", "ok down unknown", "abc", "ok UNKNOWN UNKNOWN ABORTED"),
             (None, "ok down ok", "abc", "ok UNAVAILABLE ok ABORTED"),
             (None, "ok down cut", "abc", "ok UNAVAILABLE UNKNOWN ABORTED"),
+            (None, "cut new2 dup1 new3", "abc abc", "ok UNKNOWN ok ABORTED"),
+            (None, "cut new3 cut dup1 dup2", "abc abc bc", "ok UNKNOWN UNKNOWN ABORTED"),
+            (None, "cut cut dup2 dup1 dup3", "abc abc abc", "ok UNKNOWN ok ABORTED"),
+            (None, "down unknown down new2 dup1 new3", "abc abc", "ok UNKNOWN ok ABORTED"),
+            (None, "cut new2 dup1 conflict", "abc abc", "ok UNKNOWN ALREADY_EXISTS ABORTED"),
+            (None, "ignore ok cut", "abc", "UNKNOWN ok UNKNOWN ABORTED"),
+            (None, "cut dup1 dup2 new3", "abc abc !", "ok ok ok ok"),
+            (None, "cut dup3 new1 new2", "abc abc !", "ok ok ok ok"),
+            (None, "new2 new3 dup1", "abc !", "ok ok ok ok"),
             ("k", "ok conflict", "a b", "ok ALREADY_EXISTS ABORTED ABORTED"),
         ):
             with self.subTest(key=key, script=script):
@@ -80,12 +107,61 @@ class RetryTest(unittest.IsolatedAsyncioTestCase):
                 names = [outcome.code.name if isinstance(outcome, FanfareError) else "ok" for outcome in outcomes]
                 self.assertEqual(names, results.split())
 
+    def test_reports_reordering_after_lost_responses(self) -> None:
+        # The first call rejects "a" and stores "b", but both responses are lost.
+        service = ScriptedService("ignore cut new2 dup1")
+        with Client(serve(self, service)) as client:
+            publisher = client.publisher()
+            with mock.patch.object(publisher, "_start_sender"):  # lets the frames form one batch
+                futures = [publisher.publish(FrameInput("c", payload=text, seal=text == "!")) for text in "ab!"]
+            publisher._start_sender()
+            with self.assertRaises(OutOfOrder) as raised:
+                publisher.flush()
+        self.assertIs(futures[1].exception(), raised.exception)
+        self.assertEqual(raised.exception.position, Position(2, 1))
+        self.assertEqual(service.requests, ["ab", "ab"])
+
     def test_publishers_share_a_call(self) -> None:
         service = ScriptedService()
         with mock.patch("fanfare._pipeline.CALL_SECONDS", TIMEOUT), Client(serve(self, service)) as client:
             for future in [client.publisher().publish(FrameInput("c")) for _ in range(300)]:
                 future.result()
         self.assertEqual(service.calls, 1)
+
+
+def run_attempts(attempts: list[tuple[str, ...]]) -> tuple[Batch, list[int]]:
+    """Applies one step to each of three frames per attempt. Returns the batch and the stored order."""
+    batch = Batch([pb.FrameInput()] * 3, 0, True)
+    batch.call_error = FanfareError(grpc.StatusCode.UNAVAILABLE, "")
+    stored: list[int] = []
+    for steps in attempts:
+        for index in batch.unpublished:
+            step, duplicate = steps[index], index in stored
+            if not duplicate and not step.startswith("down"):
+                stored.append(index)
+            if not step.endswith("lost"):
+                batch.responses[index] = pb.PublishPipelineResponse(**RESPONSES[step])
+            if step == "ok":
+                batch.responses[index].published.duplicate = duplicate
+                batch.responses[index].published.position.sequence = stored.index(index) + 1
+        with contextlib.suppress(AttemptFailed):
+            batch.finish_attempt()
+            break
+    return batch, stored
+
+
+class OrderTest(unittest.TestCase):
+    def test_keeps_the_order_or_fails_whatever_happens_to_a_resend(self) -> None:
+        faults = itertools.product(("ok", "down", "unknown", "ok, lost", "down, lost"), repeat=3)
+        lost = itertools.product(("ok, lost", "down, lost"), repeat=3)
+        for attempts in itertools.product(lost, faults):
+            batch, stored = run_attempts([*attempts, ("ok",) * 3])
+            results = batch.results(3, None)
+            succeeded = [index for index in stored if isinstance(results[index], Published)]
+            self.assertEqual(succeeded, sorted(succeeded), attempts)
+            self.assertEqual(batch.failed, len(succeeded) < 3, attempts)
+            if any(isinstance(result, OutOfOrder) for result in results):
+                self.assertNotEqual(stored, sorted(stored), attempts)
 
 
 class PublisherTest(unittest.TestCase):

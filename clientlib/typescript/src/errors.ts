@@ -82,6 +82,21 @@ export class GapError extends FanfareError {
 }
 Object.defineProperty(GapError.prototype, 'name', { value: 'GapError', configurable: true, writable: true });
 
+/**
+ * A publisher stored the frame at `position`, possibly before an earlier frame of its stream. Do
+ * not publish it again. The reason is `OUTCOME_UNKNOWN`, as for every failed frame that may be
+ * stored. Reopening the stream or reusing an idempotency key during a retry can cause a false alarm.
+ */
+export class OutOfOrderError extends FanfareError {
+  constructor(position: Position) {
+    super('UNKNOWN', `frame stored, possibly out of order, at position ${position}; read the stream to check its order`, {
+      reason: 'OUTCOME_UNKNOWN',
+      metadata: { position: String(position) },
+    });
+  }
+}
+Object.defineProperty(OutOfOrderError.prototype, 'name', { value: 'OutOfOrderError', configurable: true, writable: true });
+
 // Matches an unpaired UTF-16 surrogate. Strings that contain one are rejected, because
 // UTF-8 encoding would silently replace the surrogate with U+FFFD.
 const loneSurrogate = /\p{Surrogate}/u;

@@ -5,7 +5,7 @@
  */
 export type { TokenSource } from './auth.js';
 export { Client, type ClientOptions } from './client.js';
-export { FanfareError, GapError, type Code, type ErrorDetails, type Reason } from './errors.js';
+export { FanfareError, GapError, OutOfOrderError, type Code, type ErrorDetails, type Reason } from './errors.js';
 export type { CaughtUp, Closed, DurableFrame, EphemeralFrame, Event, Frame, FrameContent, Gap, GapReason, Interrupted, Source, Status, Subscribed } from './events.js';
 export { FEED_CHANNEL } from './events.js';
 export { parseJSON, type RowChange } from './json.js';

@@ -1,5 +1,5 @@
 import { encode } from './calls.js';
-import { toFanfareError, FanfareError } from './errors.js';
+import { toFanfareError, FanfareError, OutOfOrderError } from './errors.js';
 import { FrameInputSchema, type FrameInput as WireFrameInput } from './gen/fanfare/v1/fanfare_pb.js';
 import { maxCallBytes, maxCallFrames, type BatchOutcome } from './pipeline.js';
 import { frameToProto, isIdempotent, type FrameInput, type Published } from './publish.js';
@@ -16,19 +16,22 @@ interface QueuedFrame {
   published?: Published;
   /** Whether an attempt that failed may have stored the frame. */
   maybeStored?: boolean;
+  /** Whether an attempt has failed, so that a later result is that of a resend. */
+  resent?: boolean;
   resolve: (result: Published) => void;
   reject: (error: FanfareError) => void;
 }
 
 /**
  * Publishes frames in call order, without making the caller wait for each one. Only one
- * request is in flight at a time, so retries cannot reorder frames. Frames that are queued
+ * request is in flight at a time, so retries cannot reorder batches. Frames that are queued
  * in the meantime form the next batch.
  *
  * The publisher stops at the first frame that fails, and never seals an incomplete stream.
  * After a database failure or `STREAM_SEALED`, later frames of the same batch may have been
  * stored, as their promises report. A frame with an expectation or your own idempotency key
- * ends its batch.
+ * ends its batch. If a retry after lost responses has reordered frames, the frame that was
+ * stored too early fails with {@link OutOfOrderError}.
  *
  * Use separate publishers for streams that should fail independently. A client's publishers
  * share PublishPipeline calls, and an idle publisher holds no resources.
@@ -95,14 +98,20 @@ export class Publisher {
     while (this.#queue.length > 0) {
       const batch = this.#nextBatch();
       const error = await this.#retry(batch.map(({ wire }) => wire), (send) => attemptBatch(batch, send)).catch(toFanfareError);
+      const errors = findOutOfOrder(batch);
       const first = batch.find(({ published }) => !published);
-      const failure = error && first?.maybeStored ? afterAmbiguousAttempt(error) : error;
+      if (error && first) {
+        errors.set(first, first.maybeStored ? afterAmbiguousAttempt(error) : error);
+      }
+      const failure = batch.map((frame) => errors.get(frame)).find(Boolean);
       this.#failure = failure ?? this.#failure;
       for (const frame of this.#queue.splice(0, failure ? Infinity : batch.length)) {
-        if (frame.published) {
+        if (errors.has(frame)) {
+          frame.reject(errors.get(frame)!);
+        } else if (frame.published) {
           frame.resolve(frame.published);
         } else {
-          frame.reject(frame === first ? failure! : (frame.maybeStored ? outcomeUnknown : stoppedError)(failure!));
+          frame.reject(frame.maybeStored ? outcomeUnknown(error!) : stoppedError(failure!));
         }
       }
     }
@@ -144,20 +153,19 @@ async function attemptBatch(batch: QueuedFrame[], send: Send): Promise<FanfareEr
   const { responses, callError } = await send(frames.map(({ wire }) => wire), frames.reduce((sum, { bytes }) => sum + bytes, 0));
   const errors: FanfareError[] = [];
   const rejectedStreams = new Set<string>();
-  const streamOf = ({ wire }: QueuedFrame) => JSON.stringify([wire.channel, wire.scope]);
+  const unansweredStreams = new Set<string>();
   let overtaken = false;
   for (const [i, frame] of frames.entries()) {
     const result = responses[i] ?? callError!;
     if (result instanceof FanfareError) {
       errors.push(result);
       frame.maybeStored ||= isAmbiguous(result);
+      frame.resent = true;
+      overtaken ||= !responses[i] && isAmbiguous(result) && rejectedStreams.has(streamOf(frame));
+      (responses[i] ? rejectedStreams : unansweredStreams).add(streamOf(frame));
     } else {
       frame.published = result;
-    }
-    if (responses[i] instanceof FanfareError) {
-      rejectedStreams.add(streamOf(frame));
-    } else if (rejectedStreams.size > 0 && rejectedStreams.has(streamOf(frame))) {
-      overtaken ||= !(result instanceof FanfareError) || isAmbiguous(result);
+      overtaken ||= errors.length > 0 && (rejectedStreams.has(streamOf(frame)) || unansweredStreams.has(streamOf(frame)));
     }
   }
   const [error] = errors;
@@ -165,6 +173,31 @@ async function attemptBatch(batch: QueuedFrame[], send: Send): Promise<FanfareEr
     throw isTransientAndHadNoEffect(error, true) ? errors.find(isAmbiguous) ?? error : error;
   }
   return error;
+}
+
+/**
+ * Returns an error for each resent frame that an earlier attempt stored without a frame before
+ * it. Epochs are ignored, because they change when the database restarts.
+ */
+function findOutOfOrder(batch: QueuedFrame[]): Map<QueuedFrame, FanfareError> {
+  const errors = new Map<QueuedFrame, FanfareError>();
+  const highestSequences = new Map<string, bigint>();
+  for (const frame of batch) {
+    if (!frame.resent || !frame.published?.position) {
+      continue;
+    }
+    const { position, duplicate } = frame.published;
+    if (position.sequence >= (highestSequences.get(streamOf(frame)) ?? 0n)) {
+      highestSequences.set(streamOf(frame), position.sequence);
+    } else if (duplicate) {
+      errors.set(frame, new OutOfOrderError(position));
+    }
+  }
+  return errors;
+}
+
+function streamOf({ wire }: QueuedFrame): string {
+  return JSON.stringify([wire.channel, wire.scope]);
 }
 
 function stoppedError(cause: FanfareError): FanfareError {

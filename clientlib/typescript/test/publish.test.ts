@@ -2,7 +2,7 @@ import assert from 'node:assert/strict';
 import { test, type TestContext } from 'node:test';
 
 import { create } from '@bufbuild/protobuf';
-import { Client, FanfareError, Position } from '@fanfare/client';
+import { Client, FanfareError, OutOfOrderError, Position } from '@fanfare/client';
 import { ErrorReason, GetStreamRequestSchema, PublishPipelineResponseSchema, type GetStreamResponse, type PublishPipelineRequest } from '@fanfare/client/protocol';
 import { status } from '@grpc/grpc-js';
 
@@ -242,9 +242,12 @@ async function servePipeline(t: TestContext, script: string) {
             return;
           }
           const error = errors[step as keyof typeof errors];
+          // "new2" stores the frame with sequence 2, and "dup2" reports that it is already there.
+          const [, kind, sequence] = /(new|dup)(\d)/.exec(step ?? '') ?? [];
+          const value = sequence ? { position: { epoch: BigInt(sequence), sequence: BigInt(sequence) }, duplicate: kind === 'dup' } : {};
           if (step !== 'ignore') {
             call.write(create(PublishPipelineResponseSchema, {
-              requestId: requestId + BigInt(i), outcome: error ? { case: 'error', value: error } : { case: 'published', value: {} },
+              requestId: requestId + BigInt(i), outcome: error ? { case: 'error', value: error } : { case: 'published', value },
             }));
           }
         }
@@ -267,6 +270,15 @@ for (const [idempotencyKey, script, requests, results] of [
   ['', 'ok down unknown', 'abc', 'ok UNKNOWN UNKNOWN ABORTED'],
   [undefined, 'ok down ok', 'abc', 'ok UNAVAILABLE ok ABORTED'],
   [undefined, 'ok down cut', 'abc', 'ok UNAVAILABLE UNKNOWN ABORTED'],
+  [undefined, 'cut new2 dup1 new3', 'abc abc', 'ok UNKNOWN ok ABORTED'],
+  [undefined, 'cut new3 cut dup1 dup2', 'abc abc bc', 'ok UNKNOWN UNKNOWN ABORTED'],
+  [undefined, 'cut cut dup2 dup1 dup3', 'abc abc abc', 'ok UNKNOWN ok ABORTED'],
+  [undefined, 'down unknown down new2 dup1 new3', 'abc abc', 'ok UNKNOWN ok ABORTED'],
+  [undefined, 'cut new2 dup1 conflict', 'abc abc', 'ok UNKNOWN ALREADY_EXISTS ABORTED'],
+  [undefined, 'ignore ok cut', 'abc', 'UNKNOWN ok UNKNOWN ABORTED'],
+  [undefined, 'cut dup1 dup2 new3', 'abc abc !', 'ok ok ok ok'],
+  [undefined, 'cut dup3 new1 new2', 'abc abc !', 'ok ok ok ok'],
+  [undefined, 'new2 new3 dup1', 'abc !', 'ok ok ok ok'],
   ['k', 'ok conflict', 'a b', 'ok ALREADY_EXISTS ABORTED ABORTED'],
 ] as const) {
   test(`a publisher's retries keep the order: ${script}, ${idempotencyKey === '' ? 'without' : 'with'} keys`, async (t) => {
@@ -277,6 +289,15 @@ for (const [idempotencyKey, script, requests, results] of [
     assert.deepEqual([seen.requests.join(' '), outcomes.join(' ')], [`0 ${requests}`, `ok ${results}`]);
   });
 }
+
+test('a publisher reports reordering after lost responses', async (t) => {
+  // The first call rejects "a" and stores "b", but both responses are lost.
+  const { client, seen } = await servePipeline(t, 'ok cut new2 dup1');
+  const publisher = client.publisher();
+  [...'0ab!'].forEach((payload) => publisher.publish({ channel: 'c', payload, seal: payload === '!' }));
+  await assert.rejects(publisher.flush(), (error) => error instanceof OutOfOrderError && error.position?.sequence === 1n);
+  assert.deepEqual(seen.requests, ['0', 'ab', 'ab']);
+});
 
 test('publishers share calls', async (t) => {
   const { client, seen } = await servePipeline(t, '');

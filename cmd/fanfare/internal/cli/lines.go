@@ -228,7 +228,8 @@ func (r *linePublisher) report(bar *term.ProgressBar, progressInBytes bool) {
 		r.outcomes.add(line, err)
 		if err != nil {
 			r.stopSending()
-		} else {
+		}
+		if err == nil || errors.Is(err, clientlib.ErrOutOfOrder) {
 			r.print(published, line)
 		}
 		progress++
@@ -278,12 +279,15 @@ func (r *linePublisher) checkOutput(err error) {
 // published.
 func (r *linePublisher) finish(ctx context.Context, sent sendResult) error {
 	o := &r.outcomes
-	if sent.reachedEOF && o.firstErr == nil && r.outputErr == nil {
+	if sent.reachedEOF && o.firstErr == nil && o.outOfOrder.empty() && r.outputErr == nil {
 		return nil
 	}
 	var causes []string
 	if r.outputErr != nil {
 		causes = append(causes, r.outputErr.Error())
+	}
+	if !o.outOfOrder.empty() {
+		causes = append(causes, o.outOfOrder.String()+" may be out of order after a retry")
 	}
 	if o.firstErr != nil {
 		outcome := "was not"
@@ -328,6 +332,7 @@ type lineOutcomes struct {
 	firstFailed uint64
 	firstErr    error
 	stored      lineSet // lines that were acknowledged
+	outOfOrder  lineSet // stored lines that a retry may have reordered
 	rejected    lineSet // lines that were definitely not stored
 	unknown     lineSet // lines that may have been stored
 	// verb is the word that messages use for success: "stored", or "published" for ephemeral frames.
@@ -339,6 +344,9 @@ func (o *lineOutcomes) add(line uint64, err error) {
 	switch {
 	case err == nil:
 		o.stored.add(line)
+	case errors.Is(err, clientlib.ErrOutOfOrder):
+		o.stored.add(line)
+		o.outOfOrder.add(line)
 	case o.firstErr == nil:
 		o.firstFailed, o.firstErr = line, err
 	case errors.Is(err, clientlib.ErrOutcomeUnknown):
@@ -385,9 +393,9 @@ func (o *lineOutcomes) summary(sent sendResult) []string {
 }
 
 // resumeHint suggests how to publish the remaining input. That is safe only if the
-// stored lines are a prefix of the input and no outcome is unknown.
+// stored lines are a prefix of the input, in order, and no outcome is unknown.
 func (o *lineOutcomes) resumeHint(sent sendResult) []string {
-	uncertain := !o.unknown.empty() || o.firstUncertain()
+	uncertain := !o.unknown.empty() || !o.outOfOrder.empty() || o.firstUncertain()
 	stored := o.stored.ranges
 	if uncertain || len(stored) != 1 || stored[0].first != 1 {
 		return nil

@@ -151,6 +151,24 @@ func TestPublishLines_ReportsEveryOutcome(t *testing.T) {
 	}
 }
 
+func TestPublishLines_ReportsReordering(t *testing.T) {
+	t.Parallel()
+	s := startFake(t, func(call *fakeCall) error {
+		assert.Equal(t, 2, call.recvLines(2))
+		assert.NoError(t, call.send(unknownOutcomeResponse(1), unknownOutcomeResponse(2)))
+		assert.Equal(t, 2, call.recvLines(2))
+		first, second := storedResponse(1), storedResponse(2)
+		first.Outcome, second.Outcome = second.Outcome, first.Outcome
+		second.GetPublished().Duplicate = true
+		assert.NoError(t, call.send(first, second))
+		assert.Zero(t, call.recvLines(math.MaxInt))
+		return nil
+	})
+	r := s.withInput("a\nb\n").run("publish c s --lines --seal")
+	r.expect(exitFailed, "--seal skipped: line 2 may be out of order after a retry; lines 1-2 were stored")
+	require.Equal(t, "7-2 7-1", oneLine(r.stdout))
+}
+
 func TestLineOutcomes_ReportsUnsentInputOnlyBeforeEOF(t *testing.T) {
 	t.Parallel()
 	o := lineOutcomes{verb: "stored"}
