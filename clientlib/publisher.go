@@ -309,7 +309,9 @@ func (p *Publisher) runCall(ctx context.Context, r *retryPolicy) *Error {
 	case errors.Is(err, io.EOF) && p.finished():
 		return nil
 	default:
-		return p.client.publishError(recvError(ctx, err), server)
+		// The RPC was open, so frames may have been sent. Do not read server: after an
+		// interceptor's error, grpc-go has not set it yet.
+		return toError(recvError(ctx, err))
 	}
 }
 
