@@ -18,6 +18,7 @@ const maxViolations = 5
 // subscriptionResponse is implemented by SubscribeResponse and SessionResponse.
 type subscriptionResponse interface {
 	GetFrames() []*fanfarev1.Frame
+	GetResumeToken() string
 	GetSubscribed() *fanfarev1.Subscribed
 	GetCaughtUp() *fanfarev1.CaughtUp
 	GetGap() *fanfarev1.Gap
@@ -49,10 +50,7 @@ type resumeState struct {
 	position Position
 	started  bool
 	// ephemeral is true once the stream is known to carry ephemeral frames.
-	ephemeral bool
-	// closedHead is the last position of a closed stream. It is set only while the
-	// subscription waits for that stream to reopen.
-	closedHead Position
+	ephemeral  bool
 	violations int
 
 	// The remaining fields describe the current RPC.
@@ -97,6 +95,10 @@ func (s *resumeState) beginCall() *fanfarev1.SubscribeRequest {
 func (s *resumeState) handle(r subscriptionResponse) ([]bufferedEvent, error) {
 	clear(s.items)
 	s.items = s.items[:0]
+	// These notices set the position themselves, once they have been verified.
+	if r.GetSubscribed() == nil && r.GetGap() == nil && r.GetClosed() == nil {
+		s.position = resumePosition(s.position, r.GetResumeToken())
+	}
 	for _, f := range r.GetFrames() {
 		if err := s.handleFrame(f); err != nil {
 			return s.items, err
@@ -117,7 +119,6 @@ func (s *resumeState) handleFrame(f *fanfarev1.Frame) error {
 		return s.recordViolation("received frame %s without a Gap, although the server did not resume after %s", p, s.requested)
 	case p.Sequence == s.position.Sequence+1:
 		s.position = p
-		s.closedHead = Position{}
 		s.violations = 0
 	case p.Sequence <= s.position.Sequence && p.Epoch == s.position.Epoch:
 		s.items = append(s.items, bufferedEvent{size: size, position: s.position})
@@ -137,13 +138,13 @@ func encodedSize(f *fanfarev1.Frame) int {
 func (s *resumeState) handleNotice(r subscriptionResponse) error {
 	switch {
 	case r.GetSubscribed() != nil:
-		return s.handleSubscribed(r.GetSubscribed())
+		return s.handleSubscribed(r.GetSubscribed(), r.GetResumeToken())
 	case r.GetReconnect() != nil:
 		s.retryIn = r.GetReconnect().GetRetryIn().AsDuration()
 	case r.GetStatus() != nil:
 		s.add(&Status{Listening: r.GetStatus().GetListening()})
 	case r.GetGap() != nil:
-		s.handleGap(r.GetGap())
+		s.handleGap(r.GetGap(), r.GetResumeToken())
 	case r.GetCaughtUp() != nil:
 		if err := s.checkNotAhead("CaughtUp", r.GetCaughtUp().GetPosition()); err != nil {
 			return err
@@ -155,14 +156,16 @@ func (s *resumeState) handleNotice(r subscriptionResponse) error {
 		if err := s.checkNotAhead("Closed", r.GetClosed().GetLast()); err != nil {
 			return err
 		}
-		s.closed = true
-		s.add(&Closed{Last: positionFromProto(r.GetClosed().GetLast()), Sealed: r.GetClosed().GetSealed()})
+		// The token is past the close. A saved position stays before it, so that resuming
+		// reports Closed again.
+		s.closed, s.position = true, positionFromProto(r.GetClosed().GetLast())
+		s.add(&Closed{Last: s.position, Sealed: r.GetClosed().GetSealed()})
 	}
 	return nil
 }
 
-func (s *resumeState) handleSubscribed(n *fanfarev1.Subscribed) error {
-	after, head := positionFromProto(n.GetResumeAfter()), positionFromProto(n.GetHead())
+func (s *resumeState) handleSubscribed(n *fanfarev1.Subscribed, token string) error {
+	after, head := resumePosition(positionFromProto(n.GetResumeAfter()), token), positionFromProto(n.GetHead())
 	switch {
 	case s.subscribed:
 		return s.recordViolation("received Subscribed twice")
@@ -174,7 +177,7 @@ func (s *resumeState) handleSubscribed(n *fanfarev1.Subscribed) error {
 	s.expectGap = s.resuming && !n.GetResumed()
 	// If a Gap notice follows, handleGap sets the position instead.
 	if !s.expectGap {
-		s.setPosition(after, head)
+		s.position = after
 	}
 	s.ephemeral = s.ephemeral || n.GetEphemeral()
 	s.add(&Subscribed{
@@ -187,32 +190,29 @@ func (s *resumeState) handleSubscribed(n *fanfarev1.Subscribed) error {
 	return nil
 }
 
-func (s *resumeState) handleGap(n *fanfarev1.Gap) {
+func (s *resumeState) handleGap(n *fanfarev1.Gap, token string) {
 	g := gapFromProto(n)
+	g.Requested = s.position
 	if g.Reason == EphemeralMaybeMissed {
 		s.ephemeral = true
-		s.add(g)
-		return
+	} else {
+		s.expectGap = false
+		s.position = resumePosition(g.ResumeAfter, token)
 	}
-	s.expectGap = false
-	// A subscription that is waiting for a closed stream to reopen has the zero position,
-	// so the server sends a Gap after each reconnect. Suppress the Gap if the stream's
-	// last position is unchanged, because nothing was missed.
-	stillClosed := s.position.IsZero() && g.ResumeAfter.IsZero() && g.Head == s.closedHead && !g.Head.IsZero()
-	s.setPosition(g.ResumeAfter, g.Head)
-	if !stillClosed {
-		s.add(g)
-	}
+	g.ResumeAfter = s.position
+	s.add(g)
 }
 
-// setPosition moves the subscription to p. A zero p means that the subscription is
-// waiting for the stream to be created or reopened. In that case, head (the stream's
-// last position) is saved so that handleGap can tell whether frames were missed.
-func (s *resumeState) setPosition(p, head Position) {
-	s.position, s.closedHead = p, Position{}
-	if p.IsZero() {
-		s.closedHead = head
+// resumePosition returns where to resume after a response that leaves the subscription at p.
+// The response's token differs from p only before the first frame: notices report 0-0 for a
+// closed stream, whereas the token identifies the close. A token never skips a frame.
+func resumePosition(p Position, token string) Position {
+	if p.Sequence == 0 {
+		if resume, err := ParsePosition(token); err == nil && resume.Sequence == 0 {
+			return resume
+		}
 	}
+	return p
 }
 
 // checkNotAhead verifies that a notice's position is not ahead of the received frames.

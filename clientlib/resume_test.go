@@ -204,21 +204,26 @@ func TestResumeState_NextRequest(t *testing.T) {
 	expectResume(Position{7, 20}, subscribedMsg(pos(7, 20), pos(9, 3), false))
 }
 
-func TestResumeState_SuppressesGapWhileStreamStaysClosed(t *testing.T) {
+func TestResumeState_FollowsResumeToken(t *testing.T) {
 	state := newResumeState(Stream{}, Oldest())
+	state.beginCall()
 	zero, head := pos(0, 0), pos(7, 9)
-	got, err := runCall(&state, subscribedMsg(zero, head, false), caughtUpMsg(zero))
-	require.NoError(t, err)
-	require.Equal(t, []string{"Subscribed", "CaughtUp"}, got)
-
-	got, err = runCall(&state, subscribedMsg(zero, head, false), gapMsg(EpochChanged, zero, head, zero), caughtUpMsg(zero))
-	require.NoError(t, err)
-	require.Equal(t, []string{"Subscribed", "CaughtUp"}, got)
-
-	head = pos(8, 2) // reopened and closed again while disconnected
-	got, err = runCall(&state, subscribedMsg(zero, head, false), gapMsg(EpochChanged, zero, head, zero))
-	require.NoError(t, err)
-	require.Equal(t, []string{"Subscribed", "gap EPOCH_CHANGED"}, got)
+	for _, step := range []struct {
+		name        string
+		response    *fanfarev1.SubscribeResponse
+		token, want string
+	}{
+		{"closed stream", subscribedMsg(zero, head, false), "3-0", "3-0"},
+		{"missed epoch", gapMsg(EpochChanged, zero, head, zero), "4-0", "4-0"},
+		{"token past an unseen frame", caughtUpMsg(zero), "8-1", "4-0"},
+		{"stream removed", heartbeatMsg(zero), "0-0", "0-0"},
+		{"closed without a durable frame", closedMsg(pos(9, 0)), "5-0", "9-0"},
+	} {
+		step.response.ResumeToken = step.token
+		_, err := state.handle(step.response)
+		require.NoError(t, err, step.name)
+		require.Equal(t, step.want, state.position.String(), step.name)
+	}
 }
 
 // Ephemeral frames may be lost during a reconnect. The server cannot report this, because

@@ -156,7 +156,8 @@ func (s *Subscription) Frames(ctx context.Context) iter.Seq2[*Frame, error] {
 // or a crash could skip that event.
 //
 // Before the first [Subscribed] event, Position returns the position given to After, or
-// zero for any other [Start].
+// zero for any other [Start]. While the subscription waits for a closed stream to reopen,
+// Position is the head that [Client.GetStream] reports, which has sequence 0.
 func (s *Subscription) Position() Position { return s.queue.consumedPosition() }
 
 // Close stops the subscription and waits for it to finish. Buffered events are discarded

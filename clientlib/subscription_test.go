@@ -113,8 +113,10 @@ func TestSubscription_ClosedAndReopenedStream(t *testing.T) {
 		f.proxy.Reset()
 		await[*clientlib.Subscribed](newReader)
 		newReader.expect("caught up at 0")
+		saved := newReader.Position()
 		publish(t, f.directClient, "s", "b", "c")
 		newReader.expect("1 b", "2 c")
+		subscribe(t, f.client, "s", clientlib.After(saved)).expect("resumed after 0", "1 b", "2 c")
 		subscribe(t, f.client, "s", clientlib.After(last)).expect("subscribed after 1", "gap EPOCH_CHANGED after 0", "1 b", "2 c", "caught up at 2")
 	})
 }

@@ -1698,11 +1698,6 @@ var Subscriber = class {
   #caughtUp = false;
   // True while a replacement connection repeats frames that its predecessor has delivered.
   #repeating = false;
-  /**
-   * The head of the closed stream whose reopening the subscriber awaits.
-   * @type {string | undefined}
-   */
-  #closedHead;
   #sawEphemeral = false;
   // Maps the ephemeral frames received during an overlap to the entry that delivered them.
   #overlapFrames = /* @__PURE__ */ new Map();
@@ -1867,6 +1862,7 @@ var Subscriber = class {
         break;
       case "fanfare.closed":
         this.#checkNotAhead(type, body.last);
+        this.position = Position.parse(body.last);
         this.#emit("onclosed", { stream: this.stream, last: body.last, sealed: Boolean(body.sealed) });
         this.end();
         break;
@@ -1921,14 +1917,10 @@ var Subscriber = class {
       this.#repeating = position.sequence < previous.sequence;
       return;
     }
-    const stillClosed = resumeAfter === "0-0" && previous.text === "0-0" && this.#closedHead === head;
-    this.#closedHead = resumeAfter === "0-0" ? head : void 0;
     this.position = position;
     this.#repeating = false;
-    if (!stillClosed) {
-      this.#caughtUp = false;
-      this.#emit("ongap", gap);
-    }
+    this.#caughtUp = false;
+    this.#emit("ongap", gap);
   }
   #handleCaughtUp() {
     this.#backoff.reset();

@@ -220,6 +220,8 @@ type generateStep struct {
 	Bytes      int      `json:"bytes"`
 	Every      duration `json:"every"`
 	Background bool     `json:"background"`
+	// Missed keeps the client disconnected until the frames are stored.
+	Missed bool `json:"missed"`
 }
 
 type scopeStep struct {

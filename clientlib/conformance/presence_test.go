@@ -5,9 +5,6 @@ package conformance_test
 import (
 	"context"
 	"math/rand/v2"
-	"syscall"
-
-	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -43,10 +40,7 @@ func (r *runner) changePresence(p presenceStep) {
 	}
 	if p.Missed {
 		// Keep the client disconnected until the record of the change has been removed.
-		require.NoError(r.t, r.agent.command.Process.Signal(syscall.SIGSTOP))
-		defer func() { require.NoError(r.t, r.agent.command.Process.Signal(syscall.SIGCONT)) }()
-		r.cluster.kill(r.cluster.running())
-		r.cluster.start(r.t)
+		defer r.disconnectAgent()()
 	}
 	r.callReplica(func(ctx context.Context, c fanfarev1.FanfareServiceClient) error {
 		_, err := c.ReportPresence(ctx, request)

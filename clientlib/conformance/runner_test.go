@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -341,8 +342,19 @@ func (r *runner) publishedFrame(scope string, number int) frameRecord {
 	return r.published[scope][number-1]
 }
 
+// disconnectAgent suspends the agent and breaks its connections by restarting the replicas.
+func (r *runner) disconnectAgent() (resume func()) {
+	require.NoError(r.t, r.agent.command.Process.Signal(syscall.SIGSTOP))
+	r.cluster.kill(r.cluster.running())
+	r.cluster.start(r.t)
+	return func() { require.NoError(r.t, r.agent.command.Process.Signal(syscall.SIGCONT)) }
+}
+
 // generateFrames publishes frames in order, retrying across replica failures.
 func (r *runner) generateFrames(g generateStep) {
+	if g.Missed {
+		defer r.disconnectAgent()()
+	}
 	r.t.Helper()
 	publish := func() {
 		ticker := time.NewTicker(max(time.Duration(g.Every), 1))

@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
@@ -58,7 +59,10 @@ func (r *relay) runConfirmations(ctx context.Context) {
 		lastRequest := r.handler.requests.Load()
 		epoch := r.epoch()
 		start := time.Now()
-		state, err := r.fetchState(ctx)
+		state, err := r.fetchState(ctx, clientlib.Live())
+		if err == nil {
+			err = r.resolveBase(ctx, state.ResumeAfter)
+		}
 		if err != nil {
 			r.handler.logError(ctx, slog.LevelWarn, "SSE stream state check failed", err, "stream", r.stream.String())
 			select {
@@ -107,19 +111,56 @@ func (r *relay) markConfirmed(lastRequest uint64, state *clientlib.Subscribed) {
 	}
 }
 
-// fetchState opens a temporary live subscription and returns its Subscribed event. It
+// fetchState opens a temporary subscription and returns its Subscribed event. It
 // does not call GetStream, because the server shares database queries among subscriptions
 // but not among GetStream calls.
-func (r *relay) fetchState(ctx context.Context) (*clientlib.Subscribed, error) {
+func (r *relay) fetchState(ctx context.Context, from clientlib.Start) (*clientlib.Subscribed, error) {
 	ctx, cancel := context.WithTimeout(ctx, r.handler.config.SubscribeTimeout)
 	defer cancel()
-	s := r.handler.client.Subscribe(ctx, r.stream, clientlib.Live(), clientlib.WithReadAhead(relayReadAhead))
+	s := r.handler.client.Subscribe(ctx, r.stream, from, clientlib.WithReadAhead(relayReadAhead))
 	defer func() { _ = s.Close() }()
 	for {
 		e, err := s.Next(ctx)
 		if subscribed, ok := e.(*clientlib.Subscribed); ok || err != nil {
 			return subscribed, err
 		}
+	}
+}
+
+// resolveBase updates the position of a relay that is waiting for a first durable frame, if a
+// server has reported another position with sequence 0.
+//
+// That position changes without an event when an ephemeral frame reopens a closed stream, or
+// when retention removes it. However, whole epochs may also lie between two such positions.
+// Only a server can tell, so resolveBase asks one where the ring's base position leads.
+func (r *relay) resolveBase(ctx context.Context, reported clientlib.Position) error {
+	r.mu.RLock()
+	base, segment := r.ring.basePosition, r.ring.segmentStart
+	ambiguous := r.started && r.position.Sequence == 0 && reported.Sequence == 0 && reported != r.position
+	r.mu.RUnlock()
+	if !ambiguous {
+		return nil
+	}
+	state, err := r.fetchState(ctx, clientlib.After(base))
+	if err != nil {
+		return err
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	switch {
+	case r.ring.segmentStart != segment: // a Gap has replaced the base position
+	case state.Resumed:
+		r.setBaseAliasLocked(state.ResumeAfter)
+	case state.Head.IsZero() && backlog.Position(base).PrecedesOpen(): // the closed stream was removed
+		r.setBaseAliasLocked(state.Head)
+	}
+	return nil
+}
+
+// setBaseAliasLocked moves the relay to p, unless it is already past a durable frame.
+func (r *relay) setBaseAliasLocked(p clientlib.Position) {
+	if r.position.Sequence == 0 {
+		r.position, r.ring.baseAlias = p, p
 	}
 }
 
@@ -157,21 +198,15 @@ func (r *relay) epoch() uint64 {
 func (r *relay) hasReached(state *clientlib.Subscribed) bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	switch head := state.Head; {
+	switch p := state.ResumeAfter; {
 	case !r.started:
 		return false
 	case r.sealedLocked() && state.Sealed:
-		return r.closedEvent.position == head
-	case head.IsZero(): // the stream does not exist
-		return r.position.IsZero()
-	case state.ResumeAfter.IsZero(): // the stream is closed
-		return r.closedHead == head
-	case r.position.IsZero():
-		// The relay has seen no durable frame, so it has no epoch to compare. It is up to
-		// date only if the stream has carried nothing but ephemeral frames.
-		return head.Sequence == 0 && r.ephemeral
+		return r.closedEvent.position == state.Head
+	case p == r.ring.baseAlias && p != r.ring.basePosition && !p.IsZero() && !r.ephemeral:
+		return r.position.Sequence > 0 // the ephemeral frame that reopened the stream is still on its way
 	default:
-		return r.position.Epoch == head.Epoch && r.position.Sequence >= head.Sequence
+		return r.position.Epoch == p.Epoch && r.position.Sequence >= p.Sequence
 	}
 }
 
@@ -181,8 +216,8 @@ func (r *relay) hasReached(state *clientlib.Subscribed) bool {
 // that position.
 func (r *relay) replayStartLocked(from start) clientlib.Position {
 	state := r.confirmedState
-	if state.ResumeAfter.IsZero() {
-		return clientlib.Position{} // the stream is not open; delivery begins when it opens
+	if state.Closed || state.Head.IsZero() {
+		return state.ResumeAfter // the stream is not open; delivery begins when it opens
 	}
 	p := clientlib.Position{Epoch: state.Head.Epoch, Sequence: state.Oldest - 1}
 	if from.kind == fromLast && from.last < state.Head.Sequence {

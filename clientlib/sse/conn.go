@@ -595,6 +595,8 @@ func (c *conn) writeBatch(b *batch) bool {
 	b.buf = b.buf[:0]
 	frames := uint64(0)
 	for _, o := range b.events {
+		// A stream that never stored a frame gains an epoch when it is closed.
+		movedByClose := o.kind == outClosed && o.after != c.id[o.stream].position
 		c.id[o.stream] = streamProgress{o.after, o.kind == outSealed}
 		switch o.kind {
 		case outFrame, outEphemeral:
@@ -614,7 +616,7 @@ func (c *conn) writeBatch(b *batch) bool {
 		if c.request.perStream {
 			b.buf = insertIndex(b.buf, o.stream)
 		}
-		if o.kind == outFrame || o.kind == outGap || o.kind == outSealed {
+		if o.kind == outFrame || o.kind == outGap || o.kind == outSealed || movedByClose {
 			b.buf = insertID(b.buf, c.id)
 		}
 	}
@@ -701,6 +703,7 @@ const (
 	outEphemeral                        // ephemeral frame; no id
 	outNotice                           // control event; no id
 	outGap                              // moves the position; carries the new id
+	outClosed                           // ends a closed stream; carries the id if it has changed
 	outSealed                           // ends a sealed stream; carries the new id
 	outEphemeralGap                     // ephemeral frames may be missing; no id
 )

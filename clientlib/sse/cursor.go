@@ -53,8 +53,6 @@ type cursor struct {
 	// trimmed is true if the stream's first frames were no longer retained when the cursor
 	// started.
 	trimmed bool
-	// positionVerified is true if a server has accepted c.position as a valid resume point.
-	positionVerified bool
 	// position is the stream's position after the last emitted event.
 	position clientlib.Position
 	// nextFrame, if not zero, is the position of the first frame after the last replay
@@ -132,13 +130,13 @@ func (c *cursor) resolveStartInRing() (found, ready bool) {
 		}
 	case c.start.kind == fromAfter:
 		position = c.start.position
-		index, found = r.ring.find(position, false)
+		index, found = r.ring.find(position)
 		if !found {
 			return false, true
 		}
 	default:
 		position = r.replayStartLocked(c.start)
-		index, found = r.ring.find(position, false)
+		index, found = r.ring.find(position)
 		if !found {
 			return false, true
 		}
@@ -299,8 +297,8 @@ func (c *cursor) emit(b *batch, e *entry) {
 		c.position, c.done = e.position, true
 		b.add(c, outSealed, e.encoded[c.format])
 	case kindClosed:
-		c.done = true
-		b.add(c, outNotice, e.encoded[c.format])
+		c.position, c.done = e.position, true
+		b.add(c, outClosed, e.encoded[c.format])
 	case kindEphemeral:
 		b.add(c, outEphemeral, e.encoded[c.format])
 	case kindEphemeralGap:
@@ -374,7 +372,7 @@ func (c *cursor) joinRingLocked() bool {
 	if !c.attachLocked() {
 		return false
 	}
-	index, ok := c.relay.ring.find(c.position, c.positionVerified)
+	index, ok := c.relay.ring.find(c.position)
 	if !ok && !c.nextFrame.IsZero() {
 		index, ok = c.relay.ring.findFrame(c.nextFrame)
 	}
@@ -401,7 +399,7 @@ func (c *cursor) seekLocked(index uint64) {
 // fallBackToReplayLocked returns to replay after the ring evicted the cursor's next entry.
 func (c *cursor) fallBackToReplayLocked() {
 	c.relay.handler.fellBehind.Add(1)
-	c.onRing, c.positionVerified = false, true // the position came from a delivered event
+	c.onRing = false
 	c.skipLostEphemeralLocked(max(c.nextIndex, c.ephemeralFrom))
 }
 
@@ -472,11 +470,6 @@ func (c *cursor) finishRead() bool {
 	// This may change the epoch of a position with sequence 0, if the stream has opened since
 	// the position was issued. The ring knows only the new epoch.
 	c.position = result.resumeAfter
-	// If a gap moved the position into a closed stream's backlog, leave the position
-	// unverified. The ring does not hold that backlog, but ring.find can match a verified
-	// position with sequence 0 to the start of the ring. The cursor would then join the ring
-	// and skip the backlog.
-	c.positionVerified = !result.resumesInClosedStream
 	c.page = result
 	c.pageIndex = 0
 	return true

@@ -3,6 +3,7 @@ package sse_test
 import (
 	"fmt"
 	"net"
+	"net/http"
 	"slices"
 	"strconv"
 	"strings"
@@ -103,6 +104,83 @@ func TestCursor_HeadOfClosedStreamWaitsForReopen(t *testing.T) {
 	}
 	waiting.expect("a", "b")
 	reconnected.expect("a", "b")
+}
+
+func TestCursor_ReconnectsWhileWaitingForReopen(t *testing.T) {
+	t.Parallel()
+	for _, query := range []string{"", "?from=live", "?last=1", "?after=0-0"} {
+		f := newFixture(t, sse.Config{})
+		f.publish("1", "old")
+		clienttest.CloseStream(t, f.replica, "1")
+		id := f.openCaughtUp(streamPath + query).lastEventID()
+		var browsers []*browser
+		reconnect := func() { // to the relay that is waiting, and to a new one
+			for _, handler := range []*fixture{f, serveOn(t, newPipeListener(), f.client, sse.Config{})} {
+				browsers = append(browsers, handler.open(streamPath+query, "Last-Event-ID", id))
+			}
+		}
+		reconnect()
+		f.publishEphemeral("1", "reopen")
+		reconnect()
+		f.publish("1", "new")
+		reconnect()
+		clienttest.CloseStream(t, f.replica, "1")
+		reconnect()
+		for _, b := range browsers {
+			require.NotContains(t, b.next().data, "EPOCH_CHANGED", query)
+			b.await("fanfare.closed")
+			durable := slices.DeleteFunc(b.seen[:len(b.seen)-1], func(e string) bool {
+				return e == "reopen" || strings.Contains(e, "caught_up") || strings.Contains(e, "EPHEMERAL_MAYBE_MISSED")
+			})
+			require.Equal(t, []string{"new"}, durable, query)
+		}
+	}
+}
+
+func TestCursor_StopsAfterCloseOfEphemeralOnlyStream(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, sse.Config{})
+	b := f.openCaughtUp(streamPath)
+	f.publishEphemeral("1", "x")
+	b.expect("x")
+	clienttest.CloseStream(t, f.replica, "1")
+	b.await("fanfare.closed")
+	require.Equal(t, http.StatusNoContent, f.status(streamPath, "Last-Event-ID", b.lastEventID()))
+}
+
+// A stalled client is still before the first frame when its frames leave the cache and the
+// stream is closed. The next relay is also before a first frame, but in a later epoch.
+func TestCursor_StalledClientDoesNotSkipEpoch(t *testing.T) {
+	for want, reopened := range map[string]int{"data: 2-1": 0, "EPOCH_CHANGED": 1} {
+		synctest.Test(t, func(t *testing.T) {
+			f, u := newFakeFixture(t, sse.Config{RelayBytes: 1})
+			u.publish(1)
+			u.closeStream()
+			stalled := f.rawGet(streamPath, "HTTP/1.1")
+			synctest.Wait()
+			u.publish(3)
+			u.closeStream()
+			u.publish(reopened)
+			f.openCaughtUp(streamPath) // starts the next relay
+			readThrough(t, stalled, want)
+		})
+	}
+}
+
+// An ephemeral frame reopens the stream between a request's confirmation and its page read.
+func TestCursor_JoinsRelayAfterGapIntoEmptyEpoch(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{})
+		u.publish(1)
+		u.closeStream()
+		f.openCaughtUp(streamPath) // keeps the relay running
+		u.holdSubscribesMatching(isPageRead)
+		time.AfterFunc(time.Millisecond, func() {
+			u.publishEphemeral()
+			u.holdSubscribes(false)
+		})
+		f.open(streamPath + "?after=1-1").await("1 after 2-0")
+	})
 }
 
 // After the database loses commits, the stream reuses sequence numbers in a new epoch. The

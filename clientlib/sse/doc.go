@@ -30,7 +30,8 @@
 // POSITION is EPOCH-SEQUENCE. For several streams it is a comma-separated list with one
 // position per stream, in URL order. A position from another epoch produces a gap. A
 // request for a closed stream normally waits for the stream to reopen. It does not wait if
-// its position is in the epoch that was closed most recently.
+// its position is in the epoch that was closed most recently. While it waits, its id is the
+// stream's head, which has sequence 0 and stays valid when the stream reopens.
 //
 // These parameters make the client a member of streams while it is connected, if
 // [Grant.Presence] allows it. The response starts only when the joins are confirmed.

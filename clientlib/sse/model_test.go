@@ -105,6 +105,7 @@ func (b *modelBrowser) read(p *parser, id string) {
 			b.errorf("reconnect event has id %q, want %q", e.id, id)
 		}
 		return
+	case strings.HasSuffix(id, "-0") && strings.HasSuffix(p.lastEventID, "-0"): // the stream may have opened
 	case id != "" && p.lastEventID != id:
 		b.errorf("initial id is %q, want %q", p.lastEventID, id)
 	}
@@ -153,6 +154,8 @@ func (b *modelBrowser) check(e event, ephemeralsBeforeConnect int, awaitingFirst
 			b.errorf("ephemeral gap moved the position from %s to %s", b.position, p)
 		}
 		b.position, b.sawGap = p, true
+	case e.kind == "fanfare.closed" && b.position.Sequence == 0 && strings.HasSuffix(e.id, "-0"):
+		b.position, _ = clientlib.ParsePosition(e.id) // the closed epoch has no durable frames
 	case e.kind == "fanfare.closed", e.kind == "fanfare.caught_up", e.kind == "fanfare.status", e.kind == "fanfare.reconnect":
 	case strings.Contains(e.data, " after "): // an ephemeral payload is "NUMBER after POSITION"
 		b.checkEphemeral(e, ephemeralsBeforeConnect, awaitingFirstEphemeral)
@@ -218,7 +221,7 @@ func TestHandler_Model(t *testing.T) {
 	// The test needs a connection to lag so far that its next event has left the cache.
 	// That depends on scheduling, so run extra rounds until it has happened.
 	for i := 0; i < rounds || total.FellBehind == 0 && i < 20*rounds; i++ {
-		seed := rand.Uint64()
+		seed := testenv.Scale(uint64(i), rand.Uint64())
 		if !t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			s := runModel(t, rand.New(rand.NewPCG(seed, 0)), operations)
 			total.FellBehind += s.FellBehind

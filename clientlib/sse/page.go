@@ -37,12 +37,17 @@ type page struct {
 	caughtUp bool
 	// aheadOfRelay is true if the page stopped at a frame that the relay has not received yet.
 	aheadOfRelay bool
-	// resumesInClosedStream is true if a gap moved the position into a closed stream's backlog,
-	// which the ring does not hold.
-	resumesInClosedStream bool
 
 	// bytes is the size of entries. It counts against the budget of each cursor that has the page.
 	bytes int
+}
+
+// end returns the position of a client that has received the page.
+func (p *page) end() clientlib.Position {
+	if len(p.entries) == 0 {
+		return p.resumeAfter
+	}
+	return p.entries[len(p.entries)-1].position
 }
 
 // pageRead is a pending or completed read of one page. Its result is shared by all waiting
@@ -205,7 +210,14 @@ func (r *relay) readWithinLimits(ctx context.Context, key readKey, read *pageRea
 	read.started = true
 	r.mu.Unlock()
 	h.pages.Add(1)
-	return r.subscribePage(ctx, key.from)
+	p, err := r.subscribePage(ctx, key.from)
+	if err != nil {
+		return nil, err
+	}
+	if err := r.resolveBase(ctx, p.end()); err != nil {
+		return nil, err
+	}
+	return p, nil
 }
 
 // subscribePage reads a page through a temporary subscription.
@@ -258,8 +270,7 @@ func (p *pageBuilder) handle(event clientlib.Event) (complete bool) {
 		return p.handleFrame(e)
 	case *clientlib.Gap:
 		if e.Reason != clientlib.EphemeralMaybeMissed {
-			p.page.resumesInClosedStream = !e.ResumeAfter.IsZero() && r.closedAt(e.Head)
-			p.expectsClosedEvent = p.page.resumesInClosedStream
+			p.expectsClosedEvent = !awaitsReopen(e.ResumeAfter, e.Head, e.Oldest) && r.closedAt(e.Head)
 			p.add(newControlEntry(kindGap, e.ResumeAfter, encodeGap(r.stream, e)))
 		}
 	case *clientlib.Closed:
@@ -294,10 +305,7 @@ func (p *pageBuilder) handleSubscribed(e *clientlib.Subscribed) (complete bool) 
 	p.relay.expireIfUnsealed(e)
 	p.page.resumeAfter, p.page.trimmed = e.ResumeAfter, e.Trimmed
 	startsWithoutGap := p.from.kind != fromAfter || e.Resumed
-	// A subscription that has nothing to replay, yet is not at the head, started after the
-	// close and waits for the stream to reopen.
-	awaitsReopen := e.Oldest > e.Head.Sequence && e.ResumeAfter != e.Head
-	p.expectsClosedEvent = p.from.kind == fromAfter && e.Resumed && !awaitsReopen && p.relay.closedAt(e.Head)
+	p.expectsClosedEvent = p.from.kind == fromAfter && e.Resumed && !awaitsReopen(e.ResumeAfter, e.Head, e.Oldest) && p.relay.closedAt(e.Head)
 	// No frames need to be replayed if the client can continue from the ring.
 	return startsWithoutGap && !p.expectsClosedEvent && p.relay.contains(e.ResumeAfter)
 }
@@ -328,7 +336,7 @@ func (r *relay) locate(p clientlib.Position) location {
 		return inRing
 	}
 	switch {
-	case r.ring.isBasePosition(p, true):
+	case r.ring.isBasePosition(p):
 		return justBeforeRing
 	case p.Sequence > r.position.Sequence:
 		return aheadOfRing
@@ -343,10 +351,9 @@ func (r *relay) enabledFormats() [numFormats]bool {
 	return r.formats
 }
 
-// closedAt reports whether the relay saw its stream close at position head and is still
-// waiting for the stream to reopen.
+// closedAt reports whether the ring's current segment began after a close at position head.
 func (r *relay) closedAt(head clientlib.Position) bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	return !head.IsZero() && r.closedHead == head
+	return !head.IsZero() && r.previousHead == head
 }

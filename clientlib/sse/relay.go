@@ -48,9 +48,9 @@ type relay struct {
 	position clientlib.Position
 	// oldest is the oldest replayable sequence, as last reported by the server.
 	oldest uint64
-	// closedHead is the stream's last position before it was closed. It is zero unless the
-	// relay is waiting for the stream to reopen.
-	closedHead clientlib.Position
+	// previousHead is the stream's last position before the close, if the ring's current
+	// segment began on a closed stream. Only pages can deliver the frames up to it.
+	previousHead clientlib.Position
 	// ephemeral is true once the stream is known to carry ephemeral frames.
 	ephemeral bool
 	// resubscribes counts the reconnects before the stream was known to carry ephemeral
@@ -196,12 +196,12 @@ func (r *relay) handle(event clientlib.Event) {
 			// No more frames will be published, so the relay is up to date even if the
 			// server's database listener is disconnected.
 			r.caughtUp, r.listening = true, true
+			r.setBaseAliasLocked(e.Last)
 		}
 	}
 }
 
 func (r *relay) handleFrameLocked(f *clientlib.Frame) {
-	r.closedHead = clientlib.Position{} // any frame, durable or ephemeral, reopens a closed stream
 	if f.Ephemeral {
 		r.ephemeral = true
 	} else {
@@ -216,7 +216,7 @@ func (r *relay) handleSubscribedLocked(e *clientlib.Subscribed) {
 	case !r.started:
 		r.started = true
 		r.confirmedState = e
-		r.startSegmentLocked(e.ResumeAfter, e.Head)
+		r.startSegmentLocked(e.ResumeAfter, e.Head, e.Oldest)
 	case !r.ephemeral:
 		r.resubscribes++
 	}
@@ -234,19 +234,23 @@ func (r *relay) handleGapLocked(g *clientlib.Gap) {
 	}
 	r.caughtUp = false
 	r.addLocked(newControlEntry(kindGap, g.ResumeAfter, encodeGap(r.stream, g)))
-	r.startSegmentLocked(g.ResumeAfter, g.Head)
+	r.startSegmentLocked(g.ResumeAfter, g.Head, g.Oldest)
 }
 
 // startSegmentLocked starts a new ring segment (a run of entries without a gap) at the
-// given position. A zero position means that delivery continues when the stream is
-// created or reopened. In that case, head is the last position before the stream was
-// closed, if it ever existed.
-func (r *relay) startSegmentLocked(position, head clientlib.Position) {
-	r.position, r.closedHead = position, clientlib.Position{}
-	if position.IsZero() {
-		r.closedHead = head
+// given position.
+func (r *relay) startSegmentLocked(position, head clientlib.Position, oldest uint64) {
+	r.position, r.previousHead = position, clientlib.Position{}
+	if awaitsReopen(position, head, oldest) {
+		r.previousHead = head
 	}
-	r.ring.startSegment(position, !r.closedHead.IsZero())
+	r.ring.startSegment(position)
+}
+
+// awaitsReopen reports whether a Subscribed or Gap event leaves its subscription waiting for a
+// closed stream to reopen. Such a subscription has nothing to replay, yet is not at the head.
+func awaitsReopen(resumeAfter, head clientlib.Position, oldest uint64) bool {
+	return oldest > head.Sequence && resumeAfter != head
 }
 
 // setListeningLocked sets r.listening and reports any change to clients with a status
@@ -319,11 +323,11 @@ func (r *relay) isInterrupted() bool {
 	return !r.listening
 }
 
-// contains reports whether a position that the server has just verified is in the ring.
+// contains reports whether p is in the ring.
 func (r *relay) contains(p clientlib.Position) bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	_, ok := r.ring.find(p, true)
+	_, ok := r.ring.find(p)
 	return ok
 }
 

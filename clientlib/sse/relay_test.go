@@ -181,22 +181,22 @@ func TestRelay_EvictsRingOfClosedStream(t *testing.T) {
 // A request must get the same response from a lagging relay as from a new relay.
 func TestRelay_LagDoesNotAffectNewRequests(t *testing.T) {
 	publish, closeStream := func(u *upstream) { u.publish(3) }, (*upstream).closeStream
+	ephemeral, expire := (*upstream).publishEphemeral, (*upstream).expire
 	type steps []func(*upstream)
 	for name, tt := range map[string]struct{ beforePause, duringPause steps }{
 		"created":                     {nil, steps{publish}},
 		"appended":                    {steps{publish}, steps{publish}},
 		"closed":                      {steps{publish}, steps{closeStream}},
 		"reopened":                    {steps{publish, closeStream}, steps{publish}},
-		"reopened by ephemeral frame": {steps{publish, closeStream}, steps{(*upstream).publishEphemeral}},
+		"reopened by ephemeral frame": {steps{publish, closeStream}, steps{ephemeral}},
 		"closed and reopened":         {steps{publish}, steps{closeStream, publish}},
 		"reopened and closed":         {steps{publish, closeStream}, steps{publish, closeStream}},
+		"reopened twice":              {steps{ephemeral, publish, closeStream}, steps{publish, closeStream, ephemeral}},
+		"created and reopened":        {steps{ephemeral}, steps{publish, closeStream, ephemeral}},
+		"expired":                     {steps{publish, closeStream}, steps{expire}},
+		"expired and created":         {steps{publish, closeStream}, steps{expire, publish}},
 	} {
-		for _, query := range []string{"from=oldest", "from=live", "last=2", "after=1-3", "after=2-0", "after=2-3"} {
-			if name == "reopened by ephemeral frame" && query == "from=live" {
-				// Known difference: a new relay reports the position 2-0, but a relay that was
-				// waiting for the stream to reopen reports 0-0.
-				continue
-			}
+		for _, query := range []string{"from=oldest", "from=live", "last=2", "after=0-0", "after=1-3", "after=2-0", "after=2-3"} {
 			t.Run(name+"/"+query, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					f, u := newFakeFixture(t, sse.Config{})

@@ -98,10 +98,9 @@ type ring struct {
 	segmentStart uint64
 	// basePosition is the position preceding the current segment's oldest cached entry.
 	basePosition clientlib.Position
-	// awaitsReopen is true if basePosition is the zero position (0-0) because the stream was
-	// closed. A client that resumes from 0-0 may have missed the frames before the close, so
-	// its position must be looked up on a server.
-	awaitsReopen bool
+	// baseAlias is the position to which a server resolves basePosition. The two can differ
+	// only before a stream's first frame; see relay.resolveBase.
+	baseAlias clientlib.Position
 	// ephemeralEnd is the index after the newest ephemeral frame or ephemeral gap.
 	ephemeralEnd uint64
 	// lostEphemeralEnd is the index after the newest ephemeral entry that was evicted or
@@ -110,10 +109,9 @@ type ring struct {
 }
 
 // startSegment begins a new segment after the given position.
-func (r *ring) startSegment(position clientlib.Position, awaitsReopen bool) {
+func (r *ring) startSegment(position clientlib.Position) {
 	r.segmentStart = r.end
-	r.basePosition = position
-	r.awaitsReopen = awaitsReopen
+	r.basePosition, r.baseAlias = position, position
 	r.lostEphemeralEnd = r.ephemeralEnd
 }
 
@@ -150,7 +148,7 @@ func (r *ring) evictOldest() {
 	case e.isEphemeral():
 		r.lostEphemeralEnd = max(r.lostEphemeralEnd, r.base+1)
 	case e.kind == kindDurable && r.base >= r.segmentStart:
-		r.basePosition, r.awaitsReopen = e.position, false
+		r.basePosition, r.baseAlias = e.position, e.position
 	}
 	r.base++
 	r.bytes -= e.size
@@ -158,10 +156,9 @@ func (r *ring) evictOldest() {
 
 func (r *ring) at(index uint64) *entry { return r.entries[index-r.base] }
 
-// find returns the index of the entry after p, if the ring contains p. verified is true
-// if a server has just accepted p as a valid resume point.
-func (r *ring) find(p clientlib.Position, verified bool) (index uint64, ok bool) {
-	if r.isBasePosition(p, verified) {
+// find returns the index of the entry after p, if the ring contains p.
+func (r *ring) find(p clientlib.Position) (index uint64, ok bool) {
+	if r.isBasePosition(p) {
 		return max(r.segmentStart, r.base), true
 	}
 	index, ok = r.findFrame(p)
@@ -169,15 +166,9 @@ func (r *ring) find(p clientlib.Position, verified bool) (index uint64, ok bool)
 }
 
 // isBasePosition reports whether p immediately precedes the current segment's oldest
-// entry. If verified is true, the positions 0-0 and EPOCH-0 count as equal, because an
-// empty stream gains an epoch with its first ephemeral frame.
-func (r *ring) isBasePosition(p clientlib.Position, verified bool) bool {
-	if p == r.basePosition {
-		return verified || !r.awaitsReopen
-	}
-	bothEmpty := p.Sequence == 0 && r.basePosition.Sequence == 0
-	eitherLacksEpoch := p.Epoch == 0 || r.basePosition.Epoch == 0
-	return verified && bothEmpty && eitherLacksEpoch
+// entry.
+func (r *ring) isBasePosition(p clientlib.Position) bool {
+	return p == r.basePosition || p == r.baseAlias
 }
 
 // findFrame returns the index of the durable frame at p.

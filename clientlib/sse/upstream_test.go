@@ -25,12 +25,14 @@ type upstream struct {
 	mu sync.Mutex // guards the fields below
 	// firstEpoch is the epoch in which the stream was opened, or zero if it does not exist.
 	firstEpoch uint64
+	// previousEpoch is the firstEpoch before the stream was last reopened, or zero.
+	previousEpoch uint64
 	// epoch is the epoch of the next frame.
 	epoch  uint64
 	frames []*fanfarev1.Frame
 	// trimmedThrough is the highest sequence number that counts as trimmed.
 	trimmedThrough             uint64
-	closed, everClosed         bool
+	stored, closed, everClosed bool
 	ephemeralCount             int
 	hasEphemeral, listenerDown bool
 	calls                      map[*upstreamCall]bool
@@ -166,7 +168,7 @@ func (u *upstream) setDeliveryPaused(paused bool) {
 
 func (u *upstream) positionAt(sequence uint64) *fanfarev1.Position {
 	switch {
-	case u.firstEpoch == 0:
+	case u.firstEpoch == 0, !u.stored && !u.everClosed:
 		return &fanfarev1.Position{}
 	case sequence == 0:
 		return &fanfarev1.Position{Epoch: u.firstEpoch}
@@ -181,7 +183,7 @@ func (u *upstream) head() uint64 { return uint64(len(u.frames)) }
 // needed, the replayed frames and CaughtUp.
 func (u *upstream) startCallLocked(c *upstreamCall, r *fanfarev1.SubscribeRequest) {
 	head := u.positionAt(u.head())
-	subscribed := &fanfarev1.Subscribed{Head: head, Oldest: u.trimmedThrough + 1, Ephemeral: u.hasEphemeral}
+	subscribed := &fanfarev1.Subscribed{Head: head, Oldest: u.trimmedThrough + 1, Ephemeral: u.hasEphemeral, Closed: u.closed}
 	var gap *fanfarev1.Gap
 	afterSequence, awaitsReopen := u.trimmedThrough, u.closed
 	switch start := r.GetStart().(type) {
@@ -195,6 +197,9 @@ func (u *upstream) startCallLocked(c *upstreamCall, r *fanfarev1.SubscribeReques
 		switch {
 		case p.GetEpoch() == 0 && p.GetSequence() == 0 && !u.everClosed && u.trimmedThrough == 0:
 			afterSequence, awaitsReopen = 0, false
+		case u.closed && positionText(p) == reopenToken(u.firstEpoch):
+		case positionText(p) == reopenToken(u.previousEpoch) && u.trimmedThrough == 0:
+			afterSequence, awaitsReopen = 0, false
 		case u.firstEpoch != 0 && p.GetSequence() > u.head():
 			reason = fanfarev1.GapReason_GAP_REASON_AHEAD
 		case u.firstEpoch == 0 || u.positionAt(p.GetSequence()).GetEpoch() != p.GetEpoch():
@@ -204,22 +209,23 @@ func (u *upstream) startCallLocked(c *upstreamCall, r *fanfarev1.SubscribeReques
 		default:
 			afterSequence, awaitsReopen = p.GetSequence(), false
 		}
-		subscribed.Resumed, subscribed.ResumeAfter = reason == 0, p
+		subscribed.Resumed = reason == 0
 		if reason != 0 {
-			gap = &fanfarev1.Gap{Reason: reason, Requested: p, Oldest: u.trimmedThrough + 1, Head: head}
+			gap = &fanfarev1.Gap{Reason: reason, Requested: p, Head: head}
 		}
 	}
 	after := u.positionAt(afterSequence)
+	token := positionText(after)
 	if awaitsReopen {
-		after = &fanfarev1.Position{}
+		after, token, subscribed.Oldest = &fanfarev1.Position{}, reopenToken(u.firstEpoch), u.head()+1
 	}
-	if subscribed.ResumeAfter == nil {
-		subscribed.ResumeAfter = after
-	}
-	c.enqueue(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{Subscribed: subscribed}})
+	subscribed.ResumeAfter = after
+	response := &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{Subscribed: subscribed}, ResumeToken: token}
+	c.enqueue(response)
 	if gap != nil {
-		gap.ResumeAfter = after
-		c.enqueue(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: gap}})
+		subscribed.ResumeAfter, response.ResumeToken = gap.GetRequested(), positionText(gap.GetRequested())
+		gap.ResumeAfter, gap.Oldest = after, subscribed.GetOldest()
+		c.enqueue(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: gap}, ResumeToken: token})
 	}
 	if !awaitsReopen {
 		for _, f := range u.frames[afterSequence:] {
@@ -233,6 +239,9 @@ func (u *upstream) startCallLocked(c *upstreamCall, r *fanfarev1.SubscribeReques
 		c.finish(nil)
 	}
 }
+
+// reopenToken returns the position that follows the close of an epoch.
+func reopenToken(firstEpoch uint64) string { return fmt.Sprint(1000+firstEpoch, "-0") }
 
 func closedResponse(last *fanfarev1.Position) *fanfarev1.SubscribeResponse {
 	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Closed{Closed: &fanfarev1.Closed{Last: last}}}
@@ -250,6 +259,7 @@ func (u *upstream) broadcastLocked(r *fanfarev1.SubscribeResponse) {
 func (u *upstream) reopenLocked() {
 	if u.firstEpoch == 0 || u.closed {
 		u.lastEpoch++
+		u.previousEpoch = u.firstEpoch
 		u.firstEpoch, u.epoch, u.frames, u.trimmedThrough, u.closed = u.lastEpoch, u.lastEpoch, nil, 0, false
 	}
 }
@@ -266,7 +276,7 @@ func (u *upstream) publishPadded(n, padding int) {
 		u.reopenLocked()
 		p := &fanfarev1.Position{Epoch: u.epoch, Sequence: u.head() + 1}
 		f := &fanfarev1.Frame{Position: p, Payload: []byte(positionText(p) + strings.Repeat("x", padding))}
-		u.frames = append(u.frames, f)
+		u.frames, u.stored = append(u.frames, f), true
 		u.broadcastLocked(&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}})
 	}
 }
@@ -299,6 +309,16 @@ func (u *upstream) closeStream() {
 	for c := range u.calls {
 		c.enqueue(closedResponse(u.positionAt(u.head())))
 		c.finish(nil)
+	}
+}
+
+// expire removes a closed stream, as retention does. Waiting subscribers get no notice.
+func (u *upstream) expire() {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if u.closed {
+		u.firstEpoch, u.previousEpoch, u.frames, u.trimmedThrough = 0, 0, nil, 0
+		u.stored, u.closed, u.everClosed = false, false, false
 	}
 }
 

@@ -42,11 +42,6 @@ export class Subscriber {
   #caughtUp = false;
   // True while a replacement connection repeats frames that its predecessor has delivered.
   #repeating = false;
-  /**
-   * The head of the closed stream whose reopening the subscriber awaits.
-   * @type {string | undefined}
-   */
-  #closedHead;
   #sawEphemeral = false;
   // Maps the ephemeral frames received during an overlap to the entry that delivered them.
   #overlapFrames = new Map();
@@ -222,6 +217,7 @@ export class Subscriber {
         break;
       case 'fanfare.closed':
         this.#checkNotAhead(type, body.last);
+        this.position = Position.parse(body.last);
         this.#emit('onclosed', { stream: this.stream, last: body.last, sealed: Boolean(body.sealed) });
         this.end();
         break;
@@ -282,16 +278,10 @@ export class Subscriber {
       this.#repeating = position.sequence < previous.sequence;
       return; // the trimmed frames have been delivered
     }
-    // A subscription that waits for a closed stream to reopen is at position 0-0, so the
-    // server sends a gap on every reconnect. If the head is unchanged, no frame was missed.
-    const stillClosed = resumeAfter === '0-0' && previous.text === '0-0' && this.#closedHead === head;
-    this.#closedHead = resumeAfter === '0-0' ? head : undefined;
     this.position = position;
     this.#repeating = false;
-    if (!stillClosed) {
-      this.#caughtUp = false;
-      this.#emit('ongap', gap);
-    }
+    this.#caughtUp = false;
+    this.#emit('ongap', gap);
   }
 
   #handleCaughtUp() {

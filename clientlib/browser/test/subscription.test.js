@@ -208,7 +208,7 @@ test('tracks positions through duplicates, epochs, gaps and closes', async () =>
   for (const [events, want] of [
     [[frame('7-1'), frame('7-1'), frame('8-2')], ['7-1', '8-2']],
     [[gap('9-9007199254740992'), frame('9-9007199254740993')], ['gap EPOCH_CHANGED', '9-9007199254740993']],
-    [[gap('0-0', '7-3'), gap('0-0', '7-3'), gap('0-0', '8-1')], ['gap EPOCH_CHANGED', 'gap EPOCH_CHANGED']],
+    [[gap('3-0', '7-3'), frame('8-1')], ['gap EPOCH_CHANGED', '8-1']],
     [[['fanfare.closed', { last: '7-0' }]], ['closed 7-0', 'ended']],
     [[['fanfare.future', {}], frame('7-1')], ['7-1']],
     [[frame('7-2')], ['waiting', 'open', 'subscribed', 'caught up']],

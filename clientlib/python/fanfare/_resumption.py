@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
+from dataclasses import replace
 from typing import Any, Callable, NamedTuple, Optional
 
 import grpc
@@ -65,8 +66,6 @@ class Resumption:
         self._clock = clock
         # None until the server reports the start position.
         self._position = start._value if isinstance(start._value, Position) else None
-        # While the subscription waits for a closed stream to reopen, this is the stream's head (last position).
-        self._closed_head = Position()
         self._seen_ephemeral = False
         self._sequence_errors = 0
         # Set when an established call is lost, and cleared by the next Subscribed notice.
@@ -101,9 +100,12 @@ class Resumption:
     def handle(self, response: pb.SubscribeResponse) -> list[BufferedEvent]:
         """Converts a response to events. Raises `SequenceError` if frames were skipped."""
         received: list[BufferedEvent] = []
+        kind = response.WhichOneof("notice")
+        # These notices set the position themselves.
+        if self._position is not None and kind not in ("subscribed", "gap", "closed"):
+            self._move_to(self._position, response.resume_token)
         for frame in response.frames:
             self._handle_frame(frame, received)
-        kind = response.WhichOneof("notice")
         if kind is not None:
             self._handle_notice(kind, response, received)
         return received
@@ -120,7 +122,6 @@ class Resumption:
             if self._expects_gap or position.sequence != self.position.sequence + 1:
                 raise SequenceError(received, f"received frame {position} after {self.position} without a Gap")
             self._position = position
-            self._closed_head = Position()
             self._sequence_errors = 0
             self._backoff.reset()
         received.append(BufferedEvent(frame_from_proto(message), self.position))
@@ -128,10 +129,10 @@ class Resumption:
     def _handle_notice(self, kind: str, response: pb.SubscribeResponse, received: list[BufferedEvent]) -> None:
         event: Optional[Event] = None
         if kind == "subscribed":
-            self._handle_subscribed(response.subscribed, received)
+            self._handle_subscribed(response.subscribed, response.resume_token, received)
             return
         if kind == "gap":
-            event = self._handle_gap(response.gap)
+            event = self._handle_gap(response.gap, response.resume_token)
         elif kind == "caught_up":
             self._check_server_not_ahead(response.caught_up.position, received)
             event = CaughtUp(self.position)
@@ -142,7 +143,9 @@ class Resumption:
         elif kind == "closed":
             self._check_server_not_ahead(response.closed.last, received)
             self._closed = True
-            event = Closed(position_from_proto(response.closed.last), response.closed.sealed)
+            # The token is past the close. A saved position stays before it, so that resuming reports Closed again.
+            self._position = position_from_proto(response.closed.last)
+            event = Closed(self._position, response.closed.sealed)
         elif kind == "reconnect":
             # The Reconnect notice repeats the current position, so only the delay is needed.
             self._retry_in = _to_seconds(response.reconnect.retry_in)
@@ -155,25 +158,26 @@ class Resumption:
                 received, f"server position {position_from_proto(server_position)} is ahead of {self.position}"
             )
 
-    def _handle_subscribed(self, message: pb.Subscribed, received: list[BufferedEvent]) -> None:
+    def _handle_subscribed(self, message: pb.Subscribed, token: str, received: list[BufferedEvent]) -> None:
         self._subscribed = True
         self._subscribe_failures = 0
+        if self._position is None:
+            self._move_to(position_from_proto(message.resume_after), token)
+        elif message.resumed:
+            self._move_to(self._position, token)
+        else:
+            # The position stays unchanged until the Gap arrives. That way, if the connection
+            # is lost before the Gap arrives, the next call still receives the Gap.
+            self._expects_gap = True
         event = Subscribed(
             head=position_from_proto(message.head),
             oldest=message.oldest,
-            resume_after=position_from_proto(message.resume_after),
+            resume_after=self.position,
             resumed=message.resumed,
             ephemeral=message.ephemeral,
             closed=message.closed,
             sealed=message.sealed,
         )
-        if self._position is None:
-            # Only the first call adopts the server's position. If a later call cannot
-            # resume, the position stays unchanged until the Gap arrives. That way, if the
-            # connection is lost before the Gap arrives, the next call still receives the Gap.
-            self._move_to(event.resume_after, event.head)
-        elif not event.resumed:
-            self._expects_gap = True
         received.append(BufferedEvent(event, self.position))
         self._seen_ephemeral = self._seen_ephemeral or event.ephemeral
         if self._interrupted and self._seen_ephemeral:
@@ -187,26 +191,22 @@ class Resumption:
             received.append(BufferedEvent(ephemeral_gap, self.position))
         self._interrupted = False
 
-    def _move_to(self, position: Position, head: Position) -> None:
-        """Sets the position. At the zero position (0-0), delivery starts when the stream is created or reopened."""
-        self._position = position
-        self._closed_head = head if position == Position() else Position()
+    def _move_to(self, position: Position, token: str) -> None:
+        """Sets the position from which to resume.
 
-    def _handle_gap(self, message: pb.Gap) -> Optional[Gap]:
-        """Applies a Gap and returns it, or returns None if nothing was lost.
-
-        A subscription that waits for a closed stream to reopen is at position 0-0, so the server
-        sends a Gap on every reconnect. If the head is unchanged, no frame was missed.
+        The response's token differs from ``position`` only before the first frame: notices report 0-0
+        for a closed stream, whereas the token identifies the close. A token never skips a frame.
         """
-        gap = gap_from_proto(message)
+        self._position = Position.parse(token) if position.sequence == 0 and token.endswith("-0") else position
+
+    def _handle_gap(self, message: pb.Gap, token: str) -> Gap:
+        gap, requested = gap_from_proto(message), self.position
         if gap.reason == GapReason.EPHEMERAL_MAYBE_MISSED:
             self._seen_ephemeral = True
-            return gap
-        self._expects_gap = False
-        zero = Position()
-        still_closed = self.position == gap.resume_after == zero and gap.head == self._closed_head != zero
-        self._move_to(gap.resume_after, gap.head)
-        return None if still_closed else gap
+        else:
+            self._expects_gap = False
+            self._move_to(gap.resume_after, token)
+        return replace(gap, requested=requested, resume_after=self.position)
 
     def handle_end(
         self, error: Optional[FanfareError], refreshing_token: bool = False, at_once: bool = False

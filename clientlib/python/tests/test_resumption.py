@@ -125,20 +125,17 @@ class ResumptionTest(unittest.TestCase):
         with self.assertRaises(SequenceError):
             resumption.handle(frames(3))
 
-    def test_suppresses_gap_while_stream_stays_closed(self) -> None:
-        # While a subscription waits for a closed stream to reopen, the server sends a Gap
-        # on every reconnect. The client must report the Gap only if the stream's head
-        # (its newest position) has changed, because otherwise no frames were missed.
-        resumption = self.subscribed_resumption(Start.live(), after=0)
-        resumption._move_to(Position(), Position(7, 9))  # the head of the closed stream
-        for head, expect_gap in ((position(9), False), (position(9), False), (position(1, epoch=8), True)):
-            resumption.handle_end(disconnect_error())
-            resumption.next_request()
-            zero = pb.Position()
-            resumption.handle(pb.SubscribeResponse(subscribed=pb.Subscribed(head=head, oldest=1, resume_after=zero)))
-            gap = pb.Gap(reason=pb.GAP_REASON_EPOCH_CHANGED, requested=zero, head=head, resume_after=zero)
-            (received,) = resumption.handle(pb.SubscribeResponse(gap=gap))
-            self.assertEqual(received.event is not None, expect_gap)
+    def test_follows_resume_token(self) -> None:
+        resumption = self.new_resumption()
+        for response, want in (
+            (pb.SubscribeResponse(subscribed=pb.Subscribed(closed=True), resume_token="3-0"), "3-0"),
+            (pb.SubscribeResponse(gap=pb.Gap(reason=pb.GAP_REASON_EPOCH_CHANGED), resume_token="4-0"), "4-0"),
+            (pb.SubscribeResponse(caught_up=pb.CaughtUp(), resume_token="8-1"), "4-0"),  # past an unseen frame
+            (pb.SubscribeResponse(heartbeat=pb.Heartbeat(), resume_token="0-0"), "0-0"),  # the stream was removed
+            (pb.SubscribeResponse(closed=pb.Closed(last=position(0)), resume_token="5-0"), "7-0"),
+        ):
+            (received,) = resumption.handle(response)
+            self.assertEqual(str(received.position), want)
 
     def test_accepts_epoch_change_with_contiguous_sequence(self) -> None:
         resumption = self.subscribed_resumption()

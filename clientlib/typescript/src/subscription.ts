@@ -84,9 +84,6 @@ export class Subscription implements AsyncIterableIterator<Event> {
   #started = false;
   #unregisterSignal = () => {};
   #position: Position | undefined;
-  // The stream's last position if the stream is closed and the subscription is waiting for
-  // it to reopen. Otherwise zero.
-  #closedHead = Position.zero;
   /** The reconnect delay from the server's Reconnect notice. */
   #requestedDelay: number | undefined;
   /** The time of the current call's Subscribed notice, or undefined until it arrives. */
@@ -225,13 +222,18 @@ export class Subscription implements AsyncIterableIterator<Event> {
    * yielded.
    */
   *#handleResponse(response: SubscribeResponse): Generator<Event, void, undefined> {
+    const kind = response.notice.case;
+    // These notices set the position themselves.
+    if (this.#position !== undefined && kind !== 'subscribed' && kind !== 'gap' && kind !== 'closed') {
+      this.#position = resumePosition(this.#position, response.resumeToken);
+    }
     for (const wireFrame of response.frames) {
       const frame = this.#handleFrame(wireFrame);
       if (frame !== undefined) {
         yield frame;
       }
     }
-    yield* this.#handleNotice(response.notice);
+    yield* this.#handleNotice(response);
   }
 
   #buildRequest(): SubscribeRequest {
@@ -266,39 +268,27 @@ export class Subscription implements AsyncIterableIterator<Event> {
       if (this.#expectsGap || frame.position.sequence !== last.sequence + 1n) {
         throw this.#recordSequenceError(`received frame ${frame.position} after ${last} without a gap notice`);
       }
-      this.#moveTo(frame.position, frame.position);
+      this.#position = frame.position;
       this.#sequenceErrors = 0;
     }
     this.#backoff.reset();
     return frame;
   }
 
-  *#handleNotice(notice: SubscribeResponse['notice']): Generator<Event, void, undefined> {
+  *#handleNotice({ notice, resumeToken }: SubscribeResponse): Generator<Event, void, undefined> {
     switch (notice.case) {
       case 'subscribed':
-        yield* this.#handleSubscribed(subscribedFromProto(notice.value));
+        yield* this.#handleSubscribed(subscribedFromProto(notice.value), resumeToken);
         break;
       case 'caughtUp': {
         const position = positionFromProto(notice.value.position);
         this.#checkNotAhead(position);
-        yield { type: 'caughtUp', position };
+        yield { type: 'caughtUp', position: this.#position ?? position };
         break;
       }
-      case 'gap': {
-        const gap = gapFromProto(notice.value);
-        if (gap.reason === 'EPHEMERAL_MAYBE_MISSED') {
-          this.#sawEphemeral = true;
-          yield gap;
-          break;
-        }
-        this.#expectsGap = false;
-        const stillClosed = this.#isStillClosed(gap);
-        this.#moveTo(gap.resumeAfter, gap.head);
-        if (!stillClosed) {
-          yield gap;
-        }
+      case 'gap':
+        yield this.#handleGap(gapFromProto(notice.value), resumeToken);
         break;
-      }
       case 'heartbeat':
         this.#checkNotAhead(positionFromProto(notice.value.position));
         break;
@@ -308,6 +298,9 @@ export class Subscription implements AsyncIterableIterator<Event> {
       case 'closed': {
         const last = positionFromProto(notice.value.last);
         this.#checkNotAhead(last);
+        // The token is past the close. A saved position stays before it, so that resuming
+        // reports the close again.
+        this.#position = last;
         yield { type: 'closed', last, sealed: notice.value.sealed };
         break;
       }
@@ -318,44 +311,33 @@ export class Subscription implements AsyncIterableIterator<Event> {
     }
   }
 
-  *#handleSubscribed(subscribed: Subscribed): Generator<Event, void, undefined> {
+  *#handleSubscribed(subscribed: Subscribed, token: string): Generator<Event, void, undefined> {
     const reconnected = this.#everSubscribed;
     this.#subscribedAt = performance.now();
     this.#everSubscribed = true;
     this.#sawEphemeral ||= subscribed.ephemeral;
-    // Only the first call adopts the server's position. If a later call cannot resume, the
-    // subscription keeps its position until the gap notice arrives. Otherwise a disconnect
-    // before that notice would hide the gap from the application.
-    if (this.#position === undefined) {
-      this.#moveTo(subscribed.resumeAfter, subscribed.head);
-    } else if (!subscribed.resumed) {
+    if (this.#position === undefined || subscribed.resumed) {
+      this.#position = resumePosition(this.#position ?? subscribed.resumeAfter, token);
+    } else {
+      // The subscription keeps its position until the gap notice arrives. Otherwise a
+      // disconnect before that notice would hide the gap from the application.
       this.#expectsGap = true;
     }
-    yield subscribed;
+    yield { ...subscribed, resumeAfter: this.#position };
     if (reconnected && this.#sawEphemeral) {
-      yield newEphemeralGap(subscribed, this.#position ?? Position.zero);
+      yield newEphemeralGap(subscribed, this.#position);
     }
   }
 
-  /** Sets the position. At position 0-0, the subscription waits for the stream to be created or reopened. */
-  #moveTo(position: Position, head: Position): void {
-    this.#position = position;
-    this.#closedHead = position.equals(Position.zero) ? head : Position.zero;
-  }
-
-  /**
-   * Reports whether a gap can be ignored. A subscription that waits for a closed stream to
-   * reopen is at position 0-0, so the server sends a gap on every reconnect. If the head is
-   * unchanged, no frame was missed.
-   */
-  #isStillClosed(gap: Gap): boolean {
-    const zero = Position.zero;
-    return (
-      (this.#position ?? zero).equals(zero) &&
-      gap.resumeAfter.equals(zero) &&
-      gap.head.equals(this.#closedHead) &&
-      !gap.head.equals(zero)
-    );
+  #handleGap(gap: Gap, token: string): Gap {
+    const requested = this.#position ?? gap.requested;
+    if (gap.reason === 'EPHEMERAL_MAYBE_MISSED') {
+      this.#sawEphemeral = true;
+      return { ...gap, requested, resumeAfter: requested };
+    }
+    this.#expectsGap = false;
+    this.#position = resumePosition(gap.resumeAfter, token);
+    return { ...gap, requested, resumeAfter: this.#position };
   }
 
   /** Throws if the server's position is past the last frame received. */
@@ -371,6 +353,15 @@ export class Subscription implements AsyncIterableIterator<Event> {
     this.#sequenceErrors++;
     return new FanfareError('DATA_LOSS', message);
   }
+}
+
+/**
+ * Returns where to resume after a response that leaves the subscription at `position`. The
+ * response's token differs only before the first frame: notices report 0-0 for a closed
+ * stream, whereas the token identifies the close. A token never skips a frame.
+ */
+function resumePosition(position: Position, token: string): Position {
+  return position.sequence === 0n && token.endsWith('-0') ? Position.parse(token) : position;
 }
 
 /**

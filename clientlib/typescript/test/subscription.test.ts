@@ -47,7 +47,7 @@ test('keeps its position until the gap arrives', async () => {
   const subscription = server.subscribe({ start: { after: '7-2' } });
   assert.equal(String(subscription.position), '7-2');
   assert.deepEqual(await collect(subscription), [
-    'subscribed after 9-4', 'interrupted UNAVAILABLE', 'subscribed after 9-4', 'gap EPOCH_CHANGED 7-2 9-4', 'closed at 9-4',
+    'subscribed after 7-2', 'interrupted UNAVAILABLE', 'subscribed after 7-2', 'gap EPOCH_CHANGED 7-2 9-4', 'closed at 9-4',
   ]);
   assert.deepEqual(server.starts, ['after 7-2', 'after 7-2']);
 });
@@ -138,7 +138,7 @@ test('a TRIMMED gap advances the position', async () => {
     [subscribed('7-5'), gap('7-2', '7-5', GapReason.TRIMMED), frames('7-6', 'ephemeral'), gap('7-6', '7-6', GapReason.EPHEMERAL_MAYBE_MISSED), frames('7-7'), closed('7-7')],
   );
   assert.deepEqual(await collect(server.subscribe({ start: { after: '7-2' } })), [
-    'subscribed after 7-5', 'gap TRIMMED 7-2 7-5', '7-6', 'ephemeral', 'gap EPHEMERAL_MAYBE_MISSED 7-6 7-6', '7-7', 'closed at 7-7',
+    'subscribed after 7-2', 'gap TRIMMED 7-2 7-5', '7-6', 'ephemeral', 'gap EPHEMERAL_MAYBE_MISSED 7-6 7-6', '7-7', 'closed at 7-7',
   ]);
 });
 
@@ -150,7 +150,7 @@ test('an EPHEMERAL_MAYBE_MISSED gap does not advance the position', async () => 
     [subscribed('7-3', '7-3', true), closed('7-3')],
   );
   assert.deepEqual(await collect(server.subscribe()), [
-    'subscribed after 7-0', '7-1', 'gap EPHEMERAL_MAYBE_MISSED 7-1 7-3', '7-2', '7-3', 'interrupted UNAVAILABLE',
+    'subscribed after 7-0', '7-1', 'gap EPHEMERAL_MAYBE_MISSED 7-1 7-1', '7-2', '7-3', 'interrupted UNAVAILABLE',
     // The earlier gap showed that the stream carries ephemeral frames.
     'subscribed after 7-3, resumed', 'gap EPHEMERAL_MAYBE_MISSED 7-3 7-3', 'closed at 7-3',
   ]);
