@@ -332,7 +332,7 @@ func (c *cursor) emitRing(b *batch) bool {
 		if e.kind.replayable() {
 			from = c.replayableFrom
 		}
-		if index < from {
+		if index < from || e.removal && c.position.IsZero() {
 			c.nextIndex++
 			continue
 		}

@@ -233,7 +233,9 @@ func (r *relay) handleGapLocked(g *clientlib.Gap) {
 		return
 	}
 	r.caughtUp = false
-	r.addLocked(newControlEntry(kindGap, g.ResumeAfter, encodeGap(r.stream, g)))
+	e := newControlEntry(kindGap, g.ResumeAfter, encodeGap(r.stream, g))
+	e.removal = g.ResumeAfter.IsZero() && !g.Requested.IsZero()
+	r.addLocked(e)
 	r.startSegmentLocked(g.ResumeAfter, g.Head, g.Oldest)
 }
 

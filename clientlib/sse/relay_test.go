@@ -1,6 +1,7 @@
 package sse_test
 
 import (
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -242,5 +243,22 @@ func TestRelay_ResumesInStreamReopenedByEphemeralFrame(t *testing.T) {
 		u.setDeliveryPaused(true)
 		u.publishEphemeral()
 		f.open(streamPath + "?after=2-0").await("fanfare.caught_up")
+	})
+}
+
+// A lagging relay's Gap for the removal of its stream concerns only the earlier clients.
+func TestRelay_RemovalGapSkipsLaterClients(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{})
+		u.publish(1)
+		u.closeStream()
+		earlier := f.openCaughtUp(streamPath)
+		u.expire()
+		later := f.openCaughtUp(streamPath)
+		u.interrupt() // the relay gets the Gap when it resumes
+		earlier.await("fanfare.gap")
+		u.publish(1)
+		later.await("2-1")
+		require.NotContains(t, strings.Join(later.seen, "\n"), "fanfare.gap")
 	})
 }

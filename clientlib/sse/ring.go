@@ -34,6 +34,9 @@ func (k entryKind) replayable() bool { return k == kindDurable || k == kindGap }
 // that formats may be added under the relay's mutex.
 type entry struct {
 	kind entryKind
+	// removal is true for a gap that leads from another position to 0-0. A client that is
+	// already at 0-0 subscribed after the stream was removed, and has missed nothing.
+	removal bool
 	// position is the stream's position after the event.
 	position clientlib.Position
 	// frame is nil for control events.
