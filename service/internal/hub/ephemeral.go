@@ -49,10 +49,11 @@ func (e *ephemeralQueue) add(frame *entry) {
 }
 
 // addOutage queues an outage marker. If the last item is also an outage marker, the new
-// marker replaces it. A lagging subscription then gets one Gap for both outages, and the
+// marker takes its place. A lagging subscription then gets one Gap for both outages, and the
 // queue stays bounded.
 func (e *ephemeralQueue) addOutage(predecessorSeq uint64) {
 	if n := len(e.list); n > 0 && e.list[n-1].entry == nil {
+		predecessorSeq = e.list[n-1].predecessorSeq
 		e.list = e.list[:n-1]
 	}
 	e.append(predecessorSeq, nil)

@@ -616,3 +616,16 @@ func TestEphemeral_RemovalOfNeverStoredStreamCausesNoGap(t *testing.T) {
 		})
 	}
 }
+
+func TestEphemeral_GapPrecedesFrameAnnouncedBeforeRefresh(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.bus.publishEphemeral(ordersStream, "earlier")
+		s := fx.subscribe(ordersStream, Live())
+		s.expectCaughtUp()
+		fx.bus.disconnect()
+		fx.bus.publishEphemeral(ordersStream, "lost")
+		fx.bus.listenAndAnnounce(func() []backlog.Announcement { return []backlog.Announcement{fx.store.publish(ordersStream, "later")} })
+		s.expectGap(GapEphemeralMaybeMissed)
+		require.Empty(t, s.durable)
+	})
+}

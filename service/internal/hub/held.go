@@ -211,11 +211,11 @@ func (s *stream) recordIfDroppedLocked(a *backlog.Announcement) {
 	if !announcesRow(a) || !isCurrentEpoch {
 		return
 	}
-	switch known, ok := t.positionAt(p.Sequence); {
+	switch {
 	case p.Sequence > t.head.Sequence: // the store does not have the row
 	case p.Sequence <= min(t.base.Sequence, s.state.Floor): // retention deleted the row
 	case slices.ContainsFunc(t.holes, func(h backlog.Hole) bool { return h.Contains(p.Sequence) }):
-	case ok && known != p: // a failover lost the row, and another frame has its sequence
+	case t.contradicts(p): // a failover lost the row, and another frame has its sequence
 	case p.Sequence <= t.base.Sequence: // only a page read can tell
 		t.await(a)
 		return

@@ -50,6 +50,9 @@ func TestLifecycle_KnownCases(t *testing.T) {
 		"resumed after a lost close":                 "PCjdFPC",
 		"expired before a slow subscriber's page":    "jPPXj",
 		"all frames lost before the first page":      "EPPjFF",
+		"page from another history than the window":  "PPjPFFP",
+		"two outages before a slow subscriber reads": "jdPEPmP",
+		"outage after a never-stored stream expired": "EjdXPCP",
 		"announcement of a restored epoch":           "PCjsFP",
 		"end of a replay lost":                       "PPPjF",
 		"held ephemeral frame evicted":               "jlEPE",
@@ -223,8 +226,10 @@ func (r *scriptRun) setCondition(condition rune) {
 		r.history.hadOutage = true
 		r.bus.setCopiesToDeliver(func() int { return 0 })
 	case 'b':
+		r.history.hadSlowRead = true
 		r.readGate.Store(new(make(chan struct{})))
 	case 's':
+		r.history.hadSlowRead = true
 		r.resultGate.Store(new(make(chan struct{})))
 	}
 	switch r.condition {

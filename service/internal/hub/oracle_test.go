@@ -18,6 +18,8 @@ type history struct {
 	backups []backup
 	// hadOutage is true once announcements have been lost or overdue.
 	hadOutage bool
+	// hadSlowRead is true once reads have been delayed.
+	hadSlowRead bool
 }
 
 type backup struct {
@@ -168,6 +170,7 @@ type oracle struct {
 	acknowledgedAt int
 	caughtUp       bool
 	lastEphemeral  int
+	awaitsGap      bool // an ephemeral frame was skipped
 	// excusedUpTo is the newest event at the time of Subscribed or the last Gap. The subscriber
 	// must receive the ephemeral frames after it.
 	excusedUpTo int
@@ -235,7 +238,7 @@ func (o *oracle) accept(d Delivery) error {
 }
 
 func (o *oracle) acceptGap(gap Gap, token backlog.Position) error {
-	o.excusedUpTo = len(o.events) - 1
+	o.excusedUpTo, o.awaitsGap = len(o.events)-1, false
 	if len(o.eventsWithToken(gap.Head, "XOP")) == 0 {
 		return errors.New("the Gap's head is not a position of the stream")
 	}
@@ -252,7 +255,7 @@ func (o *oracle) acceptGap(gap Gap, token backlog.Position) error {
 func (o *oracle) acceptFrame(frame string, token backlog.Position) error {
 	index := payloadNumber(frame[strings.LastIndex(frame, " ")+1:])
 	if o.events[index].kind == 'P' {
-		return o.move(token, "P", func(from, to int) bool { return to == index && o.isNext(from, to) })
+		return o.acceptDurable(index, token)
 	}
 	isDue := func(from int) bool { return o.isNext(from, index) }
 	// After a trim, expiry or failover, the frame can precede the Gap for its predecessor.
@@ -261,6 +264,17 @@ func (o *oracle) acceptFrame(frame string, token backlog.Position) error {
 	}
 	o.lastEphemeral = index
 	return o.move(token, "XOPC", o.isSamePlace)
+}
+
+// acceptDurable lets a frame precede the Gap for an ephemeral frame only if reads were slow,
+// because it takes a read to learn that a stream has ephemeral frames.
+func (o *oracle) acceptDurable(index int, token backlog.Position) error {
+	err := o.move(token, "P", func(from, to int) bool { return to == index && o.isNext(from, to) })
+	if err == nil || !o.hadOutage || !o.hadSlowRead {
+		return err
+	}
+	o.awaitsGap = true
+	return o.move(token, "P", func(from, to int) bool { return to == index && from < to && o.skipsNothing(from, to, "PCS") })
 }
 
 // move sets the cursors to the events of the given kinds that have the token and may come next.
@@ -284,7 +298,9 @@ func (o *oracle) isSamePlace(from, to int) bool {
 }
 
 // isNext reports whether event "to" may be delivered to a subscriber at event "from".
-func (o *oracle) isNext(from, to int) bool { return from < to && o.skipsNothing(from, to, "PCSE") }
+func (o *oracle) isNext(from, to int) bool {
+	return from < to && !o.awaitsGap && o.skipsNothing(from, to, "PCSE")
+}
 
 // skipsNothing reports whether the subscriber can do without the events of the given kinds
 // between from and to.

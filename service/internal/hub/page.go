@@ -333,6 +333,10 @@ func (h *Hub) finishPage(p *page, entries []*entry, err error) {
 		s.applyDrainPageLocked(p.tail, entries, err, &hooks)
 		return
 	}
+	if err == nil && p.tail.contradicts(entries[len(entries)-1].position) {
+		// The page was read after a failover, and the window holds frames that were lost.
+		err = backlog.ErrEpochGone
+	}
 	p.done, p.err = true, err
 	reusable := s.canReusePagesLocked(p.tail)
 	if err != nil || !p.inUse() && !reusable {

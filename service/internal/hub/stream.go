@@ -126,6 +126,9 @@ func (s *stream) handleAnnouncementLocked(a *backlog.Announcement, frame *entry,
 		// A read has already passed this frame, but may not have found its row.
 		s.recordIfDroppedLocked(a)
 	case a.Kind == backlog.AnnounceFrame && t.state == tailActive && p == backlog.Position{Epoch: t.streamEpoch ^ atArrival.origin, Sequence: t.head.Sequence + 1}:
+		if s.hasEphemerals {
+			s.reportNewOutagesLocked(atArrival.outages, hooks) // the Gap precedes the frame
+		}
 		s.appendLocked(t, a, hooks)
 	default:
 		s.holdAndRefreshLocked(a, nil, atArrival)

@@ -683,11 +683,9 @@ func (s *Subscription) nextInWindowLocked(position backlog.Position) *entry {
 // outageGapLocked returns the Gap for an outage. It does not move the cursor.
 func (s *Subscription) outageGapLocked() Delivery {
 	t, state := s.tail, &s.stream.state
-	head := t.head
+	head := t.visibleHead()
 	oldest := t.replayBase(state.Backlog, s.stream.replayCutoffLocked()) + 1
-	if head.Sequence == 0 && state.NeverStored() {
-		head = backlog.Position{}
-	} else if t.state == tailWaiting {
+	if t.state == tailWaiting {
 		// The stream is closed or does not exist yet. Report its last head and an empty
 		// backlog, as the Subscribed notice does.
 		head, oldest = state.VisibleHead(), state.Head.Sequence+1

@@ -205,6 +205,12 @@ func (t *tail) positionAt(sequence uint64) (p backlog.Position, ok bool) {
 	}
 }
 
+// contradicts reports whether the window has another position at p's sequence.
+func (t *tail) contradicts(p backlog.Position) bool {
+	known, ok := t.positionAt(p.Sequence)
+	return ok && known != p
+}
+
 // replayBase returns the sequence after which a new subscription may replay. Replay is
 // limited to the newest backlogFrames frames, and excludes frames created before notBefore.
 // The age limit can be checked only for frames in memory, so the result may be too low if
@@ -263,7 +269,7 @@ func pageStart(cursor backlog.Position) backlog.Position {
 
 // visibleHead returns the head as subscribers see it; see [backlog.StreamState.NeverStored].
 func (t *tail) visibleHead() backlog.Position {
-	if t.head.Sequence == 0 {
+	if t.head.Sequence == 0 && t.previousEpoch == 0 {
 		return t.start
 	}
 	return t.head
