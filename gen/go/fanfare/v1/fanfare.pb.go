@@ -2770,8 +2770,9 @@ type ReadFramesResponse struct {
 	Gap *Gap `protobuf:"bytes,2,opt,name=gap,proto3" json:"gap,omitempty"`
 	// Pass this position as `after` to read the next page.
 	Next *Position `protobuf:"bytes,3,opt,name=next,proto3" json:"next,omitempty"`
-	// The stream's newest position; 0-0 if it does not exist. For a closed stream, this is
-	// Stream.head, unless `after` is a position from before the close.
+	// The stream's newest position; 0-0 if it does not exist or has carried only ephemeral
+	// frames. For a closed stream, this is Stream.head, unless `after` is a position from
+	// before the close.
 	Head *Position `protobuf:"bytes,4,opt,name=head,proto3" json:"head,omitempty"`
 	// True if the stream is closed.
 	Closed bool `protobuf:"varint,5,opt,name=closed,proto3" json:"closed,omitempty"`
@@ -2963,7 +2964,8 @@ type Stream struct {
 	// The stream's scope.
 	Scope string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
 	// The stream's newest position. For a closed stream, it comes after the close and has
-	// sequence 0. A subscription that starts there waits for the stream to reopen.
+	// sequence 0. A subscription that starts there waits for the stream to reopen. It is 0-0
+	// for a stream that has carried only ephemeral frames.
 	Head *Position `protobuf:"bytes,3,opt,name=head,proto3" json:"head,omitempty"`
 	// The oldest sequence number available for replay, or head + 1 if the backlog is
 	// empty.

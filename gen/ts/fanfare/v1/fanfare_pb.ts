@@ -1388,8 +1388,9 @@ export type ReadFramesResponse = Message<"fanfare.v1.ReadFramesResponse"> & {
   next?: Position | undefined;
 
   /**
-   * The stream's newest position; 0-0 if it does not exist. For a closed stream, this is
-   * Stream.head, unless `after` is a position from before the close.
+   * The stream's newest position; 0-0 if it does not exist or has carried only ephemeral
+   * frames. For a closed stream, this is Stream.head, unless `after` is a position from
+   * before the close.
    *
    * @generated from field: fanfare.v1.Position head = 4;
    */
@@ -1489,7 +1490,8 @@ export type Stream = Message<"fanfare.v1.Stream"> & {
 
   /**
    * The stream's newest position. For a closed stream, it comes after the close and has
-   * sequence 0. A subscription that starts there waits for the stream to reopen.
+   * sequence 0. A subscription that starts there waits for the stream to reopen. It is 0-0
+   * for a stream that has carried only ephemeral frames.
    *
    * @generated from field: fanfare.v1.Position head = 3;
    */
