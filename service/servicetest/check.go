@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
-	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
 // Guarantee is a named property of a [Run], the recorded history of a test. Validate
@@ -23,11 +22,11 @@ type Guarantee struct {
 // Checks lists the guarantees that every run must satisfy.
 var Checks = []Guarantee{
 	{"Atomic", "Every received frame comes from a publish that was neither rejected nor rolled back.", checkAtomic},
-	{"Acked", "A subscriber receives every confirmed frame published after the subscriber received the Subscribed notice.", checkAcked},
-	{"Ordered", "Sequence numbers ascend within a subscription, all clients see the same frame at each position, and a stream preserves each publisher's send order.", checkOrdered},
+	{"Acked", "A subscriber receives every confirmed frame published after the subscriber received the Subscribed notice, or a Gap that covers the frame.", checkAcked},
+	{"Ordered", "Frames arrive in the order in which they were stored, all clients see the same frame at each position, and a stream preserves each publisher's send order.", checkOrdered},
 	{"Once", "No durable frame is stored twice or delivered twice to the same subscriber.", checkOnce},
-	{"Resumable", "A subscription resumes at the requested position or reports a Gap, and delivers every confirmed frame after that position.", checkResumable},
-	{"Explicit", "A Gap precedes every jump in position, and every call ends with a reason.", checkExplicit},
+	{"Resumable", "A subscription resumes at the requested position or reports a Gap, and delivers every confirmed frame after that position that no Gap covers.", checkResumable},
+	{"Explicit", "A Gap precedes every jump in position, Closed follows the last frame, and every call ends with a reason.", checkExplicit},
 	{"Kept", "An active subscription receives each confirmed ephemeral frame once and in the publisher's order, unless it receives a Gap.", checkKept},
 	{"Sent", "Every frame from a committed fanfare.send call is delivered. It arrives after the frames sent earlier in the same transaction, and after the frames of any send that committed before the call began.", checkSent},
 	{"Sealed", "A sealed stream accepts no more frames. Each subscription receives the last frame, then ends with a notice that the stream is sealed.", checkSealed},
@@ -137,34 +136,16 @@ func checkAtomic(run Run) []string {
 func checkAcked(run Run) []string {
 	var v violations
 	byStream := confirmedByStream(run)
-	for _, s := range run.Subscribers {
-		since := deliveryStart(s)
-		if !s.Complete || since == 0 {
-			continue
-		}
-		got := receivedContents(s)
+	eachCompleteSubscriber(run, func(s Subscriber, d *deliveries) {
 		for _, p := range byStream[s.Stream] {
 			// If the publish was a duplicate, the original frame may have been stored
 			// before the subscription started.
-			if p.Started > since && !p.Duplicate && !got[p.Content] {
+			if p.Started > d.subscribed.Tick && !p.Duplicate && d.missed(p.Content) {
 				v.add("%s on %s missed %s, which was published after Subscribed", s.Name, s.Stream, p.Position)
 			}
 		}
-	}
+	})
 	return v
-}
-
-// deliveryStart returns the logical time after which s must receive every frame. This is
-// the time of the last Gap that reported missed durable frames. If there was no such Gap,
-// it is the time of the first Subscribed notice.
-func deliveryStart(s Subscriber) Tick {
-	var since Tick
-	for _, e := range s.Events {
-		if e.isDurableGap() || e.Kind == EventSubscribed && since == 0 {
-			since = e.Tick
-		}
-	}
-	return since
 }
 
 // confirmedByStream groups the confirmed durable publishes by stream.
@@ -184,16 +165,6 @@ func (p *Publish) isStored() bool { return p.Result == Confirmed && !p.Ephemeral
 // hasPosition reports whether p is stored at a position that the publisher knows. The SQL
 // function fanfare.send does not return a position.
 func (p *Publish) hasPosition() bool { return p.isStored() && p.SendTransaction == 0 }
-
-func receivedContents(s Subscriber) map[Content]bool {
-	out := make(map[Content]bool, len(s.Events))
-	for _, e := range s.Events {
-		if e.Kind == EventFrame {
-			out[e.Content] = true
-		}
-	}
-	return out
-}
 
 func checkOnce(run Run) []string {
 	var v violations
@@ -264,7 +235,7 @@ func checkGapless(run Run, mayHaveGaps func(backlog.StreamName) bool) []string {
 }
 
 func checkOrdered(run Run) []string {
-	return slices.Concat(checkAscending(run), checkAgreement(run), checkPublisherOrder(run))
+	return slices.Concat(checkAscending(run), checkEpochOrder(run), checkAgreement(run), checkPublisherOrder(run))
 }
 
 // checkAscending verifies that sequence numbers increase unless a notice resets the
@@ -274,15 +245,36 @@ func checkAscending(run Run) []string {
 	for _, s := range run.Subscribers {
 		var last uint64
 		for _, e := range s.Events {
-			switch e.Kind {
-			case EventSubscribed, EventGap:
+			switch {
+			case e.Kind == EventSubscribed, e.isDurableGap():
 				last = e.Position.Sequence
-			case EventFrame:
+			case e.Kind == EventFrame:
 				if e.Position.Sequence <= last {
 					v.add("%s on %s received %s after sequence %d", s.Name, s.Stream, e.Position, last)
 				}
 				last = e.Position.Sequence
 			}
+		}
+	}
+	return v
+}
+
+// checkEpochOrder verifies that no subscriber goes back to an earlier epoch, even after a Gap.
+func checkEpochOrder(run Run) []string {
+	var v violations
+	histories := streamHistories(run)
+	for _, s := range run.Subscribers {
+		h := histories[s.Stream]
+		var last storedFrame
+		for _, e := range s.Events {
+			if e.Kind != EventFrame {
+				continue
+			}
+			f := h.frames[e.Content]
+			if f.position.Epoch != last.position.Epoch && h.precedes(f, last) {
+				v.add("%s on %s received %s after the later frame %s", s.Name, s.Stream, f.position, last.position)
+			}
+			last = f
 		}
 	}
 	return v
@@ -316,7 +308,7 @@ func checkPublisherOrder(run Run) []string {
 		publisher string
 		stream    backlog.StreamName
 	}
-	closed := closedStreams(run)
+	histories := streamHistories(run)
 	var v violations
 	last := map[source]backlog.Position{}
 	for _, p := range run.Publishes {
@@ -325,8 +317,7 @@ func checkPublisherOrder(run Run) []string {
 		}
 		from := source{p.Publisher, p.Stream}
 		previous := last[from]
-		canCompare := !closed[p.Stream] || previous.Epoch == p.Position.Epoch
-		if canCompare && p.Position.Sequence <= previous.Sequence {
+		if histories[p.Stream].canCompare(previous, p.Position) && p.Position.Sequence <= previous.Sequence {
 			v.add("%s published %s of %s after %s", p.Publisher, p.Position, p.Stream, previous)
 		}
 		last[from] = p.Position
@@ -334,26 +325,32 @@ func checkPublisherOrder(run Run) []string {
 	return v
 }
 
-// closedStreams returns the streams for which a subscriber observed a close or an epoch
-// change.
-func closedStreams(run Run) map[backlog.StreamName]bool {
-	closed := map[backlog.StreamName]bool{}
-	for _, s := range run.Subscribers {
-		for _, e := range s.Events {
-			epochChanged := e.Kind == EventGap && e.Reason == fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
-			closed[s.Stream] = closed[s.Stream] || e.Kind == EventClosed && !e.Sealed || epochChanged
-		}
-	}
-	return closed
-}
-
 func checkResumable(run Run) []string {
 	var v violations
-	byStream, closed := confirmedByStream(run), closedStreams(run)
+	byStream, histories := confirmedByStream(run), streamHistories(run)
 	for _, s := range run.Subscribers {
 		v = append(v, checkResumePositions(s)...)
-		if !closed[s.Stream] {
-			v = append(v, checkNoneMissing(s, byStream[s.Stream])...)
+		v = append(v, checkLiveStart(s, histories[s.Stream])...)
+	}
+	eachCompleteSubscriber(run, func(s Subscriber, d *deliveries) {
+		for _, p := range byStream[s.Stream] {
+			if p.hasPosition() && d.missed(p.Content) && d.startedBefore(p.Content) {
+				v.add("%s on %s started after %s but missed %s", s.Name, s.Stream, d.subscribed.Position, p.Position)
+			}
+		}
+	})
+	return v
+}
+
+// checkLiveStart verifies that a live subscriber does not begin with a frame that was confirmed
+// before its first call.
+func checkLiveStart(s Subscriber, h *streamHistory) []string {
+	var v violations
+	events := fromFirstSubscribed(s)
+	i := slices.IndexFunc(events, func(e Event) bool { return e.Kind == EventFrame })
+	if i >= 0 && events[0].Start == StartLive {
+		if f := h.frames[events[i].Content]; f.ended != 0 && f.ended < s.Started {
+			v.add("%s on %s started live but received the earlier frame %s", s.Name, s.Stream, f.position)
 		}
 	}
 	return v
@@ -375,8 +372,8 @@ func checkResumePositions(s Subscriber) []string {
 		// A connection may break before the Gap.
 		disconnected := len(rest) == 0 || rest[0].Kind == EventEnd
 		switch {
-		// A request for 0-0 resumes at sequence 0 of the current epoch.
-		case e.Resumed && e.Position != e.Requested && (!e.Requested.IsZero() || e.Position.Sequence != 0):
+		// A request for 0-0, or for the position after a close, resumes at sequence 0 of the current epoch.
+		case e.Resumed && e.Position != e.Requested && (!e.Requested.PrecedesOpen() || e.Position.Sequence != 0):
 			v.add("%s on %s requested position %s but resumed after %s", s.Name, s.Stream, e.Requested, e.Position)
 		case !e.Resumed && !gapFollows && !disconnected:
 			v.add("%s on %s was not resumed after %s and received no Gap", s.Name, s.Stream, e.Requested)
@@ -385,52 +382,25 @@ func checkResumePositions(s Subscriber) []string {
 	return v
 }
 
-// checkNoneMissing verifies that s received every confirmed frame after its first
-// position. It skips subscribers that stopped early or had a gap in durable frames. The
-// stream must not have been closed.
-func checkNoneMissing(s Subscriber, published []Publish) []string {
-	from, ok := gaplessStartSequence(s)
-	if !ok {
-		return nil
-	}
-	var v violations
-	got := receivedContents(s)
-	for _, p := range published {
-		if p.Position.Sequence > from && !got[p.Content] {
-			v.add("%s on %s started after sequence %d but missed %s", s.Name, s.Stream, from, p.Position)
-		}
-	}
-	return v
-}
-
-// gaplessStartSequence returns the sequence after which s started, or false if s stopped
-// early or had a gap in durable frames.
-func gaplessStartSequence(s Subscriber) (uint64, bool) {
-	// Skip any calls that failed before the first Subscribed.
-	first := slices.IndexFunc(s.Events, func(e Event) bool { return e.Kind == EventSubscribed })
-	if !s.Complete || first < 0 || slices.ContainsFunc(s.Events, func(e Event) bool { return e.isDurableGap() }) {
-		return 0, false
-	}
-	return s.Events[first].Position.Sequence, true
-}
-
 func checkExplicit(run Run) []string {
 	var v violations
+	histories := streamHistories(run)
 	for _, s := range run.Subscribers {
+		h := histories[s.Stream]
 		var last backlog.Position
 		for _, e := range s.Events {
-			switch e.Kind {
-			case EventSubscribed, EventGap:
+			switch {
+			case e.Kind == EventSubscribed, e.isDurableGap():
 				last = e.Position
-			case EventFrame:
-				if e.Position.Sequence > last.Sequence+1 {
+			case e.Kind == EventFrame:
+				if h.skipsFrames(last, e.Position) {
 					v.add("%s on %s received %s after %s without a Gap", s.Name, s.Stream, e.Position, last)
 				}
 				last = e.Position
-			case EventEnd:
-				if !e.HasKnownCause {
-					v.add("%s on %s: call ended at %s without a reason", s.Name, s.Stream, last)
-				}
+			case e.Kind == EventClosed && !h.isValidClose(last, e.Position):
+				v.add("%s on %s received Closed at %s after %s; both must be the last position", s.Name, s.Stream, e.Position, last)
+			case e.Kind == EventEnd && !e.HasKnownCause:
+				v.add("%s on %s: call ended at %s without a reason", s.Name, s.Stream, last)
 			}
 		}
 	}
@@ -452,19 +422,16 @@ func checkSent(run Run) []string {
 		sends[p.Stream][p.Content] = p
 	}
 	var v violations
-	closed := closedStreams(run)
 	for _, s := range run.Subscribers {
 		v = append(v, checkSendOrder(s, sends[s.Stream])...)
-		if from, ok := gaplessStartSequence(s); !ok || from > 0 || closed[s.Stream] {
-			continue
-		}
-		got := receivedContents(s)
+	}
+	eachCompleteSubscriber(run, func(s Subscriber, d *deliveries) {
 		for content, p := range sends[s.Stream] {
-			if p.Result == Confirmed && !got[content] {
+			if p.Result == Confirmed && d.missed(content) && d.startedBefore(content) {
 				v.add("%s on %s missed the frame that %s sent at tick %d", s.Name, s.Stream, p.Publisher, p.Started)
 			}
 		}
-	}
+	})
 	return v
 }
 
@@ -494,7 +461,8 @@ func checkSendOrder(s Subscriber, sends map[Content]Publish) []string {
 // may have been lost. In that case it sends a Gap, and the durable and ephemeral frames
 // published before the Gap may interleave in any order.
 //
-// An ephemeral frame counts as lost only once a later ephemeral frame has arrived.
+// An ephemeral frame counts as lost only once a later ephemeral frame has arrived. A Gap
+// excuses the loss only if it precedes that frame.
 func checkKept(run Run) []string {
 	var v violations
 	publishedFrames := indexPublishedFrames(run)
@@ -570,11 +538,10 @@ type ephemeralChecker struct {
 	maxDurableOrder map[string]int
 	// lastGap is the time of the last Gap of any kind.
 	lastGap Tick
-	// lastEphemeralGap is the time of the last EPHEMERAL_MAYBE_MISSED gap.
-	lastEphemeralGap Tick
 }
 
 func (c *ephemeralChecker) check(events []Event) {
+	since := events[0].Tick
 	for _, e := range events[1:] {
 		switch e.Kind {
 		case EventFrame, EventEphemeral:
@@ -583,14 +550,19 @@ func (c *ephemeralChecker) check(events []Event) {
 			c.lastGap = e.Tick
 			clear(c.maxDurableOrder)
 			if !e.isDurableGap() {
-				c.lastEphemeralGap = e.Tick
+				c.checkNoneLost(since)
+				since = e.Tick
 			}
 		}
 	}
-	since := events[0].Tick
+	c.checkNoneLost(since)
+}
+
+// checkNoneLost checks the ephemeral frames published between since and the latest one received.
+func (c *ephemeralChecker) checkNoneLost(since Tick) {
 	for content, f := range c.publishedFrames {
-		if f.order > 0 && f.Ephemeral && f.Started > max(since, c.lastEphemeralGap) && f.Ended < c.latestEphemeralStart && c.receiveCounts[content] == 0 {
-			c.add("%s on %s, subscribed at tick %d, missed the ephemeral frame that %s published at tick %d", c.Name, c.Stream, since, f.Publisher, f.Started)
+		if f.order > 0 && f.Ephemeral && f.Started > since && f.Ended < c.latestEphemeralStart && c.receiveCounts[content] == 0 {
+			c.add("%s on %s, without a Gap since tick %d, missed the ephemeral frame that %s published at tick %d", c.Name, c.Stream, since, f.Publisher, f.Started)
 		}
 	}
 }

@@ -161,6 +161,9 @@ func TestCheck_DetectsViolations(t *testing.T) {
 		"an ephemeral frame published after a gap is lost": {func(r *Run) {
 			*liveEvents(r) = slices.Insert(slices.Delete(*liveEvents(r), 2, 3), 1, ephemeralGap(36, 3))
 		}, []string{"Kept"}},
+		"an ephemeral frame is lost before an unrelated gap": {func(r *Run) {
+			*liveEvents(r) = append(slices.Delete(*liveEvents(r), 2, 3), ephemeralGap(70, 6))
+		}, []string{"Kept"}},
 		"an ephemeral frame arrives twice": {func(r *Run) {
 			*liveEvents(r) = slices.Insert(*liveEvents(r), 3, (*liveEvents(r))[2])
 		}, []string{"Kept"}},

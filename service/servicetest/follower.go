@@ -26,6 +26,7 @@ type Follower struct {
 	cfg      FollowerConfig
 	name     string
 	stream   backlog.StreamName
+	started  Tick
 	// finishing suspends ReconnectEvery. On a busy machine, calls that short may never catch up.
 	finishing atomic.Bool
 
@@ -35,6 +36,8 @@ type Follower struct {
 	changed  chan struct{} // closed and replaced at every event
 	// position is where the follower resumes; nil before the first Subscribed event.
 	position *backlog.Position
+	// resumeToken is the last non-empty token received.
+	resumeToken string
 	// responses counts the responses received.
 	responses int
 	// stalls counts the active Stall calls.
@@ -58,12 +61,15 @@ type FollowerConfig struct {
 	// ResubscribeAfterClose is how long the follower waits after the stream is closed
 	// before it subscribes again from its last position. If zero, the follower stops.
 	ResubscribeAfterClose time.Duration
+	// UseResumeToken makes the follower resume with resume_token instead of a position. It can
+	// then continue after a close without a Gap.
+	UseResumeToken bool
 }
 
 // NewFollower returns a Follower and registers it with the recorder. Call [Follower.Run]
 // to start the follower.
 func (r *Recorder) NewFollower(name string, stream backlog.StreamName, cfg FollowerConfig) *Follower {
-	f := &Follower{recorder: r, cfg: cfg, name: name, stream: stream, changed: make(chan struct{})}
+	f := &Follower{recorder: r, cfg: cfg, name: name, stream: stream, started: r.nextTick(), changed: make(chan struct{})}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.followers = append(r.followers, f)
@@ -125,7 +131,7 @@ func (f *Follower) subscribeOnce(ctx context.Context) error {
 			f.record(Event{Kind: EventEnd, HasKnownCause: hasKnownCause(ctx, err), EndReason: endReason(ctx, err), Error: err.Error()}, nil)
 			return err
 		}
-		f.countResponse()
+		f.trackResponse(response)
 		f.recordResponse(request, response)
 		if f.cfg.ReadDelay > 0 {
 			sleep(ctx, f.cfg.ReadDelay)
@@ -157,9 +163,14 @@ func hasKnownCause(ctx context.Context, err error) bool {
 
 func (f *Follower) nextRequest() *fanfarev1.SubscribeRequest {
 	request := &fanfarev1.SubscribeRequest{Channel: f.stream.Channel, Scope: f.stream.Scope}
-	if p, ok := f.Position(); ok {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	switch p := f.position; {
+	case f.cfg.UseResumeToken && f.resumeToken != "":
+		request.Start = &fanfarev1.SubscribeRequest_ResumeToken{ResumeToken: f.resumeToken}
+	case !f.cfg.UseResumeToken && p != nil:
 		request.Start = &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Epoch: p.Epoch, Sequence: p.Sequence}}
-	} else if f.cfg.Start != nil {
+	default:
 		request.Start = f.cfg.Start.GetStart()
 	}
 	return request
@@ -191,6 +202,9 @@ func startEvent(request *fanfarev1.SubscribeRequest) Event {
 	switch start := request.GetStart().(type) {
 	case *fanfarev1.SubscribeRequest_After:
 		return Event{Start: StartAfter, Requested: positionOf(start.After)}
+	case *fanfarev1.SubscribeRequest_ResumeToken:
+		requested, _ := backlog.ParsePosition(start.ResumeToken) // the server has accepted it
+		return Event{Start: StartAfter, Requested: requested}
 	case *fanfarev1.SubscribeRequest_Live:
 		return Event{Start: StartLive}
 	case *fanfarev1.SubscribeRequest_Last:
@@ -222,10 +236,11 @@ func (f *Follower) notifyLocked() {
 	f.changed = make(chan struct{})
 }
 
-func (f *Follower) countResponse() {
+func (f *Follower) trackResponse(response *fanfarev1.SubscribeResponse) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.responses++
+	f.resumeToken = cmp.Or(response.GetResumeToken(), f.resumeToken)
 }
 
 // Stall makes the follower stop reading after its next response, until resume is called.
@@ -266,7 +281,7 @@ func (f *Follower) AwaitSubscribed(ctx context.Context) error {
 // That flag makes [Check] report any frame that this follower missed.
 func (f *Follower) AwaitFinalPosition(ctx context.Context, last backlog.Position) error {
 	f.finishing.Store(true)
-	err := f.await(ctx, last.String(), func() bool { return f.position != nil && f.position.Sequence >= last.Sequence })
+	err := f.Await(ctx, last.String(), func(e Event) bool { return e.Position.Epoch == last.Epoch && e.Position.Sequence >= last.Sequence })
 	f.markCompleteIf(err == nil)
 	return err
 }
@@ -277,8 +292,7 @@ func (f *Follower) markCompleteIf(done bool) {
 	f.complete = f.complete || done
 }
 
-// AwaitFinalFrame is like AwaitFinalPosition but matches by content. Use it for streams that get
-// closed, because their sequence numbers restart.
+// AwaitFinalFrame is like AwaitFinalPosition but matches by content.
 func (f *Follower) AwaitFinalFrame(ctx context.Context, c Content) error {
 	err := f.AwaitFrame(ctx, c)
 	f.markCompleteIf(err == nil)
@@ -339,5 +353,5 @@ func (f *Follower) await(ctx context.Context, description string, condition func
 func (f *Follower) history() Subscriber {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return Subscriber{Name: f.name, Stream: f.stream, Events: f.events, Complete: f.complete, Slow: f.cfg.ReadDelay > 0}
+	return Subscriber{Name: f.name, Stream: f.stream, Events: f.events, Started: f.started, Complete: f.complete, Slow: f.cfg.ReadDelay > 0}
 }

@@ -83,6 +83,8 @@ type Subscriber struct {
 	Name   string
 	Stream backlog.StreamName
 	Events []Event
+	// Started is a time before the first call, or 0 if unknown.
+	Started Tick
 	// Complete is true if the subscriber received the run's final frame.
 	Complete bool
 	// Slow is true if the subscriber reads slowly on purpose.
