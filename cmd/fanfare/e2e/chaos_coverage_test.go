@@ -17,7 +17,8 @@ import (
 // causeRequiredEvents runs before the first round of faults. checkCoverage requires a chaos
 // run to produce certain events and publish outcomes. Random faults produce some of these
 // only by chance, so causeRequiredEvents causes them deliberately. The other required
-// events come from closeStream, closeWhileHealthy, shrinkBacklog and publishFiniteStream.
+// events come from closeStream, closeWhileHealthy, shrinkBacklog, publishFiniteStream and
+// resumeAcrossCloses.
 func (c *chaosRun) causeRequiredEvents() {
 	ctx, cancel := context.WithTimeout(c.ctx, chaosTimeout)
 	defer cancel()

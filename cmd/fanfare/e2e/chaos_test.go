@@ -15,6 +15,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"text/tabwriter"
@@ -46,6 +47,7 @@ func TestStreamChaos(t *testing.T) {
 	c.startReplicas()
 	c.startWorkload()
 	c.startSharedPublisher()
+	c.startLifecycles()
 	c.causeRequiredEvents()
 	presence := c.startPresence()
 	for i, round := range planChaos(seed, length) {
@@ -113,6 +115,8 @@ type chaosRun struct {
 	stopFollowing context.CancelFunc
 	followCtx     context.Context
 	followers     []*chaosFollower
+
+	expiries atomic.Int64 // streams removed by lifecycle.expire
 
 	mu      sync.Mutex
 	faults  map[string]int                  // number injected, by kind
@@ -589,6 +593,7 @@ func (c *chaosRun) printReport(run servicetest.Run, results []servicetest.CheckR
 	}
 	table("frames sent", sentTally(run))
 	table("seen by subscribers", seenTally(run))
+	table("stream lifecycles", c.lifecycleTally(run))
 	table("replicas", c.replicaTally(run))
 	var faults, violations tally
 	for _, kind := range faultKinds() {
@@ -695,6 +700,9 @@ func (c *chaosRun) checkCoverage(run servicetest.Run) {
 		if n == 0 && name != "ephemeral, rolled back" {
 			c.t.Errorf("no publish with the outcome: %s", name)
 		}
+	}
+	for name, n := range c.lifecycleTally(run).counts {
+		assert.Positive(c.t, n, name)
 	}
 	assert.NotEmpty(c.t, run.IsolationWindows)
 	assert.NotEmpty(c.t, run.Memory)

@@ -53,7 +53,7 @@ func chaosStreams() (streams []backlog.StreamName) {
 
 // mayHaveGaps reports whether fault injection is expected to discard durable frames of s.
 func mayHaveGaps(s backlog.StreamName) bool {
-	return s.Channel == "closing" || s.Channel == "shrinking"
+	return s.Channel == "closing" || s.Channel == "shrinking" || s.Channel == lifecycleChannel
 }
 
 // unaryPayloadPrefix starts the payload of every frame from a unary publisher. The
@@ -80,6 +80,8 @@ func (c *chaosRun) startTraffic() {
 			c.startFollower("slow", s, servicetest.FollowerConfig{ReadDelay: 50 * time.Millisecond})
 		case s.Channel == "presence":
 			c.startFollower("last", s, servicetest.FollowerConfig{Start: &fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_Last{Last: 3}}})
+		case s.Channel == "closing":
+			c.startFollower("token", s, servicetest.FollowerConfig{UseResumeToken: true, ReconnectEvery: 2 * time.Second})
 		case s.Channel == "shrinking":
 			c.startFollower("intermittent", s, servicetest.FollowerConfig{ReconnectEvery: time.Second, ReconnectDelay: time.Second})
 		}
