@@ -30,6 +30,8 @@ import (
 // The remaining steps are:
 //
 //	j  subscribers join, with every way to start
+//	k  like j, but only the slow subscribers join
+//	r  the replica rereads the stream
 //	w  1.5 seconds pass, which is more than announceGracePeriod
 const (
 	allChanges    = "PECSXTF"
@@ -43,20 +45,21 @@ var smallWindow = Config{TailFrames: 1, PageFrames: 1}
 func TestLifecycle_KnownCases(t *testing.T) {
 	t.Parallel()
 	for name, script := range map[string]string{
-		"epoch missed before an announced one":       "jdPCbPCP",
-		"late announcements of earlier epochs":       "lPCPCjwP",
-		"recreated by an ephemeral frame":            "PjXE",
-		"reopened during the first read of an epoch": "jsPCP",
-		"resumed after a lost close":                 "PCjdFPC",
-		"expired before a slow subscriber's page":    "jPPXj",
-		"all frames lost before the first page":      "EPPjFF",
-		"page from another history than the window":  "PPjPFFP",
-		"two outages before a slow subscriber reads": "jdPEPmP",
-		"outage after a never-stored stream expired": "EjdXPCP",
-		"announcement of a restored epoch":           "PCjsFP",
-		"end of a replay lost":                       "PPPjF",
-		"held ephemeral frame evicted":               "jlEPE",
-		"ephemeral frame before a Gap":               "PCjPEX",
+		"epoch missed before an announced one":         "jdPCbPCP",
+		"late announcements of earlier epochs":         "lPCPCjwP",
+		"recreated by an ephemeral frame":              "PjXE",
+		"reopened during the first read of an epoch":   "jsPCP",
+		"resumed after a lost close":                   "PCjdFPC",
+		"expired before a slow subscriber's page":      "jPPXj",
+		"all frames lost before the first page":        "EPPjFF",
+		"page from another history than the window":    "PPjPFFP",
+		"two outages before a slow subscriber reads":   "jdPEPmP",
+		"outage after a never-stored stream expired":   "EjdXPCP",
+		"announcement of a restored epoch":             "PCjsFP",
+		"end of a replay lost":                         "PPPjF",
+		"held ephemeral frame evicted":                 "jlEPE",
+		"ephemeral frame before a Gap":                 "PCjPEX",
+		"Gap leads to an epoch that awaited its close": "EPkXPlCrPr",
 	} {
 		t.Run(name, func(t *testing.T) {
 			runScript(t, Config{}, script)
@@ -192,6 +195,10 @@ func (r *scriptRun) step(step rune) {
 	case step == 'j':
 		r.join(false)
 		r.join(true)
+	case step == 'k':
+		r.join(true)
+	case step == 'r':
+		r.hub.refreshAll()
 	case step == 'w':
 		r.history.hadOutage = r.history.hadOutage || r.condition != 'h'
 		time.Sleep(1500 * time.Millisecond)

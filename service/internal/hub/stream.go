@@ -275,9 +275,10 @@ func (s *stream) releaseClosedTailLocked() {
 	}
 }
 
-// freeIfUnusedLocked frees t if it has no readers and no subscription can start in it.
+// freeIfUnusedLocked frees t if it has no readers and no subscription can start in it. A tail
+// that awaits its close is kept until it ends, because a Gap can still lead a subscription to it.
 func (s *stream) freeIfUnusedLocked(t *tail) {
-	if t == s.current || t == s.closedTail || t.readers > 0 {
+	if t == s.current || t == s.closedTail || t.readers > 0 || t.awaitsClose() {
 		return
 	}
 	t.clearWindow()
