@@ -41,7 +41,7 @@ const (
 // smallWindow makes subscriptions read nearly all frames in pages.
 var smallWindow = Config{TailFrames: 1, PageFrames: 1}
 
-// TestLifecycle_KnownCases runs scripts that have found faults.
+// TestLifecycle_KnownCases runs scripts that have found faults, or that the enumerations lack.
 func TestLifecycle_KnownCases(t *testing.T) {
 	t.Parallel()
 	for name, script := range map[string]string{
@@ -60,6 +60,12 @@ func TestLifecycle_KnownCases(t *testing.T) {
 		"held ephemeral frame evicted":                 "jlEPE",
 		"ephemeral frame before a Gap":                 "PCjPEX",
 		"Gap leads to an epoch that awaited its close": "EPkXPlCrPr",
+		"seal after an unreported outage":              "EjmEEhS",
+		"reopened without having stored a frame":       "EjdCP",
+		"missed epoch was partly trimmed":              "jdPTPCP",
+		"announced sequences lost and reused":          "EPjmPbPFFhwlEPr",
+		"end of a replay lost after a Gap":             "PjPFPF",
+		"subscribed while a close is withheld":         "jlPECk",
 	} {
 		t.Run(name, func(t *testing.T) {
 			runScript(t, Config{}, script)

@@ -131,6 +131,7 @@ func TestLoad_ReconnectBeforeApply(t *testing.T) {
 		}
 		startedAt := time.Now()
 		s := fx.subscribe(ordersStream, Oldest())
+		require.Equal(t, fx.store.head(ordersStream), s.subscribed.Head, "the first session's load must be discarded")
 		expectPayloads(t, s.readDurables(2), durablePayloads(0, 2))
 		require.LessOrEqual(t, time.Since(startedAt), time.Second)
 	})

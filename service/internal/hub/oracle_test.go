@@ -228,6 +228,9 @@ func (o *oracle) accept(d Delivery) error {
 		}
 		return o.acceptGap(n, d.Resume)
 	case Closed:
+		if n.Last.Sequence != previous.Last.Sequence {
+			return errors.New("the stream did not end at the subscriber's position")
+		}
 		if n.Sealed {
 			return o.move(d.Resume, "S", o.isNext)
 		}

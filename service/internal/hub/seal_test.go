@@ -1,6 +1,7 @@
 package hub
 
 import (
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -181,4 +182,33 @@ func TestSeal_CloseLetsStreamReopen(t *testing.T) {
 			s.expectIdle()
 		})
 	}
+}
+
+// falseSeal returns the announcement of a seal that the store does not have.
+func falseSeal(lastFrame backlog.Announcement) backlog.Announcement {
+	lastFrame.Kind = backlog.AnnounceSealed
+	return lastFrame
+}
+
+func TestSeal_HeldAnnouncementMustMatchStore(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribeAndCatchUp(Live())
+		fx.bus.injectAnnouncement(falseSeal(fx.store.publish(ordersStream, "0")))
+		s.readDurables(1)
+		synctest.Wait()
+		s.expectIdle()
+	})
+}
+
+func TestSeal_CommittedDuringReadThatUnseals(t *testing.T) {
+	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
+		a := fx.store.publish(ordersStream, "0")
+		s := fx.subscribeAndCatchUp(Live())
+		fx.bus.injectAnnouncement(falseSeal(a))
+		seal := sync.OnceFunc(func() { fx.bus.seal(ordersStream) })
+		fx.store.afterRead = func(string) { seal() }
+		fx.bus.requestRefresh()
+		synctest.Wait()
+		s.expectSealed(a.Frame.Position)
+	})
 }

@@ -471,3 +471,81 @@ func TestStream_RepeatedReopening(t *testing.T) {
 		require.Equal(t, 1, fx.hub.Subscribers(ordersStream))
 	})
 }
+
+// A logical restore brings back an ended epoch without changing the origin.
+func TestStream_RestoredAfterRemoval(t *testing.T) {
+	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 1)
+		s := fx.subscribeAndCatchUp(Live())
+		saved := fx.store.backUp(ordersStream)
+		fx.store.remove(ordersStream)
+		fx.bus.requestRefresh()
+		s.expectGap(GapEpochChanged)
+		synctest.Wait()
+		fx.store.streams[ordersStream] = saved
+		fx.publishDurables(ordersStream, 1, 1)
+		expectPayloads(t, s.readDurables(2), durablePayloads(0, 2))
+	})
+}
+
+func TestStream_StaleReadDoesNotReviveExpiredEpoch(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.bus.publish(ordersStream, "old")
+		fx.bus.close(ordersStream)
+		s := fx.subscribeAndCatchUp(Live())
+		fx.store.afterRead = func(string) { time.Sleep(time.Second) }
+		fx.bus.requestRefresh()
+		synctest.Wait()
+		fx.store.afterRead = nil
+		fx.store.remove(ordersStream)
+		fx.subscribe(ordersStream, Live()) // this load overtakes the refresh
+		time.Sleep(2 * time.Second)
+		s.expectIdle()
+	})
+}
+
+func TestStream_RemovedBeforeFirstAnnouncedFrameIsRead(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishEphemerals(ordersStream, 0, 1)
+		s := fx.subscribeAndCatchUp(Live())
+		a := fx.store.publish(ordersStream, "0")
+		fx.store.remove(ordersStream)
+		fx.bus.injectAnnouncement(toPointerAnnouncement(a))
+		s.expectGap(GapEpochChanged)
+	})
+}
+
+func TestStream_GapLeadsToClosedEpoch(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.bus.publish(ordersStream, "old")
+		s := fx.subscribeAndCatchUp(Live())
+		fx.store.remove(ordersStream)
+		fx.store.publish(ordersStream, "new")
+		last := fx.bus.close(ordersStream)
+		s.expectGap(GapEpochChanged)
+		s.expectCaughtUp()
+		require.Equal(t, []string{"new"}, s.durable)
+		require.Equal(t, last, s.expectClosed())
+	})
+}
+
+func TestStream_CloseLostWhileDraining(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.bus.publish(ordersStream, "old")
+		s := fx.subscribeAndCatchUp(Live())
+		saved := fx.store.backUp(ordersStream)
+		failOver := sync.OnceFunc(func() {
+			fx.bus.disconnect()
+			fx.store.restore(ordersStream, saved)
+			fx.bus.listen()
+		})
+		fx.store.setBeforeRead(func(op string) {
+			if op == "page" {
+				failOver()
+			}
+		})
+		fx.store.close(ordersStream)
+		fx.bus.publish(ordersStream, "new")
+		s.expectGap(GapEpochChanged)
+	})
+}

@@ -557,3 +557,38 @@ func TestDeferredStart_SurvivesReconnect(t *testing.T) {
 		expectPayloads(t, s.readDurables(2), durablePayloads(43, 2))
 	})
 }
+
+// An outage causes one Gap before Closed, and the hub does not wait out the grace period.
+func TestWithhold_OutageBeforeCloseAnnouncement(t *testing.T) {
+	for name, c := range map[string]struct{ readFirst, reopen, reconnect bool }{
+		"closing, announcements missed": {readFirst: true},
+		"closing, reconnected":          {readFirst: true, reconnect: true},
+		"reopened, reconnected":         {reopen: true, reconnect: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+				fx.publishDurables(ordersStream, 0, 1)
+				s := fx.subscribeAndCatchUp(Live())
+				fx.store.publishEphemeral(ordersStream, "missed")
+				a, _ := fx.store.close(ordersStream)
+				if c.reopen {
+					fx.store.publish(ordersStream, "new")
+				}
+				if c.readFirst {
+					fx.bus.requestRefresh()
+					synctest.Wait()
+				}
+				startedAt := time.Now()
+				if c.reconnect {
+					fx.bus.disconnect()
+					fx.bus.listen()
+				} else {
+					fx.bus.reportMissedThenAnnounce(a)
+				}
+				s.expectGap(GapEphemeralMaybeMissed)
+				s.expectClosed()
+				require.Zero(t, time.Since(startedAt))
+			})
+		})
+	}
+}
