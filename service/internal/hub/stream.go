@@ -236,7 +236,6 @@ func (s *stream) closeLocked(t *tail, endNow bool, hooks *wakeHooks) {
 	}
 	s.closedTail, s.current = t, &tail{previousEpoch: t.streamEpoch}
 	s.formerTails = append(s.formerTails, t)
-	s.completeDeferredStartsLocked(hooks)
 	s.transitionLocked(t, state, hooks)
 }
 
