@@ -66,6 +66,7 @@ func TestLifecycle_KnownCases(t *testing.T) {
 		"announced sequences lost and reused":          "EPjmPbPFFhwlEPr",
 		"end of a replay lost after a Gap":             "PjPFPF",
 		"subscribed while a close is withheld":         "jlPECk",
+		"expired while a start is deferred":            "jlEPjXr",
 	} {
 		t.Run(name, func(t *testing.T) {
 			runScript(t, Config{}, script)

@@ -245,7 +245,7 @@ func (s *stream) completeDeferredStartsLocked(hooks *wakeHooks) {
 	sessionID := s.hub.sessionID.Load()
 	for _, start := range s.deferred {
 		switch {
-		case start.sessionID < sessionID:
+		case start.sessionID < sessionID, start.tail.streamEpoch != start.state.StreamEpoch:
 			s.requeueLocked(start)
 		case start.tail == s.current && start.tail.head.Sequence < start.state.Head.Sequence:
 			waiting = append(waiting, start)
