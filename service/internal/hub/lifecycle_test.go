@@ -218,7 +218,9 @@ func (r *scriptRun) step(step rune) {
 	default:
 		r.bus.commit(func() []backlog.Announcement { return r.history.apply(step) })
 	}
-	if r.condition == 'h' && strings.ContainsRune("PECS", step) {
+	// A slow read that a failover interrupts is retried only after a delay.
+	retrying := r.history.hadSlowRead && r.history.contains(0, "F")
+	if r.condition == 'h' && !retrying && strings.ContainsRune("PECS", step) {
 		r.history.markReadable()
 	}
 	r.readAll()

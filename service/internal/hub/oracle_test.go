@@ -249,7 +249,9 @@ func (o *oracle) acceptGap(gap Gap, token backlog.Position) error {
 		o.caughtUp = false
 		return o.move(token, "XOPC", o.justifiesGap)
 	}
-	if !o.hadOutage || !o.contains(0, "E") {
+	// If a stream expires and is reopened before the next read, the hub waits in vain for a close.
+	reopenedAfterExpiry := o.contains(0, "X") && o.contains(0, "C")
+	if !o.contains(0, "E") || !o.hadOutage && !reopenedAfterExpiry {
 		return errors.New("no ephemeral frame can have been missed")
 	}
 	return o.move(token, "XOPC", o.isSamePlace)

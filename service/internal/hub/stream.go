@@ -434,6 +434,9 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 	if t != snap.tail || t != nil && (t.streamEpoch != snap.streamEpoch || t.previousEpoch != snap.previousEpoch) {
 		return false
 	}
+	if snap.readID < s.appliedReadID && loaded.State.Exists && !s.state.Exists {
+		return false // a later read found no stream, so this one may predate its expiry
+	}
 	s.markHasEphemeralsLocked(loaded.State.Ephemeral, hooks)
 	if t == nil {
 		// Use the outage count from the start of the read, so that an outage during the read

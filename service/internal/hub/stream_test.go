@@ -549,3 +549,22 @@ func TestStream_CloseLostWhileDraining(t *testing.T) {
 		s.expectGap(GapEpochChanged)
 	})
 }
+
+// A slow refresh sees a stream that has expired by the time a subscription starts.
+func TestStream_OvertakenReadDoesNotReviveExpiredStream(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.subscribe(ordersStream, Live())
+		release := make(chan struct{})
+		fx.store.afterRead = func(string) {
+			fx.store.afterRead = nil
+			<-release
+		}
+		fx.bus.publish(ordersStream, "expired")
+		synctest.Wait()
+		fx.store.remove(ordersStream)
+		s := fx.subscribe(ordersStream, Live())
+		close(release)
+		synctest.Wait()
+		s.expectCaughtUpAndIdle()
+	})
+}
