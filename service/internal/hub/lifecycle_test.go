@@ -52,6 +52,7 @@ func TestLifecycle_KnownCases(t *testing.T) {
 		"resumed after a lost close":                   "PCjdFPC",
 		"expired before a slow subscriber's page":      "jPPXj",
 		"all frames lost before the first page":        "EPPjFF",
+		"Gap leads to an epoch that was replaced":      "PkFPdCP",
 		"page from another history than the window":    "PPjPFFP",
 		"two outages before a slow subscriber reads":   "jdPEPmP",
 		"outage after a never-stored stream expired":   "EjdXPCP",

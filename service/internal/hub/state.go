@@ -56,7 +56,7 @@ var tailTransitions = map[tailState][]tailState{
 	tailRetiring: {tailDraining}, // likewise
 	tailDraining: {
 		tailClosed,   // the epoch was read to its end
-		tailDiverged, // the rest of the epoch is gone, or has no readers
+		tailDiverged, // the rest of the epoch is gone
 	},
 }
 

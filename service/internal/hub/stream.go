@@ -606,11 +606,13 @@ func (s *stream) replaceTailLocked(t *tail, reason GapReason, l backlog.Loaded, 
 // was reopened, ephemeral frames of the tail's epoch may still be in transit. To keep the order,
 // draining then starts only after the close is announced, unless an outage was reported.
 func (s *stream) retireTailLocked(t *tail, l backlog.Loaded, outageReported bool, hooks *wakeHooks) {
+	hasReaders := s.hasReadersLocked(t)
 	s.replaceTailLocked(t, GapEpochChanged, l, hooks)
 	switch {
-	case t.readers == 0:
+	case !hasReaders:
 		s.transitionLocked(t, tailDiverged, hooks)
 	case t.state == tailSealed: // no frames remain
+		s.freeIfUnusedLocked(t)
 	case l.State.PreviousStreamEpoch != 0 && !outageReported && s.expectsEphemeralsLocked(t):
 		s.transitionLocked(t, tailRetiring, hooks)
 	default:
@@ -626,9 +628,6 @@ func (s *stream) queueDrainPageLocked(t *tail) {
 // next page or ends the tail.
 func (s *stream) applyDrainPageLocked(t *tail, entries []*entry, err error, hooks *wakeHooks) {
 	switch hole, isHole := errors.AsType[*backlog.Hole](err); {
-	case t.readers == 0:
-		s.transitionLocked(t, tailDiverged, hooks)
-		return
 	case isHole:
 		// Skip the hole. Each reader gets a Gap when its own page read reaches the hole.
 		t.merge(hole.Last, nil)
