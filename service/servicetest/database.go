@@ -168,6 +168,23 @@ func (db Database) DeleteRows(t testing.TB, s backlog.StreamName, first, last ui
 		and sequence between $3 and $4`, s.Channel, s.Scope, int64(first), int64(last))
 }
 
+// RemoveChannels removes all streams of the channels and their retired epochs, as if they had
+// expired. Like the janitor, it announces nothing. It works on all stores.
+func (db Database) RemoveChannels(t testing.TB, channels ...string) {
+	t.Helper()
+	if len(channels) == 0 {
+		return
+	}
+	placeholders, args := make([]string, len(channels)), make([]any, len(channels))
+	for i, channel := range channels {
+		placeholders[i], args[i] = fmt.Sprint("$", i+1), channel
+	}
+	for _, table := range []string{"retired_streams", "streams"} {
+		db.exec(t, "delete from "+table+" where channel in ("+strings.Join(placeholders, ", ")+")", args...)
+	}
+	db.exec(t, "delete from channel_frames where stream_id not in (select stream_id from streams union select stream_id from retired_streams)")
+}
+
 // StepClock shifts all stored timestamps as if the database clock had jumped by d. All
 // replicas must be stopped first. StepClock works on all stores.
 func (db Database) StepClock(t testing.TB, d time.Duration) {

@@ -48,6 +48,8 @@ type Config struct {
 	// OutboxPollInterval is how often the replica polls the outbox table while the table is
 	// empty. The SQL function fanfare.send queues frames in that table.
 	OutboxPollInterval time.Duration
+	// WrapStore, if not nil, may replace the store's Backend and Bus to inject faults.
+	WrapStore func(*replica.Store)
 
 	Hub        hub.Config
 	Service    service.Config
@@ -103,6 +105,9 @@ func Start(t testing.TB, storeURL string, options ...func(*Config)) *Replica {
 	require.NoError(t, err, "open store")
 	r.Store, r.Bus, r.Listener = store.Backend, store.Bus, store.Listener
 	r.ListenerBus, _ = store.Bus.(*listener.Bus)
+	if cfg.WrapStore != nil {
+		cfg.WrapStore(store)
+	}
 	r.Replica = replica.Start(store, replica.Config{Hub: cfg.Hub, Service: cfg.Service, Work: cfg.Work, Logger: cfg.Logger})
 	r.Serve(lis)
 	t.Cleanup(func() { assert.NoError(t, r.Stop(), "replica %s", r.Instance) })

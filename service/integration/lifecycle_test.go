@@ -1,0 +1,316 @@
+package integration
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// A lifecycle script has one character for each step. These steps change the script's stream:
+//
+//	P  publish a durable frame     C  close    X  expire
+//	E  publish an ephemeral frame  S  seal     .  do nothing
+//
+// These steps control the subscribers and the replica:
+//
+//   - add subscribers, and wait until they have caught up
+//     r    make the replica read the stream and keep it in memory
+//     < >  the subscribers disconnect, and resume
+//     [ ]  LISTEN is cut, and restored
+//     ( )  announcements are delayed, and delivered
+//     { }  the replica's reads are delayed, and continue
+//
+// Every script is followed by P and S, so that all subscriptions end.
+const streamSteps = "PECSX."
+
+func TestLifecycle_Regressions(t *testing.T) {
+	parallel(t)
+	for name, script := range map[string]string{
+		"first epoch missed while LISTEN is cut":         "+[PC{]PCP}",
+		"late announcements of earlier epochs":           "(PCPC+P)",
+		"expired stream recreated by an ephemeral frame": "P+XE+",
+		"closed stream reopened while away":              "PC+<P>",
+	} {
+		t.Run(name, func(t *testing.T) {
+			parallel(t)
+			newLifecycleFixture(t, postgres(t)).run([]string{script}, true)
+		})
+	}
+}
+
+// The hub's tests enumerate longer scripts on a fake store. This test adds the real stores and
+// transports.
+func TestLifecycle_Enumeration(t *testing.T) {
+	parallel(t)
+	tests := []struct{ name, pattern, longPattern string }{
+		{"no fault", "*+??+", "*+???+"},
+		{"resume", "*+<??>", "*+<???>"},
+		{"late reads", "*+{??}", "*+{???}"},
+		{"late announcements", "*+(??r)", "*+(??r?)"},
+		{"start before late announcements", "(*?+?)", "r(*??+?)"},
+		{"LISTEN cut", "*+[??{]P}", "*+[??{]??}"},
+	}
+	for _, store := range servicetest.Stores {
+		for _, tt := range tests {
+			if strings.Contains(tt.pattern, "[") && !slices.Contains(store.Capabilities, servicetest.Outages) {
+				continue
+			}
+			t.Run(store.Kind+"/"+tt.name, func(t *testing.T) {
+				parallel(t)
+				scripts := expandScripts(testenv.Scale(tt.pattern, tt.longPattern))
+				t.Logf("%d scripts", len(scripts))
+				fx := newLifecycleFixture(t, servicetest.NewDatabase(t, store.Kind))
+				for batch := range slices.Chunk(scripts, testenv.Scale(400, 100)) {
+					fx.run(batch, testenv.Long())
+				}
+			})
+		}
+	}
+}
+
+// expandScripts replaces * with the steps that lead to an absent, ephemeral, open or closed
+// stream, and ? with each step that has an effect. All results have the same length.
+func expandScripts(pattern string) (scripts []string) {
+	i := strings.IndexAny(pattern, "*?")
+	if i < 0 {
+		return []string{pattern}
+	}
+	choices := []string{"..", ".E", ".P", "PC"}
+	if pattern[i] == '?' {
+		choices = strings.Split(effectiveSteps(pattern[:i]), "")
+	}
+	for _, choice := range choices {
+		scripts = append(scripts, expandScripts(pattern[:i]+choice+pattern[i+1:])...)
+	}
+	return scripts
+}
+
+// effectiveSteps returns the steps that change a stream after the given steps.
+func effectiveSteps(steps string) string {
+	switch i := strings.LastIndexAny(steps, "PECSX"); {
+	case i < 0 || steps[i] == 'X':
+		return "PES"
+	case steps[i] == 'C':
+		return "PESX"
+	case steps[i] == 'S':
+		return "CX"
+	default:
+		return "PECSX"
+	}
+}
+
+// streamHistory records the steps that changed a stream. A frame's payload is its index in steps.
+type streamHistory struct {
+	steps string
+	// positions has one element for each step. It is zero for E and X.
+	positions []backlog.Position
+	// faults has, for each step, the opening brackets of the faults that were active.
+	faults []string
+}
+
+// epochStart returns the index of the first step in the epoch that step i belongs to.
+func (h *streamHistory) epochStart(i int) int { return strings.LastIndexAny(h.steps[:i], "CX") + 1 }
+
+// Kinds of observation, in addition to the steps P, E, C and S.
+const (
+	sawStart        = '+' // a subscription without a position
+	sawResume       = '>' // a subscription from a position
+	sawGap          = 'G'
+	sawEphemeralGap = 'g'
+	sawNoContent    = 'N' // HTTP status 204, which stands for a close
+)
+
+// observation is an event that a subscriber received.
+type observation struct {
+	kind byte
+	// index is a frame's payload. For sawStart and sawResume, it is the length of the history.
+	index    int
+	position backlog.Position
+}
+
+func (o observation) String() string {
+	if o.kind == 'P' || o.kind == 'E' {
+		return fmt.Sprintf("%c%d", o.kind, o.index)
+	}
+	return string(o.kind)
+}
+
+var (
+	errLoss       = errors.New("unexcused loss")
+	errOutOfOrder = errors.New("repeated, reordered or unknown event")
+	errFalseGap   = errors.New("gap without a cause")
+)
+
+// lifecycleOracle compares one subscriber's observations with the history.
+type lifecycleOracle struct {
+	*streamHistory
+	next          int         // the first step that is neither received nor skipped
+	subscription  observation // the latest sawStart or sawResume
+	gaps          int         // durable gaps since the last received step
+	nextEphemeral int         // the step after the last received ephemeral frame
+	// ephemeralGap tells whether an ephemeral gap arrives at any time. It can follow later durable
+	// frames, because only a read tells the hub whether the stream has ephemeral frames.
+	ephemeralGap bool
+	later        []observation // the observations after the current one
+}
+
+// check validates the observations of a subscriber whose delivery should begin at step first.
+func (h *streamHistory) check(first int, observations []observation) error {
+	oracle := lifecycleOracle{streamHistory: h, next: first, ephemeralGap: slices.Contains(observations, observation{kind: sawEphemeralGap})}
+	for i, o := range observations {
+		oracle.later = observations[i+1:]
+		if err := oracle.observe(o); err != nil {
+			return fmt.Errorf("%w at %v", err, o)
+		}
+	}
+	return nil
+}
+
+func (c *lifecycleOracle) observe(o observation) error {
+	switch o.kind {
+	case sawStart, sawResume:
+		c.subscription = o
+	case sawGap:
+		c.gaps++
+	case sawEphemeralGap:
+		disrupted := c.subscription.kind == sawResume || strings.Join(c.faults, "") != "" || strings.Contains(c.steps, "X")
+		if !disrupted || !strings.Contains(c.steps, "E") {
+			return errFalseGap
+		}
+	case 'E':
+		late := c.isLateEphemeral(o.index)
+		if c.nextEphemeral = o.index + 1; !late {
+			return c.receive(o)
+		}
+	default:
+		return c.receive(o)
+	}
+	return nil
+}
+
+// isLateEphemeral reports whether step i is an ephemeral frame of the current epoch that may
+// arrive although delivery has passed it.
+func (c *lifecycleOracle) isLateEphemeral(i int) bool {
+	switch {
+	case i < max(c.nextEphemeral, c.epochStart(c.next)) || i >= c.next || c.steps[i] != 'E':
+		return false
+	case i < c.subscription.index && !strings.Contains(c.steps[i:c.next], "P"):
+		// Only a later durable frame shows that a frame in transit is older than a subscription.
+		return true
+	default:
+		// The hub stopped waiting for the announcement, and reported that.
+		return c.ephemeralGap && strings.Contains(c.faults[i], "(")
+	}
+}
+
+func (c *lifecycleOracle) receive(o observation) error {
+	for i := c.next; i < len(c.steps); i++ {
+		if c.matches(i, o) {
+			return c.advanceTo(i)
+		}
+	}
+	return errOutOfOrder
+}
+
+func (c *lifecycleOracle) matches(i int, o observation) bool {
+	if o.kind == sawNoContent {
+		return c.steps[i] == 'C' && i == c.subscription.index-1
+	}
+	isEnd := o.kind == 'C' || o.kind == 'S'
+	return c.steps[i] == o.kind && c.positions[i] == o.position && (isEnd || i == o.index)
+}
+
+// advanceTo accounts for the gaps and the skipped steps that precede a received step.
+func (c *lifecycleOracle) advanceTo(received int) error {
+	causes := 0
+	for i := c.next; i < received; i++ {
+		if !c.maySkip(i, received) {
+			return fmt.Errorf("%w of %c%d", errLoss, c.steps[i], i)
+		}
+		if c.justifiesGap(i) {
+			causes++
+		}
+	}
+	if c.gaps > causes {
+		return errFalseGap
+	}
+	c.next, c.gaps = received+1, 0
+	return nil
+}
+
+// justifiesGap reports whether step i is an expiry, or a close that the subscriber or the
+// listener missed. The scripts contain no other cause of a gap, such as trimming or a restore.
+func (c *lifecycleOracle) justifiesGap(i int) bool {
+	return c.steps[i] == 'X' || c.steps[i] == 'C' && (i < c.subscription.index || strings.Contains(c.faults[i], "[") || c.mayExpireUnread(i))
+}
+
+// mayExpireUnread reports whether step i happened during a fault, and the stream expired later.
+func (c *lifecycleOracle) mayExpireUnread(i int) bool {
+	return c.faults[i] != "" && strings.Contains(c.steps[i:], "X")
+}
+
+func (c *lifecycleOracle) maySkip(i, received int) bool {
+	switch step := c.steps[i]; {
+	case step == 'X':
+		return true
+	case step == 'E' && (i < c.subscription.index || c.ephemeralGap || c.gaps > 0):
+		return true
+	case (step == 'E' || c.steps[received] == 'E') && c.mayExpireUnread(i) && slices.Contains(c.later, observation{kind: sawGap}):
+		// The gap for an expired epoch follows all the frames of it that the hub holds.
+		return true
+	case i >= c.epochStart(received):
+		// Nothing is trimmed, so a gap covers only earlier epochs. A close replaces a seal.
+		return step == 'S'
+	case step == 'P' && i >= c.subscription.index && c.epochStart(i) <= c.next && !strings.Contains(c.steps[i:], "X"):
+		// A connected subscriber gets all stored frames of the epoch that it reads or waits for.
+		return false
+	default:
+		return c.gaps > 0 || c.expiredUnobserved(i)
+	}
+}
+
+// expiredUnobserved reports whether step i falls under the exception to the Explicit guarantee:
+// the stream opened and expired during a fault, while the subscriber was waiting for it to open.
+func (c *lifecycleOracle) expiredUnobserved(i int) bool {
+	waiting := !strings.Contains(c.steps[c.epochStart(c.next):c.next], "P")
+	return waiting && c.mayExpireUnread(i)
+}
+
+func TestLifecycleOracle(t *testing.T) {
+	tests := []struct {
+		steps, observed string // a digit is the index of a received step
+		want            error
+	}{
+		{"PEPC", "0123", nil},
+		{"PPXPS", "0G34", nil},
+		{"PPS", "02", errLoss},
+		{"PES", "02", errLoss},
+		{"PCPS", "023", errLoss},
+		{"PXPS", "23", errLoss},
+		{"PXPPS", "0G34", errLoss},
+		{"PS", "001", errOutOfOrder},
+		{"ES", "001", errOutOfOrder},
+		{"PCPS", "G23", errLoss},
+		{"PCPS", "0G23", errFalseGap},
+		{"PXPS", "0GG23", errFalseGap},
+		{"ES", "g1", errFalseGap},
+	}
+	for _, tt := range tests {
+		h := streamHistory{tt.steps, make([]backlog.Position, len(tt.steps)), make([]string, len(tt.steps))}
+		observations := makeSlice(len(tt.observed), func(i int) observation {
+			if index := int(tt.observed[i] - '0'); index < len(tt.steps) {
+				return observation{kind: tt.steps[index], index: index}
+			}
+			return observation{kind: tt.observed[i]}
+		})
+		require.ErrorIs(t, h.check(0, observations), tt.want, "%+v", tt)
+	}
+}
