@@ -77,8 +77,9 @@
 // also identifies the frame's predecessor, which is the last durable frame published before
 // it. The tail queues ephemeral frames separately from the window. A subscription receives
 // an ephemeral frame when the cursor reaches that frame's predecessor. Ephemeral frames
-// never advance the position. A subscription skips ephemeral frames that were committed
-// before it started. If the tail must evict an ephemeral frame that a subscription still
+// never advance the position. A subscription skips ephemeral frames that arrived before it
+// started, or that precede the head at its start. It can receive one that was still in transit.
+// If the tail must evict an ephemeral frame that a subscription still
 // needs, the subscription ends with [ErrSlowSubscriber].
 //
 // An outage is any event in which announcements may have been lost: a new listen session or

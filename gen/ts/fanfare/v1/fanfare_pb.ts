@@ -533,7 +533,8 @@ export type SubscribeRequest = Message<"fanfare.v1.SubscribeRequest"> & {
     case: "oldest";
   } | {
     /**
-     * Deliver only frames committed after Subscribed. Must be true if set.
+     * Deliver only frames committed after Subscribed, and any ephemeral frames that were still
+     * in transit to the server. Must be true if set.
      *
      * @generated from field: bool live = 4;
      */
