@@ -41,6 +41,7 @@ type committerConfig struct {
 	ConnectTimeout time.Duration
 	// TxTimeout limits the duration of one transaction; default 30 s. The outcome of a
 	// transaction that times out is unknown.
+	// Keep it below the transaction_timeout that the SQL function _pin_settings sets.
 	TxTimeout time.Duration
 	// RetryTimeout applies to callers without a deadline; default 30 s. It limits the total
 	// time of an operation. It also limits how long a publication with an idempotency key

@@ -225,6 +225,7 @@ func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 		return nil, err
 	}
 	pgurl.RemoveClientOptions(p.ConnConfig.RuntimeParams)
+	p.ConnConfig.AfterConnect = c.setServerKeepalives
 	p.ConnConfig.OnNotice = recordCanceledWait
 	pinEncoding(p.ConnConfig)
 	return p, nil

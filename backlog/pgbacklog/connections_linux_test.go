@@ -49,14 +49,19 @@ func openOnTwoHosts(t testing.TB, params string) (s *Store, silence func()) {
 	mustPublish(t, s, publication("s", "before"))
 	require.NoError(t, errorOf(s.Load(t.Context(), 0, nil)))
 	return s, func() {
-		dropAll := unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K} // "return 0"
 		for socket := range sockets.Range {
-			raw, err := socket.(syscall.Conn).SyscallConn()
-			require.NoError(t, err)
-			require.NoError(t, raw.Control(func(fd uintptr) {
-				assert.NoError(t, unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, &unix.SockFprog{Len: 1, Filter: &dropAll}))
-			}))
+			dropPackets(t, socket.(syscall.Conn))
 		}
+	}
+}
+
+// dropPackets makes the kernel discard every packet that arrives for socket.
+func dropPackets(t testing.TB, socket syscall.Conn) {
+	dropAll := unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K} // "return 0"
+	if raw, err := socket.SyscallConn(); assert.NoError(t, err) {
+		assert.NoError(t, raw.Control(func(fd uintptr) {
+			assert.NoError(t, unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, &unix.SockFprog{Len: 1, Filter: &dropAll}))
+		}))
 	}
 }
 

@@ -84,6 +84,8 @@ const (
 	codeFeatureNotSupported   = "0A000"
 	codeUniqueViolation       = "23505"
 	codeReadOnly              = "25006"
+	codeIdleInTxTimeout       = "25P03"
+	codeTransactionTimeout    = "25P04"
 	codeInvalidStatementName  = "26000"
 	codeInvalidAuthorization  = "28000"
 	codeInvalidPassword       = "28P01"
@@ -192,8 +194,11 @@ func classifyStartupError(err error) error {
 
 // isTransientCode reports whether a SQLSTATE indicates a temporary condition: shutdown,
 // startup or crash recovery (57P), a connection pooler that cannot reach PostgreSQL (08),
-// or exhausted resources (53).
+// exhausted resources (53), or a transaction that the server ended because it stalled.
 func isTransientCode(code string) bool {
+	if code == codeIdleInTxTimeout || code == codeTransactionTimeout {
+		return true
+	}
 	return code != codeProtocolViolation && (strings.HasPrefix(code, "57P") || strings.HasPrefix(code, "08") || strings.HasPrefix(code, "53"))
 }
 

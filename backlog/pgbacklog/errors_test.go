@@ -86,6 +86,8 @@ func TestClassifyStartupError(t *testing.T) {
 	}{
 		{"already marked as unavailable", unavailable(errors.New("down")), true},
 		{"shutting down", serverError("FATAL", "57P01"), true},
+		{"idle transaction ended", serverError("FATAL", "25P03"), true},
+		{"transaction timeout", serverError("FATAL", "25P04"), true},
 		{"crashed", serverError("FATAL", "57P02"), true},
 		{"starting up", fmt.Errorf("wrapped: %w", serverError("FATAL", "57P03")), true},
 		{"too many sessions", serverError("FATAL", "53300"), true},

@@ -27,10 +27,8 @@ const (
 	// janitorTxTimeout limits one transaction, including the wait for a connection.
 	janitorTxTimeout = 30 * time.Second
 	// janitorBeginSQL uses READ COMMITTED, so that a concurrently updated row is rechecked instead
-	// of causing a serialization failure. The lock timeout skips a step whose table is locked. The
-	// idle timeout frees the janitor lock for other replicas if this one loses its connection.
-	janitorBeginSQL = "begin isolation level read committed read write; set local lock_timeout = '500ms'; " +
-		"set local idle_in_transaction_session_timeout = '30s'; " + plannerSettingsSQL
+	// of causing a serialization failure. The lock timeout skips a step whose table is locked.
+	janitorBeginSQL = beginInteractiveSQL + "; set local lock_timeout = '500ms'; " + plannerSettingsSQL
 )
 
 type janitorStatements struct {

@@ -35,11 +35,12 @@ var (
 )
 
 // beginMigrationSQL starts a transaction and overrides the database role's timeouts. The
-// migration treats lock_timeout as the limit for all its attempts together.
+// migration treats lock_timeout as the limit for all its attempts together. The idle timeout
+// frees the tables if this process stops before COMMIT. It also covers the upload of the script.
 // transaction_timeout was added in PostgreSQL 17, so it is set only if it exists.
 const beginMigrationSQL = `begin isolation level read committed;
 	set local statement_timeout = 0;
-	set local idle_in_transaction_session_timeout = 0;
+	set local idle_in_transaction_session_timeout = '15s';
 	set local lock_timeout = '2min';
 	select set_config('transaction_timeout', '0', true) where current_setting('transaction_timeout', true) is not null`
 

@@ -111,7 +111,7 @@ func (s *Store) setDefaultBacklog(ctx context.Context, conn *pgxpool.Conn) error
 	var changed bool
 	// The statement may wait for another replica that is changing the policy. READ
 	// COMMITTED lets it see that change once the wait ends.
-	err := pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{IsoLevel: pgx.ReadCommitted, AccessMode: pgx.ReadWrite}, func(tx pgx.Tx) error {
+	err := pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{BeginQuery: beginInteractiveSQL}, func(tx pgx.Tx) error {
 		return tx.QueryRow(ctx, s.sql.setDefaultBacklog, *s.cfg.Backlog, policyLockTimeout.Milliseconds()).Scan(&changed)
 	})
 	var pgErr *pgconn.PgError

@@ -207,7 +207,7 @@ func (s *Store) saveSettings(ctx context.Context, conn *pgxpool.Conn) error {
 		return nil
 	}
 	// READ COMMITTED lets replicas that start together update the row one after another.
-	return pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{IsoLevel: pgx.ReadCommitted, AccessMode: pgx.ReadWrite}, func(tx pgx.Tx) error {
+	return pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{BeginQuery: beginInteractiveSQL}, func(tx pgx.Tx) error {
 		_, err := tx.Exec(ctx, qualify(c.Schema, saveSettingsSQL), c.MaxFrameBytes, c.TaskRetention, c.DeadTaskRetention)
 		return err
 	})

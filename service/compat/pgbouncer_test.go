@@ -150,6 +150,29 @@ func TestPgBouncer_AdmitLeavesNoPreparedStatements(t *testing.T) {
 	}
 }
 
+// Applications share the pooler's server connections with Fanfare.
+func TestPgBouncer_LeavesNoSessionSettings(t *testing.T) {
+	t.Parallel()
+	for _, version := range []string{"OLD", "NEW"} {
+		t.Run(version, func(t *testing.T) {
+			t.Parallel()
+			directURL := pgtest.NewDatabase(t)
+			url := startPgBouncer(t, version, "transaction", directURL)
+			requireDeliveryAndReplay(t, []string{"--store", url, "--listen-store", directURL, "--backlog", "100"}, false)
+			// With an explicit query mode, the store does not look for a pooler at startup.
+			url += "&default_query_exec_mode=exec"
+			requireTaskRoundTrip(t, url)
+
+			// Each open transaction occupies another server connection.
+			for range pgtest.Query[int](t, pgtest.Dial(t, directURL), `select numbackends from pg_stat_database where datname = current_database()`) {
+				application := pgtest.Dial(t, url)
+				pgtest.Exec(t, application, "begin")
+				require.Empty(t, pgtest.Query[[]string](t, application, `select array_agg(name) from pg_settings where source = 'session' and name ~ '^tcp_|_timeout$'`))
+			}
+		})
+	}
+}
+
 // startPgBouncer starts a pooler in front of a database and returns the pooler's URL.
 // version is "OLD" or "NEW" and selects the PgBouncer release. The pooler assigns server
 // connections round-robin, so that tests fail if Fanfare relies on session state.

@@ -30,6 +30,12 @@ begin
     if current_setting('client_min_messages') = 'error' then
       v_ignored := set_config('client_min_messages', 'warning', true);
     end if;
+    -- Frees the locks of a replica that freezes partway through a request. Replicas give up after
+    -- 30 s. The setting is null before PostgreSQL 17. Only 0 stops a timer that is already running.
+    if current_setting('transaction_timeout', true)::interval not between '1ms' and '35s' then
+      v_ignored := set_config('transaction_timeout', '0', true);
+      v_ignored := set_config('transaction_timeout', '35s', true);
+    end if;
   else
     v_ignored := set_config('fanfare.application', 'on', true);
     set constraints fanfare_late_commit deferred; -- overrides SET CONSTRAINTS ALL IMMEDIATE
