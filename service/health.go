@@ -75,6 +75,7 @@ type healthService struct {
 	logger      *slog.Logger
 	started     time.Time
 	revocations *auth.Revocations // may be nil
+	verifier    *auth.Verifier    // may be nil
 
 	mu    sync.Mutex // guards the fields below
 	state healthState
@@ -88,6 +89,7 @@ type healthState struct {
 	since            time.Time // when ready or draining last changed
 	store, bus       dependencyState
 	revocationsStale bool
+	lacksKeys        bool
 }
 
 // dependencyState is the health of the store or the bus.
@@ -291,14 +293,15 @@ func (h *healthService) updateReadinessLocked(now time.Time) {
 		ready = s.store.withinTolerance(now) && s.bus.withinTolerance(now)
 	}
 	s.revocationsStale = h.revocations.Stale(now)
-	if ready = ready && !s.revocationsStale; ready == s.ready {
+	s.lacksKeys = h.verifier.LacksKeys()
+	if ready = ready && !s.revocationsStale && !s.lacksKeys; ready == s.ready {
 		return
 	}
 	s.ready, s.since = ready, now
 	if ready {
 		h.logger.Info("ready")
 	} else {
-		h.logger.Warn("not ready", "store", s.store.String(), "bus", s.bus.String(), "revocations_stale", s.revocationsStale)
+		h.logger.Warn("not ready", "store", s.store.String(), "bus", s.bus.String(), "revocations_stale", s.revocationsStale, "lacks_keys", s.lacksKeys)
 	}
 }
 
@@ -336,6 +339,9 @@ func (s *healthState) reasons() []string {
 	}
 	if s.revocationsStale {
 		reasons = append(reasons, auth.ErrRevocationsStale.Error())
+	}
+	if s.lacksKeys {
+		reasons = append(reasons, auth.NoKeysMessage)
 	}
 	return reasons
 }

@@ -23,6 +23,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
 )
 
@@ -175,6 +176,18 @@ func TestHealth_DrainIsPermanent(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		fx.requireReady(false)
 	})
+}
+
+func TestHealth_NotReadyWithoutVerificationKey(t *testing.T) {
+	t.Parallel()
+	issuer := httptest.NewServer(http.NotFoundHandler())
+	defer issuer.Close()
+	verifier, err := auth.NewVerifier(t.Context(), auth.Config{JWKSURL: issuer.URL, Logger: slog.New(slog.DiscardHandler)})
+	require.NoError(t, err)
+	s := configuredServer(nil, Config{Verifier: verifier})
+	makeReady(s, time.Now())
+	require.False(t, s.Ready())
+	require.Contains(t, serveHTTP(t, s, http.MethodGet, "/healthz").Body.String(), auth.NoKeysMessage)
 }
 
 func makeReady(s *Server, at time.Time) {

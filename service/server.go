@@ -236,6 +236,7 @@ func New(store backlog.Store, h *hub.Hub, bus hub.Bus, tasks *work.Dispatcher, c
 	s.limiter = s.newLimiter()
 	s.health = newHealthService(store.Ping, bus, cfg.BusKind, cfg.Logger)
 	s.health.revocations = cfg.Revocations
+	s.health.verifier = cfg.Verifier
 	return s
 }
 

@@ -328,6 +328,9 @@ func (e *edge) readiness() service.Readiness {
 	} else if e.cfg.Gateway.Revocations.Stale(time.Now()) {
 		reasons = append(reasons, auth.ErrRevocationsStale.Error())
 	}
+	if e.cfg.Gateway.Verifier.LacksKeys() {
+		reasons = append(reasons, auth.NoKeysMessage)
+	}
 	if e.state.draining {
 		reasons = append(reasons, "edge is draining")
 	}

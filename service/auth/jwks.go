@@ -89,6 +89,12 @@ func (j *jwks) matchingKeys(algorithm, kid string) []Key {
 	return matched
 }
 
+func (j *jwks) isEmpty() bool {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	return len(j.keys) == 0
+}
+
 func (j *jwks) fetchNumbers() (lastStarted, lastFinished, lastSuccessful uint64) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -167,6 +173,9 @@ func (j *jwks) run(ctx context.Context) {
 }
 
 func (j *jwks) refreshDelay() time.Duration {
+	if j.isEmpty() {
+		return jwksMinInterval // a process that is not ready gets no tokens to trigger a fetch
+	}
 	if j.failing {
 		return jwksRetryInterval
 	}

@@ -436,6 +436,31 @@ func TestJWKS_RefreshSchedule(t *testing.T) {
 	})
 }
 
+func TestJWKS_LacksKeysUntilFetched(t *testing.T) {
+	var body atomic.Value
+	transport := http.DefaultTransport
+	http.DefaultTransport = roundTripper(func(*http.Request) (*http.Response, error) {
+		return &http.Response{StatusCode: http.StatusOK, Body: io.NopCloser(bytes.NewReader(body.Load().([]byte)))}, nil
+	})
+	defer func() { http.DefaultTransport = transport }()
+	synctest.Test(t, func(t *testing.T) {
+		const address = "http://issuer.example/keys"
+		body.Store([]byte("outage"))
+		v := newVerifier(t, Config{JWKSURL: address})
+		lacksKeysAfter := func(response []byte, wait time.Duration) bool {
+			body.Store(response)
+			time.Sleep(wait)
+			synctest.Wait()
+			return v.LacksKeys()
+		}
+		assert.True(t, v.LacksKeys())
+		assert.False(t, newVerifier(t, Config{JWKSURL: address, Keys: []Key{must(ParseSecret("", secret))}}).LacksKeys())
+		assert.True(t, lacksKeysAfter(jwkSet(), jwksMinInterval))
+		assert.False(t, lacksKeysAfter(jwkSet(jwk(p256Signer(), "ec")), jwksMinInterval))
+		assert.False(t, lacksKeysAfter([]byte("outage"), time.Hour))
+	})
+}
+
 type roundTripper func(*http.Request) (*http.Response, error)
 
 func (f roundTripper) RoundTrip(r *http.Request) (*http.Response, error) { return f(r) }

@@ -86,8 +86,9 @@ type Verifier struct {
 // If JWKSURL is set, NewVerifier waits up to 5 seconds for the first fetch of the keys. It
 // succeeds even if that fetch fails.
 //
-// A goroutine then refreshes the keys every 5 minutes (30 seconds after a failure) until
-// ctx ends. Tokens with an unknown key trigger extra fetches, at most one every 10 seconds.
+// A goroutine then refreshes the keys every 5 minutes until ctx ends, or 30 seconds after a
+// failure, or every 10 seconds while the set is empty.
+// Tokens with an unknown key trigger extra fetches, at most one every 10 seconds.
 // There is one exception to that limit: if a token arrives during a fetch and that fetch
 // does not return the token's key, another fetch can start immediately.
 func NewVerifier(ctx context.Context, config Config) (*Verifier, error) {
@@ -124,6 +125,13 @@ func newParser(methods []string, config Config) *jwt.Parser {
 	}
 	return jwt.NewParser(options...)
 }
+
+// NoKeysMessage is the reason that /healthz gives while [Verifier.LacksKeys] is true.
+const NoKeysMessage = "no token verification key: the JWKS is unreachable or has no usable key"
+
+// LacksKeys reports whether v has neither a static key nor a key from the JWKS, and so can verify
+// no token. A failed fetch keeps the previous keys. It returns false if v is nil.
+func (v *Verifier) LacksKeys() bool { return v != nil && len(v.keys) == 0 && v.jwks.isEmpty() }
 
 // InternalToken returns a random token with all permissions, for the server's connections to
 // itself. It must not leave the process.

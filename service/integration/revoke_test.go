@@ -3,8 +3,10 @@ package integration
 import (
 	"bufio"
 	"context"
+	"encoding/json"
 	"io"
 	"net/http"
+	"net/http/httptest"
 	"net/url"
 	"slices"
 	"strconv"
@@ -437,4 +439,29 @@ func TestRevocation_StartupMissingRowsAndRestore(t *testing.T) {
 		testenv.Eventually(t, "bob to be rejected", func() bool { return fx.revoked(address, bob) })
 		require.True(t, fx.revoked(address, alice), "a lost revocation stays in memory")
 	}
+}
+
+func TestEdge_NotReadyWithoutVerificationKey(t *testing.T) {
+	parallel(t)
+	fx := newRevocationFixture(t)
+	issuer := httptest.NewServer(http.NotFoundHandler())
+	t.Cleanup(issuer.Close)
+	logger := fx.logs.Logger()
+	verifier, err := auth.NewVerifier(t.Context(), auth.Config{JWKSURL: issuer.URL, Logger: logger})
+	require.NoError(t, err)
+	gateway := app.GatewayConfig{Verifier: verifier}
+	fx.start(0)
+	token := fx.token("service:edge")
+	edge := fx.run(func(ctx context.Context, onReady func(app.Addresses)) error {
+		return app.Edge(ctx, app.EdgeConfig{
+			Servers: []string{fx.replica.GRPC}, HTTPAddress: "127.0.0.1:0", Gateway: gateway, Logger: logger, OnReady: onReady,
+			Token: func(context.Context, bool) (string, error) { return token, nil },
+		})
+	})
+	response := fx.get(edge.HTTP, "/healthz", nil)
+	defer response.Body.Close()
+	require.Equal(t, http.StatusServiceUnavailable, response.StatusCode)
+	var readiness service.Readiness
+	require.NoError(t, json.NewDecoder(response.Body).Decode(&readiness))
+	require.Contains(t, readiness.Reasons, auth.NoKeysMessage)
 }
