@@ -331,6 +331,14 @@ select b.holder, format('%s holds %s', coalesce(
            where virtualtransaction = b.virtualtransaction and granted)), string_agg(b.object, ' and ' order by b.object)) as description
   from root b group by b.holder, b.pid, b.virtualtransaction`
 
+// outboxLockSQL lists the sessions whose lock, held or awaited, blocks reads of the outbox in schema $1.
+const outboxLockSQL = `
+select format('%s %s', coalesce('session ' || l.pid, 'a prepared transaction'), case when l.granted then 'holds it' else 'waits for it' end)
+  from pg_locks l join pg_class c on c.oid = l.relation join pg_namespace n on n.oid = c.relnamespace
+ where l.database = (select oid from pg_database where datname = current_database())
+   and n.nspname = $1 and c.relname = 'outbox' and l.locktype = 'relation' and l.mode = 'AccessExclusiveLock'
+ order by 1`
+
 // checkLocks reports the holders that appear in two samples, a second apart. Reading the age of
 // another role's transaction instead would need pg_read_all_stats.
 func (d *diagnosis) checkLocks(ctx context.Context) (Finding, error) {
@@ -344,6 +352,14 @@ func (d *diagnosis) checkLocks(ctx context.Context) (Finding, error) {
 	}
 	if locks == "" {
 		return newFinding("no blocking lock was held for more than a second"), err
+	}
+	if err != nil {
+		return Finding{}, err
+	}
+	sessions, err := d.queryCommaSeparated(ctx, outboxLockSQL, schema)
+	if sessions != "" {
+		return newFinding("%s; an exclusive lock on the outbox hides revocations, so authentication fails closed after 10 s: %s", locks, sessions).
+			warn("end that transaction with pg_terminate_backend or ROLLBACK PREPARED; set lock_timeout before VACUUM FULL or DDL on the outbox"), err
 	}
 	return newFinding("%s", locks).warn("unless this is a migration, a restore or a bulk write, end the holder with pg_terminate_backend or ROLLBACK PREPARED"), err
 }
