@@ -201,3 +201,39 @@ func TestBalancer_PublisherKeepsOrderWhenSwitchingReplicas(t *testing.T) {
 		requirePublished(t, pending...)
 	})
 }
+
+// A frame of a locked stream stays in flight for as long as the lock is held.
+func TestBalancer_UnansweredFramePostponesReplicaChange(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var f fakeCluster
+		p := f.newClient(t, []string{"a", "b"}).NewPublisher(t.Context())
+		pending := enqueue(t, p, "locked", "1")
+		call := f.a.acceptPublishPipeline()
+		call.expect("1")
+		call.reject("1", queueFull)
+		call = f.b.acceptPublishPipeline()
+		call.expect("1")
+		timeToPublish := func(payload string) time.Duration {
+			start := time.Now()
+			pending = append(pending, enqueue(t, p, "other", payload)...)
+			call.expectAndAck(payload)
+			return time.Since(start)
+		}
+
+		time.Sleep(replicaCooldown)
+		require.Equal(t, time.Second, timeToPublish("first attempt"))
+		time.Sleep(29 * time.Second)
+		require.Zero(t, timeToPublish("between attempts"))
+		time.Sleep(time.Second)
+		require.Equal(t, time.Second, timeToPublish("second attempt"))
+
+		pending = append(pending, enqueue(t, p, "locked", "2")...)
+		call.expect("2")
+		call.ack("1")
+		require.Empty(t, f.a.calls, "the publisher switched replicas with a frame in flight")
+		call.ack("2")
+		pending = append(pending, enqueue(t, p, "locked", "3")...)
+		f.a.acceptPublishPipeline().expectAndAck("3")
+		requirePublished(t, pending...)
+	})
+}

@@ -269,7 +269,7 @@ func TestLeave_NeverLeavesTheOnlyAddress(t *testing.T) {
 func TestLeave_PublisherWaitsForFramesBehindARejectedOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newLeaveFixture(t)
-		p := f.client.NewPublisher(t.Context())
+		p := f.client.NewPublisher(clienttest.Context(t))
 		pending := enqueue(t, p, "s", "1", "2")
 		pending = append(pending, enqueue(t, p, "other", "3")...)
 		call := f.findCall().acceptPublishPipeline()
@@ -277,11 +277,15 @@ func TestLeave_PublisherWaitsForFramesBehindARejectedOne(t *testing.T) {
 		call.expect("1", "2", "3")
 		call.reject("1", queueFull)
 		time.Sleep(10 * time.Second)
+		// This frame has no key, so it would fail if it were sent to the replica that is not ready.
+		unkeyed, err := p.Publish(t.Context(), ephemeral("other", "4"))
+		require.NoError(t, err)
+		time.Sleep(10 * time.Second)
 		require.NoError(t, call.ctx.Err())
 
 		call.reject("2", queueFull)
 		require.Error(t, call.ctx.Err())
-		f.others[0].acceptPublishPipeline().expectAndAck("1", "2", "3")
-		requirePublished(t, pending...)
+		f.others[0].acceptPublishPipeline().expectAndAck("1", "2", "3", "4")
+		requirePublished(t, append(pending, unkeyed)...)
 	})
 }

@@ -38,6 +38,10 @@ const maxCombinedBytes = 64 << 10
 // frames of a locked stream occupy the window until they have a result. Servers before 0.3.0
 // get one frame per message.
 //
+// To follow the client's preferred replica, the publisher pauses for up to 1 s. If frames are then
+// still in flight, it stays, and pauses again after 30 s. If its token expires or its replica
+// drains, all streams wait for the frames in flight, including those of a locked stream.
+//
 // If the RPC fails or exceeds [WithIdleTimeout], the publisher reconnects and resends
 // unacknowledged frames. Frames of one stream are stored in the order of the Publish
 // calls. To preserve that order, a transiently rejected frame is retried only if no
@@ -346,6 +350,14 @@ func (p *Publisher) leaveIfSafeLocked() {
 // client's new preferred replica.
 var errReplicaChanged = &Error{Code: codes.Canceled, Message: "the preferred replica has changed"}
 
+// A publisher changes replica only while no frame is in flight, because frames on the next RPC could
+// overtake it. A frame of a locked stream can stay in flight indefinitely, so the publisher stops
+// sending for at most replicaChangePause, and then not again for replicaChangeInterval.
+const (
+	replicaChangePause    = time.Second
+	replicaChangeInterval = 30 * time.Second
+)
+
 // ackTimers measure the wait for the next acknowledgment. slow makes the client suspect the
 // replica, and idle cancels the RPC.
 type ackTimers struct{ slow, idle watchdog }
@@ -383,9 +395,19 @@ func unsentError(err error) *Error {
 // send sends queued frames until the publisher is drained or the RPC ends. It returns
 // only client-side errors; receive reports the RPC's status.
 func (p *Publisher) send(ctx context.Context, call grpc.BidiStreamingClient[fanfarev1.PublishPipelineRequest, fanfarev1.PublishPipelineResponse], route *route) *Error {
+	var pausedAt time.Time
 	for {
 		if route.isStale() {
-			return p.drainBeforeReplicaChange(ctx)
+			if !p.hasInFlight() {
+				return errReplicaChanged
+			}
+			if time.Since(pausedAt) >= replicaChangeInterval {
+				if !p.pauseForAcks(ctx) {
+					return nil
+				}
+				pausedAt = time.Now()
+				continue
+			}
 		}
 		frames, finished := p.nextMessage()
 		switch {
@@ -419,18 +441,20 @@ func newPipelineRequest(frames []*Pending) *fanfarev1.PublishPipelineRequest {
 	return &fanfarev1.PublishPipelineRequest{RequestId: frames[0].id, Frame: inputs[0], MoreFrames: inputs[1:], IndependentFrames: true}
 }
 
-// drainBeforeReplicaChange waits until no frame is in flight, and then returns
-// errReplicaChanged. Without the wait, frames sent on the next RPC could overtake frames
-// sent on this one. It returns nil if the RPC ends first.
-func (p *Publisher) drainBeforeReplicaChange(ctx context.Context) *Error {
+// pauseForAcks waits until no frame is in flight, for at most replicaChangePause. It returns false
+// if the RPC ends first.
+func (p *Publisher) pauseForAcks(ctx context.Context) bool {
+	timeout := time.After(replicaChangePause)
 	for p.hasInFlight() {
 		select {
 		case <-p.wake:
+		case <-timeout:
+			return true
 		case <-ctx.Done():
-			return nil
+			return false
 		}
 	}
-	return errReplicaChanged
+	return true
 }
 
 func (p *Publisher) hasInFlight() bool {
@@ -598,7 +622,8 @@ func (p *Publisher) nextMessage() (frames []*Pending, finished bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	bytes := 0
-	for len(p.queue) > 0 {
+	// More frames in flight could keep leaveIfSafeLocked from ever leaving.
+	for len(p.queue) > 0 && p.leave == nil {
 		f := p.queue[0]
 		suspect := f.id <= p.lastSuspectID
 		if len(p.inFlight) > 0 && (suspect || p.isolating) {

@@ -36,7 +36,9 @@ func (s *Server) PublishPipeline(stream fanfarev1.FanfareService_PublishPipeline
 		byteBudget: semaphore.NewWeighted(maxPipelinedBytes),
 		acks:       make(chan ack, maxPipelinedFrames),
 	}
-	return s.runSendLoop(stream, p.sendAcks, unreadAcksError())
+	// The call has no maximum age. A closing call accepts no frames until it has acknowledged all
+	// earlier ones, so one locked stream would stall the others.
+	return s.runSendLoop(stream, p.sendAcks, 0, unreadAcksError())
 }
 
 // unreadAcksError returns the status for a publisher that has stopped reading responses.
@@ -333,8 +335,8 @@ func closeCause(closeCtx context.Context) *rpcError {
 
 // runSendLoop counts a streaming call against MaxSubscriptions and runs loop on a new
 // goroutine. It returns the loop's result, or timeoutErr if a send exceeds the write
-// timeout.
-func (s *Server) runSendLoop(stream grpc.ServerStream, loop sendLoop, timeoutErr error) error {
+// timeout. A maxAge of 0 means no limit.
+func (s *Server) runSendLoop(stream grpc.ServerStream, loop sendLoop, maxAge time.Duration, timeoutErr error) error {
 	conn, err := s.admitCall(stream.Context())
 	if err != nil {
 		return err
@@ -351,16 +353,16 @@ func (s *Server) runSendLoop(stream grpc.ServerStream, loop sendLoop, timeoutErr
 	s.goroutines.Go(func() {
 		done <- catchPanic(func() error { return loop(ctx, w, closeCtx) })
 	})
-	return s.superviseSendLoop(w, done, requestClose, timeoutErr)
+	return s.superviseSendLoop(w, done, requestClose, maxAge, timeoutErr)
 }
 
 // superviseSendLoop waits for the loop's result and enforces the write timeout. It calls
-// requestClose when the call reaches MaxCallAge, its token expires or the server drains.
-func (s *Server) superviseSendLoop(w *responseSender, done <-chan error, requestClose context.CancelCauseFunc, timeoutErr error) error {
+// requestClose when the call reaches maxAge, its token expires or the server drains.
+func (s *Server) superviseSendLoop(w *responseSender, done <-chan error, requestClose context.CancelCauseFunc, maxAge time.Duration, timeoutErr error) error {
 	timeout := s.cfg.WriteTimeout
 	stallTimer := time.NewTimer(timeout)
 	defer stallTimer.Stop()
-	maxAgeTimer := afterUnlessZero(s.jitteredMaxAge())
+	maxAgeTimer := afterUnlessZero(maxAge)
 	tokenEnded, stopWatching := s.watchToken(w.stream.Context())
 	defer stopWatching()
 	serverClosing := s.closing

@@ -289,27 +289,22 @@ func (c *fakePublishCall) requireOpenWithNoResponse() {
 // store, however long the commit takes. Frames that arrive later are not published.
 func TestPublishPipeline_AcksBeforeClosing(t *testing.T) {
 	t.Parallel()
-	for reason, startClosing := range map[string]func(*Server){
-		"DRAINING":     func(s *Server) { close(s.closing) },
-		"MAX_CALL_AGE": func(s *Server) { time.Sleep(s.cfg.MaxCallAge) },
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			store := newManualStore()
-			s := configuredServer(store, Config{MaxCallAge: time.Hour})
-			call := startFakePublishCall(t, s)
-			call.send(1)
-			startClosing(s)
-			time.Sleep(s.cfg.DrainGrace + 10*drainWriteTimeout)
-			call.send(2)
-			call.requireOpenWithNoResponse()
-			store.complete(0, 5)
-			response := <-call.responses
-			require.EqualValues(t, 1, response.GetRequestId())
-			require.EqualValues(t, 5, response.GetPublished().GetPosition().GetSequence())
-			requireReason(t, <-call.ended, reason)
-			require.Len(t, store.submissions(), 1)
-		})
-	}
+	synctest.Test(t, func(t *testing.T) {
+		store := newManualStore()
+		s := testServer(store)
+		call := startFakePublishCall(t, s)
+		call.send(1)
+		close(s.closing)
+		time.Sleep(s.cfg.DrainGrace + 10*drainWriteTimeout)
+		call.send(2)
+		call.requireOpenWithNoResponse()
+		store.complete(0, 5)
+		response := <-call.responses
+		require.EqualValues(t, 1, response.GetRequestId())
+		require.EqualValues(t, 5, response.GetPublished().GetPosition().GetSequence())
+		requireReason(t, <-call.ended, "DRAINING")
+		require.Len(t, store.submissions(), 1)
+	})
 }
 
 // The server submits at most maxPipelinedFrames requests at a time. Requests that are
@@ -356,7 +351,7 @@ func (s *stalledStream) SendMsg(any) error {
 func runOnStalledStream(ctx context.Context, s *Server, loop sendLoop) error {
 	ctx, cancel := context.WithCancel(grpcsend.NewContext(ctx, newConn()))
 	defer cancel()
-	return s.runSendLoop(&stalledStream{ctx: ctx}, loop, unreadAcksError())
+	return s.runSendLoop(&stalledStream{ctx: ctx}, loop, s.jitteredMaxAge(), unreadAcksError())
 }
 
 func sendOnce(_ context.Context, w *responseSender, _ context.Context) error {

@@ -71,7 +71,7 @@ type Config struct {
 	// because their clients could not resubscribe.
 	//
 	// A connection gets a GOAWAY at about the same age, so that its next calls can reach another
-	// replica. In-process sessions have no limit. Default: no limit.
+	// replica. PublishPipeline calls and in-process sessions have no limit. Default: no limit.
 	MaxCallAge time.Duration
 	// RejectEphemeral makes ephemeral publishes fail with EPHEMERAL_UNAVAILABLE. Set it
 	// if the server polls the database, because ephemeral frames are delivered only through

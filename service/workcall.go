@@ -31,7 +31,7 @@ func (s *Server) Work(stream fanfarev1.TaskService_WorkServer) error {
 		requests: make(chan workRequest),
 		results:  make(chan *fanfarev1.WorkResult, maxPendingRequests),
 	}
-	return s.runSendLoop(stream, c.run, &rpcError{
+	return s.runSendLoop(stream, c.run, s.jitteredMaxAge(), &rpcError{
 		code:    codes.ResourceExhausted,
 		reason:  fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER,
 		message: "write timeout: worker stopped reading responses; reconnect and resend unanswered requests",

@@ -159,28 +159,57 @@ func TestMaxCallAge_ResumingSubscribersLoseNothing(t *testing.T) {
 	rec.finish()
 }
 
+func TestMaxCallAge_LockedStreamDoesNotStallPublishPipeline(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), maxCallAge(100*time.Millisecond))
+	fx.publishAll(durable(testStream, "first"))
+	release, err := fx.db.LockStream(fx.ctx, testStream)
+	require.NoError(t, err)
+	defer release()
+	call, err := fx.replicaA.Client.PublishPipeline(fx.ctx)
+	require.NoError(t, err)
+	requirePublished := func(id uint64) {
+		ack, err := call.Recv()
+		require.NoError(t, err)
+		require.Equal(t, id, ack.GetRequestId())
+		require.Nil(t, ack.GetError())
+	}
+	require.NoError(t, call.Send(&fanfarev1.PublishPipelineRequest{RequestId: 1, Frame: durable(testStream, "locked")}))
+	for range 2 { // the age is jittered, so one newer call could expire first
+		fx.subscribe(live(otherStream)).requireReconnect("MAX_CALL_AGE")
+	}
+	require.NoError(t, call.Send(&fanfarev1.PublishPipelineRequest{RequestId: 2, Frame: durable(otherStream, "x")}))
+	requirePublished(2)
+	release()
+	requirePublished(1)
+}
+
 // When the server ends a PublishPipeline call, exactly the acknowledged frames are stored,
 // so the client can resend the rest without creating duplicates.
-func TestMaxCallAge_PublishPipelineAcknowledgesAllStoredFrames(t *testing.T) {
+func TestDrain_PublishPipelineAcknowledgesAllStoredFrames(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
-		fx := newFixture(t, db, maxCallAge(50*time.Millisecond))
-		var acked uint64
-		for calls := 0; calls < 6 || acked < 100; calls++ {
-			call, err := fx.replicaA.Client.PublishPipeline(fx.ctx)
-			require.NoError(t, err)
-			for sent := acked; ; acked++ {
-				for ; sent < acked+20; sent++ {
-					_ = call.Send(&fanfarev1.PublishPipelineRequest{RequestId: sent, Frame: durable(testStream, "x")}) // Recv reports errors
-				}
-				ack, err := call.Recv()
-				if err != nil {
-					requireStatus(t, err, codes.Unavailable, "MAX_CALL_AGE")
-					break
-				}
-				require.Equal(t, acked, ack.GetRequestId())
-				require.Equal(t, acked+1, ack.GetPublished().GetPosition().GetSequence())
+		fx := newFixture(t, db, drainGrace(testenv.Timeout))
+		call, err := fx.replicaB.Client.PublishPipeline(fx.ctx)
+		require.NoError(t, err)
+		var drainResult <-chan error
+		var sent, acked uint64
+		for ; ; acked++ {
+			for ; sent < acked+20; sent++ {
+				_ = call.Send(&fanfarev1.PublishPipelineRequest{RequestId: sent, Frame: durable(testStream, "x")}) // Recv reports errors
+			}
+			ack, err := call.Recv()
+			if err != nil {
+				requireStatus(t, err, codes.Unavailable, "DRAINING")
+				break
+			}
+			require.Equal(t, acked, ack.GetRequestId())
+			require.Equal(t, acked+1, ack.GetPublished().GetPosition().GetSequence())
+			if acked == 100 {
+				drainResult = async(func() error { return fx.replicaB.Drain(fx.ctx) })
 			}
 		}
+		require.NoError(t, <-drainResult)
+		fx.restart()
 		require.Equal(t, acked, fx.getStream(testStream).GetHead().GetSequence())
 	})
 }

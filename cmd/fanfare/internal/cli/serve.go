@@ -127,7 +127,7 @@ func (o *serveOptions) addFlags(cmd *cobra.Command) {
 	f.Int64Var(&o.backlog, "backlog", 1000, "number of frames kept for replay per stream; if set, the value is saved in the database as the default for all channels")
 	f.IntVar(&o.maxFrameBytes, "max-frame-bytes", 0, "maximum payload size in bytes; if set, the value is saved in the database (default: the saved value, initially 1 MiB)")
 	f.DurationVar(&o.pollInterval, "poll-interval", 0, "poll for new frames at this interval instead of using LISTEN (PostgreSQL only)")
-	f.DurationVar(&o.maxCallAge, "max-call-age", 0, "maximum lifetime of a streaming RPC, SSE response or gRPC connection (unrelated to frame retention); each ends after about this time, and its client resumes on any replica (default: no limit)")
+	f.DurationVar(&o.maxCallAge, "max-call-age", 0, "maximum lifetime of a streaming RPC, SSE response or gRPC connection (unrelated to frame retention); each ends after about this time, and its client resumes on any replica; PublishPipeline calls are exempt (default: no limit)")
 	f.IntVar(&o.maxSubscriptions, "max-subscriptions", app.DefaultMaxSubscriptions, "maximum open streaming RPCs on this server; each subscription in a Session RPC also counts toward the limit")
 	f.IntVar(&o.quota.Calls, "quota-calls", app.DefaultQuotaCalls, "maximum concurrent calls, other than subscriptions, per user (JWT subject), unless the user's token allows more")
 	f.IntVar(&o.quota.PublishRate, "quota-publish-rate", app.DefaultQuotaPublishRate, "`BYTES` per second that each user (JWT subject) may publish and enqueue, unless the user's token allows more")

@@ -2774,7 +2774,8 @@ export const FanfareService: GenService<{
    *
    * Errors that end the call:
    *   - UNAVAILABLE (DRAINING or MAX_CALL_AGE): every accepted request has received
-   *     its response. Requests without a response were not published.
+   *     its response. Requests without a response were not published. Only servers
+   *     before 0.4.0 limit this call's age.
    *   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
    *   - UNKNOWN (OUTCOME_UNKNOWN): the client stopped reading responses. Requests
    *     without a response may have been published. The same is true after any error
