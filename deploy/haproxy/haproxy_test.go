@@ -5,6 +5,7 @@ package haproxy_test
 
 import (
 	"bufio"
+	"bytes"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -22,6 +23,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/net/http2"
+	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -69,6 +72,12 @@ func edit(t *testing.T, config, pattern, replacement string) string {
 	return regexp.MustCompile(pattern).ReplaceAllString(config, replacement)
 }
 
+// configWithHTTP2 accepts HTTP/2 on the HTTP port, as HAProxy does once an operator adds TLS.
+func configWithHTTP2(t *testing.T) string {
+	t.Helper()
+	return edit(t, haproxytest.Config(t), `option disable-h2-upgrade`, "")
+}
+
 func dial(t *testing.T, address string) net.Conn {
 	t.Helper()
 	conn, err := net.Dial("tcp", address)
@@ -78,10 +87,10 @@ func dial(t *testing.T, address string) net.Conn {
 }
 
 // newClient returns a client that speaks only HTTP/2 or only HTTP/1.1, and follows no redirects.
-func newClient(t *testing.T, http2 bool) *http.Client {
+func newClient(t *testing.T, useHTTP2 bool) *http.Client {
 	var protocols http.Protocols
-	protocols.SetHTTP1(!http2)
-	protocols.SetUnencryptedHTTP2(http2)
+	protocols.SetHTTP1(!useHTTP2)
+	protocols.SetUnencryptedHTTP2(useHTTP2)
 	client := &http.Client{
 		Transport:     &http.Transport{Protocols: &protocols},
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
@@ -119,19 +128,19 @@ func TestMetrics_ArePrivate(t *testing.T) {
 	t.Parallel()
 	const metric = "fanfare_ready"
 	ip := startReplica(t)
-	proxy := startProxy(t, haproxytest.Config(t), ip)
+	proxy := startProxy(t, configWithHTTP2(t), ip)
 	served := []string{"/metrics", "/metrics?a=/v1/", "/%6detrics", "/%6D%65trics", "http://localhost/metrics", "http://localhost/metric%73", "http:/metrics"}
 	for _, target := range served {
 		_, body := send(t, ip+":7480", http.MethodGet, target)
 		require.Contains(t, body, metric, "the replica itself serves %s", target)
 	}
 	others := []string{"//metrics", "/./metrics", "/v1/../metrics", "/v1/%2e%2e/metrics", "/%2fmetrics", "%2fmetrics", "/metrics/", "http://localhost/metrics#a", "/metrics%00", "/%256detrics"}
-	http2 := newClient(t, true)
+	client := newClient(t, true)
 	for _, target := range append(served, others...) {
 		_, body := send(t, proxy.HTTP, http.MethodGet, target)
 		require.NotContains(t, body, metric, target)
 		if strings.HasPrefix(target, "/") {
-			response, err := http2.Do(&http.Request{URL: &url.URL{Scheme: "http", Host: proxy.HTTP, Opaque: "//" + proxy.HTTP + target}})
+			response, err := client.Do(&http.Request{URL: &url.URL{Scheme: "http", Host: proxy.HTTP, Opaque: "//" + proxy.HTTP + target}})
 			require.NoError(t, err, target)
 			require.NotContains(t, readBody(t, response), metric, "%s over HTTP/2", target)
 		}
@@ -143,7 +152,7 @@ func TestMetrics_ArePrivate(t *testing.T) {
 		_, body := send(t, ip+":7480", http.MethodConnect, target)
 		require.NotContains(t, body, metric, target)
 	}
-	response, err := http2.Post("http://"+proxy.HTTP+"/v1/events/orders/metrics", "text/plain", strings.NewReader("hello"))
+	response, err := client.Post("http://"+proxy.HTTP+"/v1/events/orders/metrics", "text/plain", strings.NewReader("hello"))
 	require.NoError(t, err)
 	require.Equal(t, http.StatusOK, response.StatusCode, readBody(t, response))
 }
@@ -179,7 +188,7 @@ func TestRelay_WorksWhilePublicPortsAreFull(t *testing.T) {
 
 func TestHTTP2_RequestsCountTowardTheLimit(t *testing.T) {
 	t.Parallel()
-	proxy := startProxy(t, edit(t, haproxytest.Config(t), `be_conn ge \d+`, "be_conn ge 1"), startReplica(t))
+	proxy := startProxy(t, edit(t, configWithHTTP2(t), `be_conn ge \d+`, "be_conn ge 1"), startReplica(t))
 	client := newClient(t, true)
 	events, err := client.Get("http://" + proxy.HTTP + eventsPath)
 	require.NoError(t, err)
@@ -187,6 +196,45 @@ func TestHTTP2_RequestsCountTowardTheLimit(t *testing.T) {
 	response, err := client.Get("http://" + proxy.HTTP + "/livez")
 	require.NoError(t, err)
 	require.Equal(t, http.StatusServiceUnavailable, response.StatusCode, readBody(t, response))
+}
+
+func TestHTTP2_OneCleartextConnectionCannotFillTheLimit(t *testing.T) {
+	t.Parallel()
+	proxy := startProxy(t, edit(t, haproxytest.Config(t), `be_conn ge \d+`, "be_conn ge 10"), startReplica(t))
+	holdRequests(t, dial(t, proxy.HTTP), "/fanfare.js", 20)
+	response, err := newClient(t, false).Post("http://"+proxy.HTTP+eventsPath, "text/plain", strings.NewReader("hello"))
+	require.NoError(t, err)
+	require.Equal(t, http.StatusOK, response.StatusCode, readBody(t, response))
+}
+
+// holdRequests sends n HTTP/2 requests with a zero flow-control window, so that no response body
+// can be sent. It returns once all have response headers, or the proxy has refused the connection.
+func holdRequests(t *testing.T, conn net.Conn, path string, n uint32) {
+	t.Helper()
+	requests := bytes.NewBufferString(http2.ClientPreface)
+	framer := http2.NewFramer(requests, conn)
+	require.NoError(t, framer.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 0}))
+	var headers bytes.Buffer
+	encoder := hpack.NewEncoder(&headers)
+	for name, value := range map[string]string{":method": "GET", ":scheme": "http", ":authority": "localhost", ":path": path} {
+		require.NoError(t, encoder.WriteField(hpack.HeaderField{Name: name, Value: value}))
+	}
+	for i := range n {
+		require.NoError(t, framer.WriteHeaders(http2.HeadersFrameParam{StreamID: 2*i + 1, BlockFragment: headers.Bytes(), EndStream: true, EndHeaders: true}))
+	}
+	require.NoError(t, conn.SetDeadline(time.Now().Add(testenv.Timeout)))
+	_, err := requests.WriteTo(conn)
+	require.NoError(t, err)
+	for n > 0 {
+		frame, err := framer.ReadFrame()
+		if err != nil {
+			require.NotErrorIs(t, err, os.ErrDeadlineExceeded)
+			return
+		}
+		if frame.Header().Type == http2.FrameHeaders {
+			n--
+		}
+	}
 }
 
 func TestReplicas_FromDNS(t *testing.T) {
