@@ -19,8 +19,9 @@ import grpc
 from ._auth import AuthState, TokenCache
 from ._dns import Name, Options, parse_name
 from ._presence import PresenceTracker
+from ._publisher import PublisherBase
 from ._requests import check_join, check_stream, frames_in_request
-from ._resumption import BufferedEvent, Resumption, SequenceError
+from ._resumption import BufferedEvent, Resumption, SequenceError, logger
 from ._retry import Backoff, RetryState
 from ._route import Outage, Outages, Route
 from .errors import FanfareError
@@ -340,10 +341,20 @@ class ClientBase(abc.ABC, Generic[Connection]):
         self._publish_affinity = publish_affinity
         self._has_token = has_token
         self._token_cache = TokenCache()
+        self._active_publishers: set[PublisherBase] = set()
 
     @abc.abstractmethod
     def _start_checks(self, outage: Outage[Connection]) -> Callable[[], object]:
         """Looks for a ready replica in the background. Returns a function that stops the search."""
+
+    def _warn_if_unflushed(self) -> None:
+        """Logs the frames that closing the client fails, because their futures may be ignored."""
+        publishers = self._active_publishers.copy()  # other threads may change the set
+        self._active_publishers.clear()
+        if count := sum(len(publisher._queue) for publisher in publishers):
+            logger.warning(
+                "client closed with %d unacknowledged frames, which may be lost; call Publisher.flush first", count
+            )
 
     def _new_route(self) -> Route[Connection]:
         return Route(self._targets, self._outages)

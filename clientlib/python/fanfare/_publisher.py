@@ -27,7 +27,8 @@ class _QueuedFrame(NamedTuple):
 class PublisherBase(abc.ABC):
     """Keeps one batch in flight at a time, so that retries cannot reorder batches."""
 
-    def __init__(self) -> None:
+    def __init__(self, active: set[PublisherBase]) -> None:
+        self._active = active  # the client's publishers that are sending
         self._lock = threading.Lock()  # guards the fields below
         # The unacknowledged frames, starting with the batch in flight.
         self._queue: deque[_QueuedFrame] = deque()
@@ -64,6 +65,7 @@ class PublisherBase(abc.ABC):
             self._bytes += queued.size
             self._last_future = queued.result
             was_sending, self._sending = self._sending, True
+            self._active.add(self)
         if not was_sending:
             self._start_sender()
         return queued.result
@@ -79,6 +81,7 @@ class PublisherBase(abc.ABC):
         with self._lock:
             if not self._queue:
                 self._sending = False
+                self._active.discard(self)
                 return None
             frames: list[pb.FrameInput] = []
             idempotent = self._queue[0].idempotent

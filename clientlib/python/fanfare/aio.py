@@ -75,7 +75,8 @@ class Client(ClientBase[_Connection]):
     """The asyncio version of `fanfare.Client`, with the same arguments.
 
     Methods that block in `fanfare.Client` are coroutines here, and ``token`` may be a
-    coroutine function. A client is bound to the event loop in which it is first used.
+    coroutine function. A client is bound to the event loop in which it is first used,
+    and raises `RuntimeError` in any other.
     """
 
     def __init__(
@@ -113,6 +114,7 @@ class Client(ClientBase[_Connection]):
         # Serializes token callbacks. Created lazily so that it binds to the running
         # loop.
         self._token_lock: Optional[asyncio.Lock] = None
+        self._loop: Optional[asyncio.AbstractEventLoop] = None
         self._closed = False
         self._consumers: weakref.WeakSet[Union[Subscription, PresenceWatch, Worker]] = weakref.WeakSet()
 
@@ -311,6 +313,7 @@ class Client(ClientBase[_Connection]):
         """Closes all subscriptions, workers and connections. See `fanfare.Client.close`."""
         if self._targets.is_inherited():
             return
+        self._warn_if_unflushed()
         self._closed = True
         for consumer in list(self._consumers):
             consumer.close()
@@ -323,6 +326,25 @@ class Client(ClientBase[_Connection]):
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+    def _new_auth_state(self) -> AuthState:
+        auth = super()._new_auth_state()
+        self._check_loop()
+        return auth
+
+    def _check_loop(self) -> None:
+        """Binds the client to the running event loop, or raises if its connections belong to another."""
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:
+            return  # a subscription may be created before its loop runs
+        if self._loop is None:
+            self._loop = loop
+        elif loop is not self._loop:
+            raise RuntimeError(
+                "the client is bound to another event loop; create a new client in each loop"
+                " (each asyncio.run starts one), or use the blocking fanfare.Client"
+            )
 
     async def _call(self, method: str, request: Any, idempotent: bool, timeout: Optional[float]) -> Any:
         retries = self._new_retry_state(request, idempotent, timeout)
@@ -441,7 +463,7 @@ class Publisher(PublisherBase):
     """Publishes frames in call order without waiting for each one. See `fanfare.Publisher`."""
 
     def __init__(self, client: Client) -> None:
-        super().__init__()
+        super().__init__(client._active_publishers)
         self._client = client
 
     async def publish(self, frame: FrameInput) -> asyncio.Future[Published]:
@@ -449,12 +471,14 @@ class Publisher(PublisherBase):
 
         Canceling the returned future does not remove the frame from the queue.
         """
+        self._client._check_loop()
         if self._is_full():
             await self.flush()
         return _wrap_result(self._enqueue(frame))
 
     async def flush(self) -> None:
         """Waits for the frames queued so far. Raises the error that stopped the publisher."""
+        self._client._check_loop()
         if self._last_future is not None:
             await asyncio.wait((_wrap_result(self._last_future),))
         self._raise_if_failed()

@@ -441,9 +441,11 @@ class Client(ClientBase[_Connection]):
         """Closes all subscriptions, workers and connections.
 
         A publish in flight raises `OutcomeUnknown` if its frame may have been published.
+        Publishers are not flushed: their unacknowledged frames fail, and a warning is logged.
         """
         if self._targets.is_inherited():
             return
+        self._warn_if_unflushed()
         with self._lock:
             self._closing.set()
             consumers = list(self._consumers)
@@ -568,7 +570,7 @@ class Publisher(PublisherBase):
     """
 
     def __init__(self, client: Client) -> None:
-        super().__init__()
+        super().__init__(client._active_publishers)
         self._client = client
 
     def publish(self, frame: FrameInput) -> Future[Published]:

@@ -6,8 +6,9 @@ import asyncio
 import threading
 import unittest
 from typing import Any
+from unittest import mock
 
-from fanfare import Client, FanfareError, OutcomeUnknown, aio
+from fanfare import Client, FanfareError, FrameInput, OutcomeUnknown, aio
 from fanfare.v1 import fanfare_pb2 as pb
 from fanfare.v1 import fanfare_pb2_grpc as rpc
 
@@ -25,6 +26,12 @@ class BlockingService(rpc.FanfareServiceServicer):
         self.got_request.set()
         self.release.wait(TIMEOUT)
         return pb.PublishResponse(position=pb.Position(epoch=1, sequence=1))
+
+    def PublishPipeline(self, requests: Any, context: Any) -> Any:
+        for request in requests:
+            if request.frame.channel == "blocked":
+                self.release.wait(TIMEOUT)
+            yield pb.PublishPipelineResponse(request_id=request.request_id, published=pb.PublishResponse())
 
 
 class CloseTest(unittest.TestCase):
@@ -80,6 +87,49 @@ class CloseTest(unittest.TestCase):
         publish_thread.join(TIMEOUT)
         self.assertEqual([type(error) for error in errors], [FanfareError])
 
+    def test_warns_once_about_unacknowledged_frames(self) -> None:
+        client = Client(self.target)
+        client.publisher().publish(FrameInput("c")).result(TIMEOUT)
+        for publisher in [client.publisher()] * 2 + [client.publisher()]:
+            publisher.publish(FrameInput("blocked"))
+        with self.assertLogs("fanfare", "WARNING") as logs:
+            client.close()
+            client.close()
+        self.assertEqual([record.args for record in logs.records], [(3,)])
+
+    def test_does_not_warn_after_flush(self) -> None:
+        with mock.patch("fanfare._resumption.logger.warning") as warning:
+            with Client(self.target) as client, client.publisher() as publisher:
+                publisher.publish(FrameInput("c"))
+        warning.assert_not_called()
+
+    def test_aio_client_rejects_a_second_event_loop_but_closes(self) -> None:
+        self.server.release.set()
+        client = aio.Client(self.target)
+        publisher = client.publisher()
+
+        async def use_first_loop() -> None:
+            await client.publish("c")
+            await publisher.publish(FrameInput("c"))  # still queued when the loop ends
+
+        async def use_second_loop() -> None:
+            calls: dict[str, Any] = {
+                "publish": lambda: client.publish("c"),
+                "subscribe": lambda: client.subscribe("c").__anext__(),
+                "watch": lambda: client.watch_presence("c").__anext__(),
+                "work": lambda: client.work("c", "g", mock.AsyncMock()),
+                "queue": lambda: publisher.publish(FrameInput("c")),
+                "flush": publisher.flush,
+            }
+            for name, call in calls.items():
+                with self.assertRaisesRegex(RuntimeError, "create a new client", msg=name):
+                    await asyncio.wait_for(call(), TIMEOUT)
+            with self.assertLogs("fanfare", "WARNING"):
+                await client.close()
+
+        asyncio.run(use_first_loop())
+        asyncio.run(use_second_loop())
+
     def test_rejects_calls_after_close(self) -> None:
         client = Client(self.target)
         client.close()
@@ -110,6 +160,12 @@ class AioCloseTest(unittest.IsolatedAsyncioTestCase):
                 with self.assertRaises(OutcomeUnknown):
                     await asyncio.wait_for(task, TIMEOUT)
                 self.assertEqual(client._targets._connections, {})
+
+    async def test_warns_about_unacknowledged_frames(self) -> None:
+        with self.assertLogs("fanfare", "WARNING") as logs:
+            async with aio.Client(self.target) as client:
+                await client.publisher().publish(FrameInput("blocked"))
+        self.assertEqual([record.args for record in logs.records], [(1,)])
 
     async def test_task_cancellation_propagates(self) -> None:
         async with aio.Client(self.target) as client:

@@ -106,6 +106,7 @@ export class Client {
   readonly #tokens: TokenCache | undefined;
   readonly #idleTimeout: number;
   readonly #subscriptions = new Set<Subscription>();
+  readonly #activePublishers = new Set<Publisher>();
   readonly #closed = new AbortController();
 
   /**
@@ -164,7 +165,7 @@ export class Client {
   /** Returns a publisher that keeps frames in order. The options apply to each of its requests. */
   publisher(options: PublishOptions = {}): Publisher {
     checkDurations({ timeout: options.timeout });
-    return new Publisher((frames, attempt) => {
+    return new Publisher(this.#activePublishers, (frames, attempt) => {
       const idempotent = isIdempotent(frames);
       const timeout = idempotent ? this.#attemptTimeout : options.timeout ?? this.#timeout;
       const send = ({ pipeline }: Connection, call: CallOptions) =>
@@ -342,8 +343,15 @@ export class Client {
     await worker.run(options.signal);
   }
 
-  /** Ends all subscriptions, workers and calls, and closes the connections. */
+  /**
+   * Ends all subscriptions, workers and calls, and closes the connections. Publishers are not
+   * flushed: their unacknowledged frames fail, and a warning is logged with `console.warn`.
+   */
   close(): void {
+    const unacknowledged = [...this.#activePublishers].reduce((sum, { pending }) => sum + pending, 0);
+    if (unacknowledged > 0 && !this.#closed.signal.aborted) {
+      console.warn('fanfare: client closed with %d unacknowledged frames, which may be lost; await publisher.flush() first', unacknowledged);
+    }
     this.#closed.abort();
     for (const subscription of [...this.#subscriptions]) {
       void subscription.close();

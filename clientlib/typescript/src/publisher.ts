@@ -38,6 +38,8 @@ interface QueuedFrame {
  */
 export class Publisher {
   readonly #retry: Retry;
+  /** The client's publishers that are sending. */
+  readonly #active: Set<Publisher>;
   /** The unacknowledged frames, starting with the batch in flight. */
   readonly #queue: QueuedFrame[] = [];
   /** Resolves when the newest queued frame has succeeded or failed. */
@@ -45,7 +47,8 @@ export class Publisher {
   #failure: FanfareError | undefined;
 
   /** Use {@link Client.publisher}. @internal */
-  constructor(retry: Retry) {
+  constructor(active: Set<Publisher>, retry: Retry) {
+    this.#active = active;
     this.#retry = retry;
   }
 
@@ -95,6 +98,7 @@ export class Publisher {
   }
 
   async #drain(): Promise<void> {
+    this.#active.add(this);
     while (this.#queue.length > 0) {
       const batch = this.#nextBatch();
       const error = await this.#retry(batch.map(({ wire }) => wire), (send) => attemptBatch(batch, send)).catch(toFanfareError);
@@ -115,6 +119,7 @@ export class Publisher {
         }
       }
     }
+    this.#active.delete(this);
   }
 
   /**

@@ -304,3 +304,19 @@ test('publishers share calls', async (t) => {
   await Promise.all(Array.from({ length: 300 }, () => client.publisher().publish({ channel: 'c' })));
   assert.ok(seen.calls < 10, `${seen.calls} calls`);
 });
+
+for (const flush of [false, true]) {
+  test(`close ${flush ? 'is silent after a flush' : 'warns once about unacknowledged frames'}`, async (t) => {
+    const warn = t.mock.method(console, 'warn', () => {});
+    const { client } = await servePipeline(t, '');
+    const [a, b] = [client.publisher(), client.publisher()];
+    await a.publish({ channel: 'c' });
+    [a, a, b].forEach((publisher) => publisher.publish({ channel: 'c' }));
+    if (flush) {
+      await Promise.all([a.flush(), b.flush()]);
+    }
+    client.close();
+    client.close();
+    assert.deepEqual(warn.mock.calls.map((warning) => warning.arguments[1]), flush ? [] : [3]);
+  });
+}
