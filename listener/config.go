@@ -97,6 +97,9 @@ func (c Config) connConfig() (*pgconn.Config, error) {
 	if err != nil {
 		return nil, fmt.Errorf("invalid listen database URL: %w", err)
 	}
+	if err := pgurl.EnforceSecurityOptions(config); err != nil {
+		return nil, err
+	}
 	pgurl.RemoveClientOptions(config.RuntimeParams)
 	for name := range config.RuntimeParams {
 		if name == "application_name" || isClientSetting(name) {

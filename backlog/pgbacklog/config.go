@@ -224,6 +224,9 @@ func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 	if err := applyUserTimeout(&p.ConnConfig.Config); err != nil {
 		return nil, err
 	}
+	if err := pgurl.EnforceSecurityOptions(&p.ConnConfig.Config); err != nil {
+		return nil, err
+	}
 	pgurl.RemoveClientOptions(p.ConnConfig.RuntimeParams)
 	p.ConnConfig.AfterConnect = c.setServerKeepalives
 	p.ConnConfig.OnNotice = recordCanceledWait

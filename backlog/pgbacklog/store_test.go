@@ -149,10 +149,20 @@ func TestOpen_IgnoresClientOptions(t *testing.T) {
 func TestOpen_RefusedParameter(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
-	for _, parameter := range []string{"no_such_setting=1", "gssencmode=require", "gssencmode=REQUIRE", "work_mem=much", "shared_buffers=1GB", "options=nonsense"} {
+	for _, parameter := range []string{"no_such_setting=1", "work_mem=much", "shared_buffers=1GB", "options=nonsense"} {
 		err := openError(t, Config{URL: u + "&" + parameter})
 		assert.ErrorContains(t, err, "refused a connection parameter", parameter)
 		assert.NotErrorIs(t, err, backlog.ErrUnavailable, parameter)
+	}
+}
+
+func TestOpen_UnsupportedSecuritySetting(t *testing.T) {
+	t.Setenv("PGGSSENCMODE", "require")
+	cfg := Config{URL: "postgres://127.0.0.1:1/db"}
+	_, diagnoseErr := Diagnose(t.Context(), DiagnoseConfig{Store: cfg})
+	for _, err := range []error{openError(t, cfg), Migrate(t.Context(), cfg.URL, "", discardLogger), Admit(t.Context(), cfg, nil), diagnoseErr} {
+		assert.ErrorContains(t, err, "PGGSSENCMODE")
+		assert.NotErrorIs(t, err, backlog.ErrUnavailable)
 	}
 }
 
