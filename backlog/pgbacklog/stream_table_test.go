@@ -400,6 +400,18 @@ func TestSnapshot_MatchesFrames(t *testing.T) {
 	}
 }
 
+func TestSnapshot_ValueThatJSONBRejects(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	pgtest.Exec(t, conn, `create table t (id int primary key, s text, listed json, unlisted json);
+		select fanfare.stream_table('t', 'c', '{s}', '{listed}');
+		insert into t values (1, 'a', '"\u0000"', '1'), (2, 'b', '1', '"\u0000"')`)
+	_, err := conn.Exec(t.Context(), "select fanfare.snapshot('c', 'a')")
+	requireCode(t, err, "22P05") // untranslatable_character
+	pgtest.Exec(t, conn, "select fanfare.snapshot('c', 'b')")
+	pgtest.Exec(t, conn, `update t set listed = null where strpos(listed::text, '\u0000') > 0; select fanfare.snapshot('c', 'a')`)
+}
+
 func TestSnapshot_UsesIndexAndStatementSnapshot(t *testing.T) {
 	t.Parallel()
 	conn := pgtest.Dial(t, newMigratedDatabase(t))
