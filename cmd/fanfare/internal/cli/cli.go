@@ -209,7 +209,7 @@ func (p *program) report(style term.Style, cmd *cobra.Command, message string) {
 		return
 	}
 	d := p.display(p.stderr)
-	fmt.Fprintf(p.stderr, "%s %s\n", d.Paint(style, cmd.CommandPath()+":"), d.Escape(oneLine(message)))
+	fmt.Fprintf(p.stderr, "%s %s\n", d.Paint(style, cmd.CommandPath()+":"), d.ForDiagnostics().Escape(oneLine(message)))
 }
 
 // runError marks a failure of a correctly invoked command. All other errors, including

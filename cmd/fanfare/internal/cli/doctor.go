@@ -97,7 +97,7 @@ func (p *program) runDoctor(ctx context.Context, o *doctorOptions) error {
 	}
 	var failedChecks []string
 	for _, f := range findings {
-		if err := o.printFinding(p.stdout, p.display(p.stdout), f); err != nil {
+		if err := o.printFinding(p.stdout, p.display(p.stdout).ForDiagnostics(), f); err != nil {
 			return &outputError{err}
 		}
 		if f.Verdict == pgbacklog.VerdictFail || o.strict && f.Verdict == pgbacklog.VerdictWarn {

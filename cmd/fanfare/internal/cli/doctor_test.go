@@ -1,8 +1,10 @@
 package cli
 
 import (
+	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -26,5 +28,20 @@ func TestDoctor_OutputAndExitCodes(t *testing.T) {
 	}
 	for _, invalidArgs := range [][]string{{"--store", "sqlite:"}, {"--replicas", "0"}, {"--failover-workers", "-1"}, {"--timeout", "0"}, {"--max-snapshot-age", "0"}} {
 		sh.run("doctor", invalidArgs...).expectError(exitUsage, invalidArgs[0])
+	}
+}
+
+// Redirected diagnostics still reach a terminal, through tee or a CI log.
+func TestDoctor_EscapesControlCharacters(t *testing.T) {
+	t.Parallel()
+	const name, controls = "t\x1b[2J\x7f\u009b\u202e", "\x1b\x7f\u009b\u202e"
+	url := pgtest.NewDatabase(t)
+	sh := newShell(t).withEnv("FANFARE_STORE=" + url)
+	sh.mustRun("migrate")
+	pgtest.Exec(t, pgtest.Dial(t, url), `create table t (id int primary key, v text);
+		select fanfare.stream_table('t', 'c', '{}', '{v}'); alter table t drop v; alter table t rename to "`+name+`"`)
+	for _, output := range []string{sh.run("doctor").stdout, sh.run("doctor --json").stdout, sh.run("doctor", "--"+name).stderr} {
+		assert.Contains(t, output, "[2J")
+		assert.False(t, strings.ContainsAny(output, controls), "%q", output)
 	}
 }

@@ -127,7 +127,9 @@ func TestTerminal_EscapesUntrustedText(t *testing.T) {
 		require.Contains(t, output, `\u202e`, line)
 		require.NotRegexp(t, `[^\n -~]`, output, line)
 		r := sh.withInput("x\n").run(line)
-		require.Contains(t, r.stdout+r.stderr, "\u202e", line)
+		// Redirected data is unchanged, but diagnostics are still escaped.
+		require.NotRegexp(t, `[^\n -~]`, r.stderr, line)
+		require.True(t, strings.Contains(r.stdout, "\u202e") || strings.Contains(r.stderr, `\u202e`), line)
 	}
 }
 

@@ -324,7 +324,7 @@ func (p *eventPrinter) printNotice(n *notice) error {
 	if n.warning {
 		style = term.Warning
 	}
-	_, err := fmt.Fprintln(p.notices, p.noticeDisplay.Paint(style, p.noticeDisplay.Escape(text)))
+	_, err := fmt.Fprintln(p.notices, p.noticeDisplay.Paint(style, p.noticeDisplay.ForDiagnostics().Escape(text)))
 	return err
 }
 

@@ -244,7 +244,7 @@ func taskCells(t *fanfarev1.Task, d term.Display) []term.Cell {
 		{Text: taskState(t), Style: taskStateStyles[taskState(t)]},
 		{Text: fmt.Sprintf("%d/%d", t.GetAttempt(), t.GetMaxAttempts())},
 		{Text: due, Style: term.Dim},
-		{Text: cmp.Or(truncate(d.Escape(oneLine(t.GetLastError()))), "-")},
+		{Text: cmp.Or(truncate(d.ForDiagnostics().Escape(oneLine(t.GetLastError()))), "-")},
 	}
 }
 

@@ -86,6 +86,13 @@ func (d Display) Escape(text string) string {
 	return escapeControls(text, "")
 }
 
+// ForDiagnostics returns a Display that escapes control characters even if the output is not a
+// terminal. Unlike data, redirected messages are still read on one, through tee or a CI log.
+func (d Display) ForDiagnostics() Display {
+	d.Terminal = true
+	return d
+}
+
 // EscapePayload is like Escape but keeps newlines and tabs.
 func (d Display) EscapePayload(payload []byte) []byte {
 	if !d.Terminal {
