@@ -97,7 +97,8 @@ func (t *trimmer) read(ctx context.Context, channel, scope string) (found bool, 
 		&t.id, &t.head, &t.floor, &t.closedAt, &t.storedBytes, &t.grace, &t.graceRows, &t.graceBytes)
 }
 
-// lastUnreplayable returns the highest sequence that new subscriptions cannot replay.
+// lastUnreplayable returns the highest sequence that new subscriptions cannot replay. It may
+// return a lower one if that already fills the budget.
 func (t *trimmer) lastUnreplayable(ctx context.Context, name backlog.StreamName) (int64, error) {
 	if t.closedAt.Valid && t.closedAt.Int64 < t.store.clock.cutoff(durationFromMicros(t.grace)) {
 		return t.head, nil
@@ -107,17 +108,21 @@ func (t *trimmer) lastUnreplayable(ctx context.Context, name backlog.StreamName)
 	if bounds.RetentionAge == 0 {
 		return limit, nil
 	}
-	return t.lastExpired(ctx, limit, t.head, t.store.clock.cutoff(bounds.RetentionAge))
+	last := t.head
+	if bounds.RetentionAge >= durationFromMicros(t.grace) { // expired frames get no further grace
+		last = max(limit, t.lastInBudget(last))
+	}
+	return t.lastExpired(ctx, limit, last, t.store.clock.cutoff(bounds.RetentionAge))
 }
 
 // lastDeletable returns the highest sequence, up to limit, that can be deleted now.
 func (t *trimmer) lastDeletable(ctx context.Context, limit int64) (int64, error) {
-	newFloor, err := t.lastExpired(ctx, t.floor, limit, t.store.clock.cutoff(durationFromMicros(t.grace)))
+	newFloor, err := t.lastExpired(ctx, t.floor, t.lastInBudget(limit), t.store.clock.cutoff(durationFromMicros(t.grace)))
 	if err != nil {
 		return 0, err
 	}
 	newFloor = max(newFloor, limit-t.graceRows)
-	if t.storedBytes > t.graceBytes && newFloor < limit {
+	if t.storedBytes > t.graceBytes && newFloor < t.lastInBudget(limit) {
 		newestOverLimit, err := t.querySequence(ctx, newestOverLimitSQL, newFloor, limit, t.graceBytes)
 		if err != nil {
 			return 0, err
@@ -129,9 +134,15 @@ func (t *trimmer) lastDeletable(ctx context.Context, limit int64) (int64, error)
 	return t.clampToBudget(ctx, newFloor)
 }
 
+// lastInBudget lowers a sequence to the last one that the frame budget allows deleting. Searches
+// stop there, or every batch of a large deletion would scan all remaining frames.
+func (t *trimmer) lastInBudget(sequence int64) int64 {
+	return t.floor + min(sequence-t.floor, t.budget.frames)
+}
+
 // clampToBudget lowers newFloor until the deletion fits the budget.
 func (t *trimmer) clampToBudget(ctx context.Context, newFloor int64) (int64, error) {
-	newFloor = min(newFloor, t.floor+t.budget.frames)
+	newFloor = t.lastInBudget(newFloor)
 	if t.storedBytes > t.budget.bytes {
 		budgetEnd, err := t.querySequence(ctx, oldestAtLimitSQL, t.floor, newFloor, t.budget.bytes)
 		if err != nil {
