@@ -37,6 +37,8 @@ type checkpointSchedule struct {
 	// restartAtPages is the WAL length in pages at which to try RESTART mode again, or 0. When
 	// a RESTART checkpoint does not complete, it is set to twice the WAL's length.
 	restartAtPages int64
+	// truncateFailed is when truncateWAL last waited and failed, or zero if it has succeeded since.
+	truncateFailed time.Time
 }
 
 // checkpoint runs a WAL checkpoint if one is due. It is called after a transaction has

@@ -82,7 +82,7 @@ func (c *committer) commitNext(ctx context.Context, q *commitqueue.Queue[*item],
 // commit writes items in one transaction and reports their results. If one item may have
 // caused a failure, it bisects the batch so that the others still succeed.
 func (c *committer) commit(ctx context.Context, conn *sql.Conn, q *commitqueue.Queue[*item], items []*item) error {
-	err := c.write(context.WithoutCancel(ctx), conn, items)
+	err := c.write(context.WithoutCancel(ctx), conn, q, items)
 	if isDataError(err) && len(items) > 1 {
 		half := len(items) / 2
 		return errors.Join(c.commit(ctx, conn, q, items[:half]), c.commit(ctx, conn, q, items[half:]))
@@ -92,12 +92,7 @@ func (c *committer) commit(ctx context.Context, conn *sql.Conn, q *commitqueue.Q
 		c.fail(q, items, err)
 		return err
 	}
-	// Duplicates and most ephemeral frames write nothing and succeed even on a full
-	// disk, so they do not indicate recovery.
-	if c.failing.Load() && c.tx.hasWrites() {
-		c.failing.Store(false)
-		c.store.logger.Info("publishing recovered", "file", c.store.Path())
-	}
+	c.logCommit()
 	// Announce the frames to subscribers before acknowledging them to publishers. A client
 	// that publishes and then subscribes can thus rely on its frame having been announced.
 	c.store.bus.announce(ctx, c.tx.announcements)
@@ -116,12 +111,31 @@ func (c *committer) reportCommit(items []*item) {
 	}
 }
 
-func (c *committer) fail(q *commitqueue.Queue[*item], items []*item, err error) {
+// logCommit logs the start or the end of an outage after a successful commit. Duplicates, most
+// ephemeral frames and the writes that may use the disk's reserve succeed even on a full disk, so
+// they do not indicate recovery.
+func (c *committer) logCommit() {
+	switch space := &c.store.space; {
+	case space.refused:
+		c.logFailure(errReserveReached)
+	case c.failing.Load() && c.tx.hasWrites() && (!space.short || space.admitted > 0):
+		c.failing.Store(false)
+		c.store.logger.Info("publishing recovered", "file", c.store.Path())
+	}
+}
+
+func (c *committer) logFailure(err error) {
 	// Log only the first failure of an outage. Corruption is not an outage, because it affects
 	// only some database pages. Corruption and errFileReplaced are both logged elsewhere.
-	if !c.failing.Load() && len(items) > 0 && !isCorruption(err) && !errors.Is(err, errFileReplaced) {
+	if !c.failing.Load() && !isCorruption(err) && !errors.Is(err, errFileReplaced) {
 		c.failing.Store(true)
 		c.store.logger.Warn("publish transaction failed", "file", c.store.Path(), "error", err)
+	}
+}
+
+func (c *committer) fail(q *commitqueue.Queue[*item], items []*item, err error) {
+	if len(items) > 0 {
+		c.logFailure(err)
 	}
 	for _, it := range items {
 		it.Err = err
@@ -130,12 +144,15 @@ func (c *committer) fail(q *commitqueue.Queue[*item], items []*item, err error) 
 }
 
 // write runs one transaction and, on success, leaves each item's result in the item.
-func (c *committer) write(ctx context.Context, conn *sql.Conn, items []*item) error {
+func (c *committer) write(ctx context.Context, conn *sql.Conn, q *commitqueue.Queue[*item], items []*item) error {
 	return c.store.transact(ctx, conn, func() error {
 		c.tx.begin(c.store, conn)
 		if err := c.tx.run(ctx, items); err != nil {
 			return err
 		}
-		return c.tx.trim(ctx)
+		if err := c.tx.trim(ctx); err != nil || q != c.claimUpdates {
+			return err
+		}
+		return c.store.limitGrowth(ctx, conn)
 	})
 }

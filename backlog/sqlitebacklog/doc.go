@@ -32,7 +32,8 @@
 // failures are logged once and handled as follows:
 //
 //   - Disk full: publishes fail with [backlog.ErrDiskFull] until space is freed. Reads
-//     continue.
+//     continue. On Linux, they fail while a reserve remains, so that retention, closes,
+//     revocations and workers continue too.
 //   - I/O error during COMMIT: the transaction is retried once. If the retry fails while
 //     writing, nothing was stored. If it fails while flushing, the outcome is unknown.
 //   - Database, WAL or lock file removed, moved or replaced: the transaction in flight

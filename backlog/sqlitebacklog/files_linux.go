@@ -2,6 +2,7 @@ package sqlitebacklog
 
 import (
 	"errors"
+	"math"
 	"os"
 
 	"golang.org/x/sys/unix"
@@ -19,4 +20,28 @@ func flockDatabase(file *os.File) (locked bool, err error) {
 		return false, err
 	}
 	return err == nil, nil
+}
+
+// availableBytes returns the free space that an unprivileged user has on the volume of path. Some
+// file systems, such as a tmpfs without a limit, report no size.
+func availableBytes(path string) (bytes int64, known bool) {
+	var stat unix.Statfs_t
+	if err := unix.Statfs(path, &stat); err != nil || stat.Blocks == 0 || stat.Frsize <= 0 {
+		return 0, false
+	}
+	blockBytes := uint64(stat.Frsize)
+	return int64(min(stat.Bavail, math.MaxInt64/blockBytes) * blockBytes), true
+}
+
+// allocate reserves disk space for a range of file without changing existing content. It fails
+// only for lack of space, and does nothing on a file system without fallocate(2).
+func allocate(file *os.File, offset, length int64) error {
+	for {
+		switch err := unix.Fallocate(int(file.Fd()), 0, offset, length); {
+		case errors.Is(err, unix.ENOSPC), errors.Is(err, unix.EDQUOT):
+			return err
+		case !errors.Is(err, unix.EINTR):
+			return nil
+		}
+	}
 }

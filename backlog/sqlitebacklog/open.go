@@ -238,7 +238,11 @@ func (s *Store) wrapOpenError(ctx context.Context, err error) error {
 	if errors.Is(err, sql.ErrNoRows) {
 		return s.corruptError(errors.New("settings row is missing"))
 	}
-	switch primaryCode(err) {
+	code := primaryCode(err)
+	if extendedCode(err) == sqlite3.SQLITE_IOERR_SHMSIZE { // no room for the -shm file
+		code = sqlite3.SQLITE_FULL
+	}
+	switch code {
 	case 0:
 		return err
 	case sqlite3.SQLITE_ERROR:

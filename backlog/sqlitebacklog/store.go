@@ -46,6 +46,7 @@ type Store struct {
 
 	committer   *committer
 	checkpoints checkpointSchedule
+	space       spaceBudget
 	reads       readState
 	// keysAdded counts the idempotency keys inserted since the janitor (the background
 	// cleanup) last deleted a batch of expired keys.

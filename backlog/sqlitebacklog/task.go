@@ -23,7 +23,15 @@ func (s *Store) Enqueue(ctx context.Context, task backlog.NewTask) (backlog.Enqu
 	task.Payload = append([]byte{}, task.Payload...)
 	headers := encodeHeaders(task.Headers)
 	var result backlog.Enqueued
-	request := &item{task: func(ctx context.Context, tx taskTx) (_, err error) {
+	request := &item{task: func(ctx context.Context, tx taskTx) (rejection, err error) {
+		id, err := tx.findByKey(ctx, task.Group, task.UniqueKey)
+		if err != nil || id != 0 {
+			result = backlog.Enqueued{ID: id, Duplicate: true}
+			return nil, err
+		}
+		if rejection := s.space.admit(len(task.Payload) + len(headers)); rejection != nil {
+			return rejection, nil
+		}
 		result, err = tx.enqueue(ctx, &task, headers)
 		return nil, err
 	}}
@@ -68,8 +76,10 @@ func (s *Store) withTaskTx(ctx context.Context, fn taskFunc) error {
 	defer s.taskTxSlot.release()
 	var rejection error
 	err := s.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) (err error) {
-		rejection, err = fn(ctx, taskTx{conn, s.clock.now()})
-		return err
+		if rejection, err = fn(ctx, taskTx{conn, s.clock.now()}); err != nil {
+			return err
+		}
+		return s.limitGrowth(ctx, conn)
 	})
 	return cmp.Or(err, rejection)
 }

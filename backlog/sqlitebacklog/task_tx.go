@@ -94,9 +94,6 @@ type taskTx struct {
 type taskFunc func(context.Context, taskTx) (rejection, err error)
 
 func (tx taskTx) enqueue(ctx context.Context, task *backlog.NewTask, headers string) (backlog.Enqueued, error) {
-	if id, err := tx.findByKey(ctx, task.Group, task.UniqueKey); err != nil || id != 0 {
-		return backlog.Enqueued{ID: id, Duplicate: true}, err
-	}
 	result, err := tx.conn.ExecContext(ctx, insertTaskSQL, task.Group.Channel, task.Group.Group, task.UniqueKey, task.ReleaseKeyOnClaim,
 		int64(cmp.Or(task.MaxAttempts, backlog.DefaultMaxAttempts)), tx.now.UnixMicro(), tx.now.Add(task.Delay).UnixMicro())
 	if err != nil {

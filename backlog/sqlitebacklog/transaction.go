@@ -4,9 +4,11 @@ import (
 	"bytes"
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 
 	"github.com/fanfare-io/fanfare/backlog"
 )
@@ -98,7 +100,7 @@ func (t *transaction) apply(ctx context.Context, it *item) (err error) {
 	case it.close != nil:
 		it.Err, err = t.applyClose(ctx, it.close)
 	case it.seal != nil:
-		err = t.applySeal(ctx, it.seal)
+		it.Err, err = t.applySeal(ctx, it.seal)
 	case it.atomic:
 		it.Err, err = t.applyBatch(ctx, it.publications)
 	default:
@@ -132,8 +134,10 @@ func (t *transaction) applyPublication(ctx context.Context, p *publication) (rej
 		return backlog.ErrStreamSealed, nil
 	}
 	if p.Ephemeral {
-		t.applyEphemeral(row, p)
-		return nil, nil
+		if rejection = t.admitStream(row); rejection == nil {
+			t.applyEphemeral(row, p)
+		}
+		return rejection, nil
 	}
 	head := row.headForExpectation()
 	if e := p.Expected; e != nil {
@@ -145,8 +149,31 @@ func (t *transaction) applyPublication(ctx context.Context, p *publication) (rej
 	if head.Sequence == backlog.MaxPositionValue {
 		return backlog.ErrSequenceExhausted, nil
 	}
-	t.appendFrame(row, p)
-	return nil, nil
+	if rejection = t.admitFrame(row, p); rejection == nil {
+		t.appendFrame(row, p)
+	}
+	return rejection, nil
+}
+
+// admitFrame fails if the disk has no room for a durable frame. Revocations and presence diffs
+// may use the reserve.
+func (t *transaction) admitFrame(row *streamRow, p *publication) error {
+	if strings.HasPrefix(p.Stream.Channel, backlog.ReservedPrefix) {
+		return nil
+	}
+	size := len(p.Payload) + len(p.headersJSON)
+	if row.feed != nil {
+		size *= 2
+	}
+	return t.store.space.admit(size)
+}
+
+// admitStream fails if opening the stream would add a row for which the disk has no room.
+func (t *transaction) admitStream(row *streamRow) error {
+	if row.exists && !row.closed {
+		return nil
+	}
+	return t.store.space.admit(len(row.name.Channel) + len(row.name.Scope))
 }
 
 // appendFrame assigns the stream's next sequence number to p.
@@ -241,6 +268,8 @@ func (t *transaction) applyBatch(ctx context.Context, batch []publication) (reje
 		rejection = nil
 	case rejection == nil:
 		rejection = backlog.ErrPartlyDuplicate
+	case errors.Is(rejection, errReserveReached): // not the fault of one frame
+		rejection = errReserveReached
 	}
 	t.rollbackTo(batchStart)
 	return rejection, nil
@@ -248,10 +277,13 @@ func (t *transaction) applyBatch(ctx context.Context, batch []publication) (reje
 
 // savepoint records the length of each slice of pending changes, so that rollbackTo can
 // discard later additions.
-type savepoint struct{ frames, newKeys, retired, announcements int }
+type savepoint struct {
+	frames, newKeys, retired, announcements int
+	admittedBytes                           int64
+}
 
 func (t *transaction) savepoint() savepoint {
-	return savepoint{len(t.frames), len(t.newKeys), len(t.retired), len(t.announcements)}
+	return savepoint{len(t.frames), len(t.newKeys), len(t.retired), len(t.announcements), t.store.space.admitted}
 }
 
 // rollbackTo undoes the current batch.
@@ -266,6 +298,7 @@ func (t *transaction) rollbackTo(to savepoint) {
 	t.newKeys = t.newKeys[:to.newKeys]
 	t.retired = t.retired[:to.retired]
 	t.announcements = t.announcements[:to.announcements]
+	t.store.space.admitted = to.admittedBytes
 }
 
 // saveUndo saves a copy of row for rollbackTo. It must be called before a publication
@@ -298,10 +331,13 @@ func (t *transaction) applyClose(ctx context.Context, c *closeRequest) (rejectio
 	return nil, nil
 }
 
-func (t *transaction) applySeal(ctx context.Context, request *sealRequest) error {
+func (t *transaction) applySeal(ctx context.Context, request *sealRequest) (rejection, err error) {
 	row, err := t.loadRow(ctx, request.stream)
 	if err != nil {
-		return err
+		return nil, err
+	}
+	if rejection := t.admitStream(row); rejection != nil {
+		return rejection, nil
 	}
 	request.outcome.AlreadySealed = row.sealed
 	if !row.sealed {
@@ -309,7 +345,7 @@ func (t *transaction) applySeal(ctx context.Context, request *sealRequest) error
 		t.seal(row)
 	}
 	request.outcome.Last = row.position()
-	return nil
+	return nil, nil
 }
 
 // seal seals an open stream.

@@ -76,10 +76,16 @@ func (s *Store) transactOnce(ctx context.Context, conn *sql.Conn, fn func() erro
 	if err := s.checkFiles(); err != nil {
 		return false, fmt.Errorf("%w: %w", backlog.ErrUnavailable, err)
 	}
+	if err := s.prepareSpace(ctx, conn); err != nil {
+		return true, err
+	}
 	if err := s.begin(ctx, conn); err != nil {
 		return true, err
 	}
 	if err = fn(); err == nil {
+		err = s.allocateGrowth(ctx, conn)
+	}
+	if err == nil {
 		if _, err = conn.ExecContext(ctx, "commit"); err == nil {
 			return s.verifyCommit()
 		}

@@ -26,29 +26,36 @@ var (
 // This test is skipped if the user is not allowed to mount a tmpfs. TestStore_FileSizeLimit
 // and TestStore_DiskFull cover the same error paths and need no such permission.
 func TestStore_FullFileSystem(t *testing.T) {
-	childInMountNamespace := func(role string) *exec.Cmd {
-		c := childCommand(t, role, realTempDir(t))
-		c.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNS}
-		if os.Geteuid() != 0 {
-			c.SysProcAttr.Cloneflags |= syscall.CLONE_NEWUSER
-			c.SysProcAttr.UidMappings = []syscall.SysProcIDMap{{ContainerID: 0, HostID: os.Geteuid(), Size: 1}}
-			c.SysProcAttr.GidMappings = []syscall.SysProcIDMap{{ContainerID: 0, HostID: os.Getegid(), Size: 1}}
-		}
-		return c
-	}
-	if childInMountNamespace("mount").Run() != nil {
-		t.Skip("cannot mount a tmpfs")
-	}
-	output, failed := runChild(t, childInMountNamespace("full disk"))
+	skipUnlessMountable(t)
+	output, failed := runChild(t, childInMountNamespace(t, "full disk"))
 	require.False(t, failed, output)
 }
 
+func childInMountNamespace(t *testing.T, role string) *exec.Cmd {
+	c := childCommand(t, role, realTempDir(t))
+	c.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNS}
+	if os.Geteuid() != 0 {
+		c.SysProcAttr.Cloneflags |= syscall.CLONE_NEWUSER
+		c.SysProcAttr.UidMappings = []syscall.SysProcIDMap{{ContainerID: 0, HostID: os.Geteuid(), Size: 1}}
+		c.SysProcAttr.GidMappings = []syscall.SysProcIDMap{{ContainerID: 0, HostID: os.Getegid(), Size: 1}}
+	}
+	return c
+}
+
+func skipUnlessMountable(t *testing.T) {
+	if childInMountNamespace(t, "mount").Run() != nil {
+		t.Skip("cannot mount a tmpfs")
+	}
+}
+
 // mountSmallTmpfs mounts a private 2 MiB tmpfs.
-func mountSmallTmpfs(dir string) error {
+func mountSmallTmpfs(dir string) error { return mountTmpfs(dir, 2<<20) }
+
+func mountTmpfs(dir string, bytes int) error {
 	if err := syscall.Mount("none", "/", "", syscall.MS_REC|syscall.MS_PRIVATE, ""); err != nil {
 		return err
 	}
-	return syscall.Mount("none", dir, "tmpfs", 0, "size=2m")
+	return syscall.Mount("none", dir, "tmpfs", 0, fmt.Sprint("size=", bytes))
 }
 
 // checkFullTmpfs runs in a child process. It verifies the errors that a store returns

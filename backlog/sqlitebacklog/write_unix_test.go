@@ -92,12 +92,19 @@ func (d *disk) fill(s *Store, channel string) (stored int, err error) {
 	return stored, nil
 }
 
-// checkOpenWhenFull verifies that the store can be opened and read with no free space.
+// checkOpenWhenFull verifies that the store can be opened and read with no free space,
+// except for the 32 KiB of the -shm file if Close has deleted it.
 func (d *disk) checkOpenWhenFull(stored int) error {
 	if err := d.setFreeSpace(0); err != nil {
 		return err
 	}
 	s, stop, err := openAndRunStore(Config{Path: d.path})
+	if err != nil && strings.Contains(err.Error(), "free some space") && fileSize(d.path+walSuffix) == 0 {
+		if err := d.setFreeSpace(64 << 10); err != nil {
+			return err
+		}
+		s, stop, err = openAndRunStore(Config{Path: d.path})
+	}
 	if err != nil {
 		return fmt.Errorf("open on a full disk: %w", err)
 	}
