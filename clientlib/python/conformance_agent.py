@@ -15,6 +15,7 @@ import logging
 import os
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from pathlib import Path
@@ -128,7 +129,7 @@ class Agent:
             self.subscriptions[id], self.readers[id] = subscription, reader
             reader.start()
         elif op == "work":
-            self.client.work(command["channel"], command["group"], lambda task: emit_task(id, task))
+            self.client.work(command["channel"], command["group"], lambda task: handle_task(command, task))
         elif op == "unsubscribe":
             self.subscriptions[id].close()  # the reader thread emits "ended"
         else:
@@ -202,7 +203,7 @@ class AioAgent:
             self.subscriptions[id] = subscription
             self.tasks.append(asyncio.create_task(self.emit_events(id, subscription)))
         elif op == "work":
-            self.client.work(command["channel"], command["group"], lambda task: self.handle_task(id, task))
+            self.client.work(command["channel"], command["group"], lambda task: self.handle_task(command, task))
         elif op == "unsubscribe":
             self.subscriptions[id].close()
         else:
@@ -211,8 +212,9 @@ class AioAgent:
     async def token(self, refresh: bool) -> str:
         return self.tokens.get(refresh)
 
-    async def handle_task(self, id: str, task: Task) -> None:
-        emit_task(id, task)
+    async def handle_task(self, command: Message, task: Task) -> None:
+        emit_task(command["id"], task)
+        await asyncio.sleep(command.get("handler_ms", 0) / 1000)
 
     async def run_command(self, command: Message) -> None:
         try:
@@ -266,6 +268,11 @@ def emit_event(id: str, event: Union[Event, PresenceUpdate]) -> None:
     elif isinstance(event, Interrupted):
         logging.info("%s: %s; retrying in %.2f s", id, event.error, event.retry_in)
         emit("interrupted", id=id)
+
+
+def handle_task(command: Message, task: Task) -> None:
+    emit_task(command["id"], task)
+    time.sleep(command.get("handler_ms", 0) / 1000)
 
 
 def emit_task(id: str, task: Task) -> None:

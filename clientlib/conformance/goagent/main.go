@@ -16,6 +16,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/code"
 	"google.golang.org/grpc/codes"
@@ -172,6 +173,7 @@ func (a *agent) token(_ context.Context, refresh bool) (string, error) {
 func (a *agent) work(ctx context.Context, c command) {
 	err := a.client.Work(ctx, c.Channel, c.Group, func(_ context.Context, task *clientlib.Task) error {
 		a.emit(map[string]any{"event": "task", "id": c.ID, "payload": task.Payload})
+		time.Sleep(time.Duration(c.HandlerMillis) * time.Millisecond)
 		return nil
 	}, clientlib.WorkOptions{})
 	if ctx.Err() == nil {
@@ -289,15 +291,16 @@ func (a *agent) emit(event any) {
 // command is the union of all commands' fields. Bytes are base64, and 64-bit numbers are
 // strings.
 type command struct {
-	Op      string      `json:"op"`
-	ID      string      `json:"id"`
-	Targets []string    `json:"targets"`
-	Session bool        `json:"session"`
-	Tokens  tokensField `json:"tokens"`
-	Subject string      `json:"subject"`
-	Group   string      `json:"group"`
-	Start   start       `json:"start"`
-	Frames  []command   `json:"frames"`
+	Op            string      `json:"op"`
+	ID            string      `json:"id"`
+	Targets       []string    `json:"targets"`
+	Session       bool        `json:"session"`
+	Tokens        tokensField `json:"tokens"`
+	Subject       string      `json:"subject"`
+	Group         string      `json:"group"`
+	HandlerMillis int         `json:"handler_ms"`
+	Start         start       `json:"start"`
+	Frames        []command   `json:"frames"`
 
 	After *clientlib.Position `json:"after"`
 	Limit uint32              `json:"limit"`

@@ -3,6 +3,7 @@
 // one JSON object per line. See clientlib/conformance/README.md for the protocol.
 import { readFileSync } from 'node:fs';
 import { createInterface } from 'node:readline';
+import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Client, FanfareError, Position, type Event, type FrameInput, type Published, type Publisher, type Start } from '@fanfare/client';
 import { credentials } from '@grpc/grpc-js';
@@ -28,6 +29,7 @@ interface Command extends FrameCommand {
   targets: string[];
   subject: string;
   group: string;
+  handler_ms?: number;
   tokens?: boolean | string[];
   frames: FrameCommand[];
   after?: string;
@@ -113,6 +115,7 @@ async function run(command: Command): Promise<void> {
     case 'work':
       await requireClient().work(command.channel, command.group, (task) => {
         emit('task', command.id, { payload: Buffer.from(task.payload).toString('base64') });
+        return sleep(command.handler_ms ?? 0);
       });
       break;
     case 'unsubscribe':
