@@ -31,6 +31,12 @@ const (
 	flushTimeout = 10 * time.Second
 	// abandonTimeout is how long the worker waits for a canceled handler to return.
 	abandonTimeout = 10 * time.Second
+	// maxResultDelay caps the reconnect delay of a worker with unconfirmed results. After a
+	// database outage, servers wait only 15 s for them.
+	maxResultDelay = 2 * time.Second
+	// maxExtraClaims is how many tasks a worker may hold beyond its concurrency. It bounds the
+	// unconfirmed results if a server hands out tasks but cannot store results.
+	maxExtraClaims = 1000
 	// maxTimerLag is how late a timer may fire in a process that is running normally.
 	maxTimerLag = 100 * time.Millisecond
 )
@@ -72,6 +78,9 @@ type WorkOptions struct {
 // [Client.Subscribe] does, and keeps its leases. Use [WithLogger] to see those errors, failed
 // attempts, lost leases and abandoned handlers.
 //
+// Work resends a result until the server accepts or refuses it, even after the lease has
+// expired. It takes no tasks while it holds Concurrency + 1,000 that are running or unconfirmed.
+//
 // When ctx is done, Work stops taking tasks and waits for the handlers. A handler's
 // context carries ctx's values, but is not canceled with ctx. Work cancels the handlers
 // after StopTimeout. If a canceled handler returns an error, its task is released without
@@ -108,6 +117,7 @@ func (c *Client) Work(ctx context.Context, channel, group string, handler Handle
 		start:  &fanfarev1.WorkStart{Channel: channel, Group: group, Lease: durationpb.New(options.Lease), PollInterval: durationpb.New(options.PollInterval)},
 		wake:   make(chan struct{}, 1), claims: map[uint64]*claim{}, freeSlots: max(options.Concurrency, 1),
 	}
+	w.maxClaims = w.freeSlots + maxExtraClaims
 	result := make(chan error, 1)
 	if !c.spawn(ctx, func(ctx context.Context) { result <- w.run(ctx, cmp.Or(options.StopTimeout, DefaultStopTimeout)) }) {
 		return ErrClosed
@@ -121,6 +131,7 @@ type worker struct {
 	client         *Client
 	handler        Handler
 	handlerTimeout time.Duration
+	maxClaims      int
 	callerContext  context.Context
 	baseContext    context.Context // callerContext without cancellation
 	logger         *slog.Logger
@@ -306,19 +317,23 @@ func (w *worker) beginCall() {
 }
 
 // endCall marks the worker as disconnected. It returns the longest reconnect delay that
-// does not put current leases at risk.
+// does not put current leases or results at risk.
 func (w *worker) endCall() time.Duration {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.connected = false
+	delay := time.Duration(math.MaxInt64)
 	for _, c := range w.claims {
+		if c.finished {
+			delay = min(delay, maxResultDelay)
+		}
 		if time.Now().Before(c.expires) {
 			// A lease is extended after a third of its duration. This delay allows
 			// several reconnect attempts in the remaining two thirds.
-			return w.lease / 6
+			delay = min(delay, w.lease/6)
 		}
 	}
-	return math.MaxInt64
+	return delay
 }
 
 // send sends queued requests until the RPC ends. It reports whether it closed the stream.
@@ -349,9 +364,12 @@ func (w *worker) takeRequests() (requests []*fanfarev1.WorkRequest, last bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	requests, w.sendQueue = w.sendQueue, nil
-	if len(requests) > 0 && w.acceptingLocked() {
-		requests[0].Credits = uint32(w.freeSlots - w.credits)
-		w.credits = w.freeSlots
+	if room := min(w.freeSlots, w.maxClaims-len(w.claims)); room > w.credits && w.acceptingLocked() {
+		if len(requests) == 0 {
+			requests = []*fanfarev1.WorkRequest{{}}
+		}
+		requests[0].Credits = uint32(room - w.credits)
+		w.credits = room
 	}
 	return requests, w.stopping && len(w.claims) == 0
 }
@@ -587,7 +605,7 @@ func (w *worker) handleResult(result *fanfarev1.WorkResult) (err error) {
 	if c.finished {
 		c.timer.Stop()
 		delete(w.claims, c.requestID)
-		if w.stopping {
+		if w.stopping || w.credits < w.freeSlots {
 			signal(w.wake)
 		}
 	}

@@ -169,6 +169,31 @@ func TestWork_Results(t *testing.T) {
 	})
 }
 
+func TestWork_UnconfirmedResults(t *testing.T) {
+	runWorkerTest(t, "outlast the lease and shorten the reconnect delay", func(t *testing.T, f *workerFixture) {
+		f.finishHandler(nil)
+		request := f.expect("complete", 1)
+		time.Sleep(2 * fakeLease)
+		f.respondTo(request, storeUnavailable)
+		f.expect("complete", 0)
+		start := time.Now()
+		f.end(serverError(codes.Unavailable, clientlib.ReasonDraining, fakeLease))
+		f.acceptWorkCall(2)
+		f.expect("complete", 0)
+		require.Equal(t, 2*time.Second, time.Since(start))
+	})
+	runWorkerTest(t, "are limited", func(_ *testing.T, f *workerFixture) {
+		for range 1000 {
+			f.finishHandler(nil)
+			f.expect("complete", 1)
+			f.assignTask(1)
+		}
+		f.finishHandler(nil)
+		f.respondTo(f.expect("complete", 0), nil)
+		f.expect("<nil>", 1)
+	})
+}
+
 func TestWork_Lease(t *testing.T) {
 	runWorkerTest(t, "survives errors and reconnects", func(t *testing.T, f *workerFixture) {
 		for range 5 {

@@ -16,7 +16,7 @@ from ._base import ClientBase
 from ._requests import complete_request, extend_request, fail_request, task_from_proto
 from ._resumption import BACKOFF_RESET_SECONDS, logger
 from ._retry import Backoff
-from .errors import FanfareError, is_permanent
+from .errors import FanfareError, from_proto_error, is_permanent
 from .tasks import PermanentFailure, RetryAfter, Task
 from .v1 import fanfare_pb2 as pb
 from .v1 import task_pb2
@@ -26,6 +26,14 @@ MAX_CONCURRENCY = 10_000
 
 # How long the worker waits for a canceled handler to exit.
 ABANDON_SECONDS = 10.0
+
+# The longest reconnect delay of a worker with unconfirmed results. After a database outage,
+# servers wait only 15 s for them.
+MAX_RESULT_DELAY_SECONDS = 2.0
+
+# How many tasks a worker may hold beyond its concurrency. This bounds the unconfirmed results
+# if a server hands out tasks but cannot store results.
+MAX_EXTRA_LEASES = 1000
 
 # How late a timer may fire in a process that is running normally.
 MAX_TIMER_LAG_SECONDS = 0.1
@@ -185,8 +193,8 @@ class WorkerBase(abc.ABC):
             self._drop_lease(lease)
         elif result.HasField("error"):
             logger.warning("%s: update of task %d failed: %s", self._name, lease.task.id, result.error.message)
-            lease.send_at = now + min(1.0, self._lease_seconds / 10)
-            if self._check_expiry(lease, now):
+            lease.send_at = now + (1.0 if lease.expired else min(1.0, self._lease_seconds / 10))
+            if lease.result is not None and is_permanent(from_proto_error(result.error)):
                 self._drop_lease(lease)
         elif lease.result is not None:
             self._drop_lease(lease)
@@ -275,7 +283,8 @@ class WorkerBase(abc.ABC):
             self._abandon_handler(lease)
 
     def _send_due_requests(self, send: Send, now: float) -> None:
-        credits = 0 if self._stopping else self._concurrency - len(self._running) - self._credits
+        occupied = max(len(self._running), len(self._leases) - MAX_EXTRA_LEASES)
+        credits = 0 if self._stopping else self._concurrency - occupied - self._credits
         self._credits += credits
         for lease in self._leases:
             if lease.request_id or now < lease.send_at:
@@ -318,6 +327,8 @@ class WorkerBase(abc.ABC):
         delay = 0.0 if at_once else self._backoff.next(error.retry_in)
         if any(lease.expires_at > time.monotonic() for lease in self._leases.copy()):
             delay = min(delay, self._lease_seconds / 6)  # reconnect in time to extend the leases
+        if any(lease.result is not None for lease in self._leases.copy()):
+            delay = min(delay, MAX_RESULT_DELAY_SECONDS)
         log = logger.info if error.reason in ("DRAINING", "MAX_CALL_AGE") else logger.warning
         log("%s: %s; reconnecting in %.1f s", self._name, error, delay)
         return delay

@@ -93,6 +93,12 @@ interface Lease {
 const maxConcurrency = 10_000;
 // How long the worker waits for an aborted handler to exit.
 const abandonMs = 10_000;
+// The longest reconnect delay of a worker with unconfirmed results. After a database outage,
+// servers wait only 15 s for them.
+const maxResultDelayMs = 2_000;
+// How many tasks a worker may hold beyond its concurrency. This bounds the unconfirmed results
+// if a server hands out tasks but cannot store results.
+const maxExtraLeases = 1_000;
 // How late a timer may fire in a process that is running normally.
 const maxTimerLagMs = 100;
 
@@ -206,7 +212,8 @@ export class Worker {
       // While any lease is still valid, cap the delay at a sixth of the lease duration.
       // That leaves time for several attempts to reconnect and extend the lease.
       const maxDelay = [...this.#leases].some((lease) => lease.expiresAt > performance.now()) ? this.#leaseMs / 6 : Infinity;
-      await sleep(Math.min(backoff.next(error?.retryIn), maxDelay), signal);
+      const resultDelay = [...this.#leases].some((lease) => lease.result) ? maxResultDelayMs : Infinity;
+      await sleep(Math.min(backoff.next(error?.retryIn), maxDelay, resultDelay), signal);
     }
   }
 
@@ -295,8 +302,8 @@ export class Worker {
       this.#abandonLease(lease, error);
     } else if (error) {
       this.#onError(error, lease.task);
-      lease.sendAt = now + Math.min(1_000, this.#leaseMs / 10);
-      if (this.#checkExpiry(lease, now)) {
+      lease.sendAt = now + (lease.expiryError ? 1_000 : Math.min(1_000, this.#leaseMs / 10));
+      if (lease.result && isPermanent(error)) {
         this.#abandonLease(lease, error);
       }
     } else if (lease.result) {
@@ -405,7 +412,8 @@ export class Worker {
   }
 
   #sendDue(requests: Writable, now: number): void {
-    let credits = this.#stopping ? 0 : this.#concurrency - this.#running.size - this.#unusedCredits;
+    const occupied = Math.max(this.#running.size, this.#leases.size - maxExtraLeases);
+    let credits = this.#stopping ? 0 : this.#concurrency - occupied - this.#unusedCredits;
     this.#unusedCredits += credits;
     for (const lease of this.#leases) {
       if (lease.request || now < lease.sendAt) {

@@ -1,0 +1,71 @@
+import assert from 'node:assert/strict';
+import { on } from 'node:events';
+import { addAbortSignal, PassThrough } from 'node:stream';
+import { test, type TestContext } from 'node:test';
+
+import { create, fromBinary, type MessageInitShape } from '@bufbuild/protobuf';
+import { status } from '@grpc/grpc-js';
+
+import { FanfareError } from '../src/errors.js';
+import { WorkRequestSchema, WorkResponseSchema } from '../src/gen/fanfare/v1/task_pb.js';
+import type { Backoff } from '../src/retry.js';
+import { Worker } from '../src/worker.js';
+import { waitUntil } from './server.js';
+
+const options = { timeout: 30_000 };
+
+/** Runs a worker against an in-memory server. Leases last 100 ms, and the backoff is an hour. */
+async function setUp(t: TestContext) {
+  const sent = new PassThrough({ objectMode: true });
+  const received = on(sent, 'data');
+  let responses: PassThrough;
+  const respond = (item: NonNullable<MessageInitShape<typeof WorkResponseSchema>['item']>) => responses.write(create(WorkResponseSchema, { item }));
+  const next = async () => fromBinary(WorkRequestSchema, (await received.next()).value[0]);
+  const errors: unknown[] = [];
+  const stop = new AbortController();
+  const done = new Worker('c', 'g', () => {}, { stopTimeout: Infinity, onError: (error) => errors.push(error) }, {
+    open(requests, signal) {
+      requests.read(); // the start request
+      requests.pipe(sent, { end: false });
+      responses = addAbortSignal(signal, new PassThrough({ objectMode: true }));
+      requests.on('end', () => responses.end());
+      respond({ case: 'started', value: { lease: { nanos: 100e6 } } });
+      return responses;
+    },
+    tryRefresh: () => false,
+    backoff: { next: () => 3_600_000, reset() {} } as unknown as Backoff,
+    releaseTimeout: 0,
+    clientClosed: t.signal,
+  }).run(stop.signal);
+  await next(); // the first credit
+  const runTask = () => {
+    respond({ case: 'claim', value: { task: { id: 1n, created: {}, due: {} } } });
+    return next();
+  };
+  return { respond, next, runTask, errors, stop, done, disconnect: () => responses.destroy(new FanfareError('UNAVAILABLE', 'lost')) };
+}
+
+test('a result outlasts its lease until the server refuses it', options, async (t) => {
+  const { respond, next, runTask, errors, stop, done, disconnect } = await setUp(t);
+  const { requestId } = await runTask();
+  await waitUntil('the lease expires', () => errors.length > 0);
+  respond({ case: 'result', value: { requestId, error: { code: status.UNAVAILABLE } } });
+  assert.equal((await next()).action.case, 'complete');
+  disconnect();
+  const resent = await next();
+  assert.equal(resent.action.case, 'complete');
+  respond({ case: 'result', value: { requestId: resent.requestId, error: { code: status.INVALID_ARGUMENT } } });
+  stop.abort();
+  await done;
+});
+
+test('the number of unconfirmed results is limited', options, async (t) => {
+  const { respond, next, runTask } = await setUp(t);
+  for (let i = 0; i < 1000; i++) {
+    assert.equal((await runTask()).credits, 1);
+  }
+  const { requestId, credits } = await runTask();
+  assert.equal(credits, 0);
+  respond({ case: 'result', value: { requestId } });
+  assert.equal((await next()).credits, 1);
+});
