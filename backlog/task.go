@@ -12,6 +12,9 @@ import (
 //
 // Methods that take a task ID return ErrTaskNotFound if there is no such task. A task that
 // another transaction has locked never delays calls for other tasks.
+//
+// For 15 s after a database outage of over 10 s, a running store treats no lease as expired, so
+// that workers can report their results first.
 type TaskStore interface {
 	// Enqueue stores a task and returns after the commit. Concurrent calls share a
 	// transaction, and an error in one task does not affect the others.

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/internal/leaseexpiry"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -31,6 +32,8 @@ type Hooks struct {
 	Age func(t *testing.T, s backlog.Store, stream backlog.StreamName, d time.Duration)
 	// AgeTasks moves the timestamps of all tasks back by d.
 	AgeTasks func(t *testing.T, s backlog.Store, d time.Duration)
+	// LeaseExpiry returns the guard that pauses the expiry of task leases.
+	LeaseExpiry func(s backlog.Store) *leaseexpiry.Guard
 	// ExpireHolder ends a presence holder's lease, and runs one transaction of the removal of
 	// expired holders.
 	ExpireHolder func(t *testing.T, s backlog.Store, holder uint64)

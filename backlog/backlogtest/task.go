@@ -23,6 +23,7 @@ func RunTasks(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) 
 		{"claim order and limits", testClaimOrder},
 		{"lease expiry and stale lease tokens", testLeases},
 		{"last lease expires without a worker", testLastLeaseExpires},
+		{"leases do not expire just after an outage", testLeasesAfterOutage},
 		{"claim updates", testClaimUpdates},
 		{"backoff", testBackoff},
 		{"claim, requeue and cancel in each state", testTaskStates},
@@ -352,6 +353,27 @@ func testLastLeaseExpires(h *harness) {
 	assert.NotZero(h, h.task(last.ID).Finished)
 	h.expectNotOpen(errorOf(h.tryUpdateClaim(last, backlog.ActionComplete, 0)), backlog.TaskDead)
 	require.NoError(h, errorOf(h.tasks().RequeueTask(h.context(), last.ID)))
+}
+
+func testLeasesAfterOutage(h *harness) {
+	last := h.claimTask(h.enqueue(backlog.NewTask{Group: emailsGroup, MaxAttempts: 1}))
+	retryable := h.claimTask(h.enqueue(backlog.NewTask{Group: emailsGroup}))
+	h.ageTasks(lease)
+	// The store last reached its database an hour ago, and has yet to notice that it is back.
+	guard, now := h.hooks.LeaseExpiry(h.Store), h.storeTime()
+	for age := time.Hour + time.Minute; age >= time.Hour; age -= time.Second {
+		guard.Observe(now.Add(-age))
+	}
+	expectOnlyWaitingTasksRun := func() {
+		h.hooks.Sweep(h.T, h.Store)
+		h.expectClaims(emailsGroup, 10, false, h.enqueue(backlog.NewTask{Group: emailsGroup}))
+		h.expectNotOpen(errorOf(h.tasks().ClaimTask(h.context(), retryable.ID, lease)), backlog.TaskRunning)
+	}
+	expectOnlyWaitingTasksRun()
+	require.Eventually(h, func() bool { return guard.Deadline().IsZero() }, time.Minute, 10*time.Millisecond, "a probe starts the grace period")
+	expectOnlyWaitingTasksRun()
+	h.updateClaim(last, backlog.ActionComplete, 0)
+	h.updateClaim(retryable, backlog.ActionComplete, 0)
 }
 
 func testTaskRetention(h *harness) {

@@ -253,8 +253,8 @@ const objectsSQL = `
 	                      '_clean_streams(int,timestamptz)', '_rescan_streams(int)', '_presence_retention(text)',
 	                      '_report_presence(bigint,bigint,interval,text[],text[],text[],text[],int)', '_probe_presence(int)', '_expire_holder(bigint,timestamptz,int,int)',
 	                      '_set_policy(text,boolean,bigint,interval,interval,bigint,text[],int)', '_sequence(jsonb,bigint,int,boolean)', '_flush_stream(text,text,int)',
-	                      '_enqueue_tasks(text[],text[],bytea[],text[],text[],interval[],int[],text[],boolean[])', '_claim_tasks(text,text,int,int,interval)',
-	                      '_update_claims(bigint[],text[],text[],text[],text[],interval[],text[])', '_change_task(bigint,text,interval)', '_task_group(bigint)', '_header_bytes(jsonb)']) signature)`
+	                      '_enqueue_tasks(text[],text[],bytea[],text[],text[],interval[],int[],text[],boolean[])', '_claim_tasks(text,text,int,int,interval,timestamptz)',
+	                      '_update_claims(bigint[],text[],text[],text[],text[],interval[],text[])', '_change_task(bigint,text,interval,timestamptz)', '_task_group(bigint)', '_header_bytes(jsonb)']) signature)`
 
 // queryNames runs a single-column query with schema as its parameter.
 func queryNames(ctx context.Context, q querier, sql, schema string) ([]string, error) {

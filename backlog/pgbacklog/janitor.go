@@ -13,6 +13,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/internal/leaseexpiry"
 )
 
 // Batch sizes that keep each janitor transaction to a few milliseconds.
@@ -125,12 +126,13 @@ func (s *Store) RetentionLag(ctx context.Context) (time.Duration, error) {
 }
 
 // sweepLeasesSQL marks up to $1 tasks as dead because the lease of their last attempt has
-// expired. A claim does the same, but a group without workers has no claims.
+// expired. A claim does the same, but a group without workers has no claims. $2 is the
+// deadline from leaseexpiry.Guard.
 const sweepLeasesSQL = `
 update fanfare.tasks set state = 'dead', finished = now(), lease_token = null, last_error = 'lease expired'
  where ctid = any (array(
    select t.ctid from fanfare.tasks t
-    where t.state = 'running' and t.attempt >= t.max_attempts and t.due <= now()
+    where t.state = 'running' and t.attempt >= t.max_attempts and t.due <= now() and now() < $2::timestamptz
     order by t.due limit $1::int for update skip locked))`
 
 // sweepTasksSQL deletes up to $1 tasks that have been in state $2 for longer than their
@@ -163,14 +165,15 @@ type janitor struct {
 	txTimeout time.Duration
 	logger    *slog.Logger
 	loop      *backlog.Loop
+	leases    *leaseexpiry.Guard
 	// unfinished is set when a step of a sweep runs out of time; see repeatInTx.
 	unfinished atomic.Bool
 }
 
-func newJanitor(pool *pool, sql statements, cfg Config) *janitor {
+func newJanitor(pool *pool, sql statements, leases *leaseexpiry.Guard, cfg Config) *janitor {
 	return &janitor{
 		pool: pool, sql: sql.janitor, schema: cfg.Schema, interval: cfg.JanitorInterval, txTimeout: janitorTxTimeout,
-		logger: cfg.Logger, loop: cfg.loops.Add("janitor"),
+		logger: cfg.Logger, loop: cfg.loops.Add("janitor"), leases: leases,
 	}
 }
 
@@ -225,7 +228,7 @@ func (j *janitor) sweep(ctx context.Context) (failures error) {
 		{"remove retired epochs", j.sweepRetired},
 		{"apply changed retention limits", j.rescanStreams},
 		{"trim and remove streams", j.sweepStreams},
-		{"expire last leases", func(ctx context.Context) error { return j.deleteInBatches(ctx, j.sql.leases) }},
+		{"expire last leases", func(ctx context.Context) error { return j.deleteInBatches(ctx, j.sql.leases, j.leases.Deadline()) }},
 		{"remove finished tasks", j.sweepTasks},
 		{"remove dead letters", func(ctx context.Context) error { return j.deleteInBatches(ctx, j.sql.deadLetters) }},
 	} {

@@ -145,7 +145,7 @@ func TestJanitor_LimitsTimePerStep(t *testing.T) {
 	s := openStore(t)
 	s.fillStreams(t, "c", 2*sweepStreamBatch, 1)
 	s.execute(t, `update fanfare.streams set cleanup_at = now()`)
-	j := newJanitor(s.publishPool, s.sql, Config{JanitorInterval: time.Nanosecond}.withDefaults())
+	j := newJanitor(s.publishPool, s.sql, &s.leaseExpiry, Config{JanitorInterval: time.Nanosecond}.withDefaults())
 	require.NoError(t, j.sweep(t.Context()))
 	require.Equal(t, sweepStreamBatch, s.countRows(t, "streams where cleanup_at is not null"))
 	require.True(t, j.unfinished.Load())
@@ -165,7 +165,7 @@ func TestJanitor_FailedStepDoesNotSkipOthers(t *testing.T) {
 			s := openStore(t)
 			s.fillStreams(t, "c", 1, 1)
 			pgtest.Exec(t, pgtest.Dial(t, s.url), fault)
-			j := newJanitor(s.publishPool, s.sql, s.cfg)
+			j := newJanitor(s.publishPool, s.sql, &s.leaseExpiry, s.cfg)
 			j.txTimeout = 2 * time.Second
 			testenv.Eventually(t, "a later step to run", func() bool {
 				require.ErrorContains(t, j.sweep(t.Context()), "remove idempotency keys")
@@ -210,7 +210,7 @@ func TestJanitor_RunsPeriodically(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	execute(t, s.url, `insert into fanfare.idempotency_keys values (gen_random_uuid(), '', 1, 1, now() - interval '2 days')`)
-	j := newJanitor(s.publishPool, s.sql, Config{JanitorInterval: 10 * time.Millisecond, Logger: discardLogger}.withDefaults())
+	j := newJanitor(s.publishPool, s.sql, &s.leaseExpiry, Config{JanitorInterval: 10 * time.Millisecond, Logger: discardLogger}.withDefaults())
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	done := make(chan error, 1)

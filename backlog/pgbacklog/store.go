@@ -17,6 +17,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/internal/holderexpiry"
+	"github.com/fanfare-io/fanfare/backlog/internal/leaseexpiry"
 	"github.com/fanfare-io/fanfare/backlog/pgurl"
 )
 
@@ -41,6 +42,7 @@ type Store struct {
 	committer    *committer
 	janitor      *janitor
 	tasks        *taskQueues
+	leaseExpiry  leaseexpiry.Guard
 	presenceSlot slots // see runPresence
 	started      atomic.Bool
 	behindPooler atomic.Bool // if set, new connections avoid named prepared statements
@@ -75,7 +77,7 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 	pgurl.LogClientOptions(cfg.Logger, "store", cfg.URL)
 	cfg.loops = &s.loops
 	s.committer = newCommitter(s.publishPool, cfg.committerConfig(), s.logger)
-	s.janitor = newJanitor(s.publishPool, s.sql, cfg)
+	s.janitor = newJanitor(s.publishPool, s.sql, &s.leaseExpiry, cfg)
 	s.tasks = newTaskQueues(s)
 	s.presenceSlot = make(slots, 1)
 	return s, nil
@@ -189,6 +191,11 @@ func (s *Store) prepare(ctx context.Context) error {
 		}
 		s.maxFrameBytes = max(s.maxFrameBytes, backlog.MinFrameLimit)
 	}
+	var now time.Time
+	if err := conn.QueryRow(ctx, `select clock_timestamp()`).Scan(&now); err != nil {
+		return wrapConnectError(err)
+	}
+	s.leaseExpiry.Observe(now)
 	return s.setDefaultBacklog(ctx, conn)
 }
 
@@ -245,6 +252,10 @@ func (s *Store) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.committer.run(ctx) })
 	g.Go(func() error { return s.janitor.run(ctx) })
+	g.Go(func() error {
+		s.leaseExpiry.Run(ctx, s.probeTasks, s.logger, &s.loops)
+		return nil
+	})
 	g.Go(func() error {
 		holderexpiry.Run(ctx, holderexpiry.Config{Lease: s.cfg.PresenceLease, Probe: s.probePresence, Expire: s.expireHolder, Logger: s.logger, Loops: &s.loops})
 		return nil

@@ -17,6 +17,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/backlogtest"
+	"github.com/fanfare-io/fanfare/backlog/internal/leaseexpiry"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -589,6 +590,7 @@ func TestStore_Conformance(t *testing.T) {
 		Age: func(t *testing.T, s backlog.Store, stream backlog.StreamName, d time.Duration) {
 			s.(*testStore).backdate(t, stream, d)
 		},
+		LeaseExpiry: func(s backlog.Store) *leaseexpiry.Guard { return &s.(*testStore).leaseExpiry },
 		AgeTasks: func(t *testing.T, s backlog.Store, d time.Duration) {
 			s.(*testStore).execute(t, `update fanfare.tasks set created = created - $1::interval, due = due - $1, finished = finished - $1`, d)
 		},

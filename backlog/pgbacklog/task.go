@@ -22,9 +22,9 @@ const taskColumns = `t.id, t.channel, t.group_name, t.payload, t.content_type, t
 
 const (
 	claimTasksSQL = `select ` + taskColumns + `, c.more
-	from fanfare._claim_tasks($1::text, $2::text, $3::int, $4::int, $5::interval) c, lateral (select (c.task).*) t`
+	from fanfare._claim_tasks($1::text, $2::text, $3::int, $4::int, $5::interval, $6::timestamptz) c, lateral (select (c.task).*) t`
 	changeTaskSQL = `select ` + taskColumns + `, c.changed
-	from fanfare._change_task($1::bigint, $2::text, $3::interval) c, lateral (select (c.task).*) t`
+	from fanfare._change_task($1::bigint, $2::text, $3::interval, $4::timestamptz) c, lateral (select (c.task).*) t`
 	taskGroupSQL = `select channel, group_name from fanfare._task_group($1::bigint)`
 )
 
@@ -89,7 +89,8 @@ func (s *Store) ClaimTasks(ctx context.Context, group backlog.GroupName, limit i
 	if err := backlog.ValidateClaimTasks(group, limit, lease); err != nil {
 		return nil, false, err
 	}
-	err = s.runTaskStatement(ctx, claimTasksSQL, []any{group.Channel, group.Group, limit, backlog.MaxClaimBytes, lease}, func(rows pgx.Rows) (err error) {
+	args := []any{group.Channel, group.Group, limit, backlog.MaxClaimBytes, lease, s.leaseExpiry.Deadline()}
+	err = s.runTaskStatement(ctx, claimTasksSQL, args, func(rows pgx.Rows) (err error) {
 		claims, err = pgx.CollectRows(rows, func(row pgx.CollectableRow) (claim backlog.Claim, err error) {
 			err = scanTask(row, &claim, &more)
 			return claim, err
@@ -100,6 +101,26 @@ func (s *Store) ClaimTasks(ctx context.Context, group backlog.GroupName, limit i
 		return nil, false, asRetryable(ctx, "claim tasks", err)
 	}
 	return slices.DeleteFunc(claims, func(c backlog.Claim) bool { return c.State == backlog.TaskDead }), more, nil
+}
+
+// probeTasksSQL commits an empty batch of claim updates, which needs the same table lock, WAL
+// and standbys as a worker's result. It writes nothing if all tasks have finished. ORDER BY
+// selects the tasks_due index.
+const probeTasksSQL = `
+select clock_timestamp(),
+       case when (select true from fanfare.tasks where state in ('waiting', 'running') order by channel, group_name, due limit 1)
+            then (select count(*) from fanfare._update_claims('{}', '{}', '{}', '{}', '{}', '{}', '{}')) end`
+
+// probeTasks is the probe of leaseexpiry.Guard. It takes no statement slot, so that a queue of
+// claims does not look like an outage.
+func (s *Store) probeTasks(ctx context.Context) (now time.Time, err error) {
+	conn, err := s.committer.acquire(ctx)
+	if err != nil {
+		return now, taskError(err)
+	}
+	defer conn.Release()
+	err = s.runTaskTransaction(ctx, conn, probeTasksSQL, nil, scanEach(func(_ int, row pgx.Row) error { return row.Scan(&now, nil) }), plannerSettingsSQL)
+	return now, taskError(err)
 }
 
 // asRetryable converts backlog.ErrOutcomeUnknown to an ordinary read error. Use it only for
@@ -153,7 +174,8 @@ func (s *Store) changeTask(ctx context.Context, id int64, action string, lease t
 	if err := backlog.ValidateTaskID(id); err != nil {
 		return claim, false, err
 	}
-	err = s.runTaskStatement(ctx, changeTaskSQL, []any{id, action, lease}, scanEach(func(_ int, row pgx.Row) error { return scanTask(row, &claim, &changed) }))
+	args := []any{id, action, lease, s.leaseExpiry.Deadline()}
+	err = s.runTaskStatement(ctx, changeTaskSQL, args, scanEach(func(_ int, row pgx.Row) error { return scanTask(row, &claim, &changed) }))
 	if err != nil || claim.ID == 0 {
 		return backlog.Claim{}, false, cmp.Or(err, backlog.ErrTaskNotFound)
 	}

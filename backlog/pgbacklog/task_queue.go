@@ -434,14 +434,17 @@ func (s *Store) runTaskStatement(ctx context.Context, sql string, args []any, sc
 }
 
 // runTaskTransaction runs and commits one statement in one round trip. The explicit BEGIN
-// overrides the role's isolation level.
-func (s *Store) runTaskTransaction(ctx context.Context, conn *pgxpool.Conn, sql string, args []any, scan func(pgx.Rows) error) error {
+// overrides the role's isolation level. The setup statements run first.
+func (s *Store) runTaskTransaction(ctx context.Context, conn *pgxpool.Conn, sql string, args []any, scan func(pgx.Rows) error, setup ...string) error {
 	ctx, cancel := context.WithTimeout(ctx, s.committer.cfg.TxTimeout)
 	defer cancel()
 	return s.committer.withConnRecovery(ctx, conn, func() error {
 		defer rollback(ctx, conn)
 		var batch pgx.Batch
 		batch.Queue(beginSQL)
+		for _, statement := range setup {
+			batch.Queue(statement)
+		}
 		batch.Queue(qualify(s.cfg.Schema, sql), args...).Query(scan)
 		batch.Queue("commit")
 		return conn.SendBatch(ctx, &batch).Close()

@@ -47,6 +47,8 @@ func (s *testStore) runTaskQueries(t *testing.T) {
 	id := s.mustEnqueue(t, backlog.NewTask{Group: testGroup, UniqueKey: rand.Text(), Headers: map[string]string{"é": "ü"}})
 	_, err := s.TaskGroup(ctx, id)
 	require.NoError(t, err)
+	_, err = s.probeTasks(ctx)
+	require.NoError(t, err)
 	_, err = s.ClaimTask(ctx, id, time.Hour)
 	require.NoError(t, err)
 	_, err = s.CancelTask(ctx, id)
@@ -425,4 +427,22 @@ func TestEnqueue_SurvivesFailedNotification(t *testing.T) {
 	id := s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
 	testenv.Eventually(t, "the warning", func() bool { return strings.Contains(logs.String(), "task notification") })
 	require.Equal(t, id, s.claimOne(t).ID)
+}
+
+func TestProbeTasks_FailsWhileResultsCannotBeStored(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	conn := pgtest.Dial(t, s.url)
+	probe := func() error {
+		_, err := s.probeTasks(t.Context())
+		return err
+	}
+	const awaitedReplicationSQL = `select is_called from fanfare.replication_barrier`
+	require.NoError(t, probe())
+	require.False(t, pgtest.Query[bool](t, conn, awaitedReplicationSQL), "without tasks, a probe must not write")
+	s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
+	require.NoError(t, probe())
+	require.True(t, pgtest.Query[bool](t, conn, awaitedReplicationSQL))
+	pgtest.Exec(t, conn, `begin; lock fanfare.tasks in share mode`)
+	require.ErrorIs(t, probe(), backlog.ErrUnavailable)
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/backlogtest"
+	"github.com/fanfare-io/fanfare/backlog/internal/leaseexpiry"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -36,6 +37,7 @@ var suiteHooks = backlogtest.Hooks{
 	Age: func(t *testing.T, s backlog.Store, stream backlog.StreamName, d time.Duration) {
 		s.(*runningStore).backdate(t, stream, d)
 	},
+	LeaseExpiry: func(s backlog.Store) *leaseexpiry.Guard { return &s.(*runningStore).leaseExpiry },
 	AgeTasks: func(t *testing.T, s backlog.Store, d time.Duration) {
 		s.(*runningStore).execute(t, `update tasks set created = created - ?1, due = due - ?1, finished = finished - ?1`, d.Microseconds())
 	},

@@ -182,7 +182,11 @@ func (j *janitor) sweepKeys(ctx context.Context) error {
 // the same, but a group without workers has no claims.
 func (j *janitor) sweepLeases(ctx context.Context) error {
 	return j.runBatches(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
-		result, err := conn.ExecContext(ctx, sweepLeasesSQL, j.store.clock.now().UnixMicro(), taskBatchSize)
+		now := j.store.clock.now()
+		if !now.Before(j.store.leaseExpiry.Deadline()) {
+			return false, nil
+		}
+		result, err := conn.ExecContext(ctx, sweepLeasesSQL, now.UnixMicro(), taskBatchSize)
 		if err != nil {
 			return false, err
 		}

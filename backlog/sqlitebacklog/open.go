@@ -73,6 +73,7 @@ func open(ctx context.Context, cfg Config, clock clock) (_ *Store, err error) {
 	if err := s.initReads(ctx); err != nil {
 		return nil, s.wrapOpenError(ctx, err)
 	}
+	s.leaseExpiry.Observe(clock.now())
 	return s, nil
 }
 

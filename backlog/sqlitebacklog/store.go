@@ -16,6 +16,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/internal/holderexpiry"
+	"github.com/fanfare-io/fanfare/backlog/internal/leaseexpiry"
 )
 
 // Store implements backlog.Store and backlog.TaskStore on SQLite. Create one with [Open].
@@ -48,6 +49,7 @@ type Store struct {
 	checkpoints checkpointSchedule
 	space       spaceBudget
 	reads       readState
+	leaseExpiry leaseexpiry.Guard
 	// keysAdded counts the idempotency keys inserted since the janitor (the background
 	// cleanup) last deleted a batch of expired keys.
 	keysAdded atomic.Int64
@@ -84,6 +86,10 @@ func (s *Store) Run(ctx context.Context) error {
 	}
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.runCommitter(ctx) })
+	g.Go(func() error {
+		s.leaseExpiry.Run(ctx, s.probeTasks, s.logger, &s.loops)
+		return nil
+	})
 	g.Go(func() error {
 		holderexpiry.Run(ctx, holderexpiry.Config{Lease: s.cfg.PresenceLease, Probe: s.probePresence, Expire: s.expireHolder, Logger: s.logger, Loops: &s.loops})
 		return nil

@@ -76,12 +76,26 @@ func (s *Store) withTaskTx(ctx context.Context, fn taskFunc) error {
 	defer s.taskTxSlot.release()
 	var rejection error
 	err := s.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) (err error) {
-		if rejection, err = fn(ctx, taskTx{conn, s.clock.now()}); err != nil {
+		now := s.clock.now()
+		if rejection, err = fn(ctx, taskTx{conn: conn, now: now, expireLeases: now.Before(s.leaseExpiry.Deadline())}); err != nil {
 			return err
 		}
 		return s.limitGrowth(ctx, conn)
 	})
 	return cmp.Or(err, rejection)
+}
+
+// probeTasksSQL rewrites the index entry of one unfinished task, if there is one, so that the
+// commit fails if the disk does.
+const probeTasksSQL = `update tasks set due = due where id = (select id from tasks indexed by tasks_due where finished is null limit 1)`
+
+// probeTasks is the probe of leaseexpiry.Guard.
+func (s *Store) probeTasks(ctx context.Context) (time.Time, error) {
+	err := submitAndWait(ctx, s.committer.claimUpdates, &item{task: func(ctx context.Context, tx taskTx) (_, err error) {
+		_, err = tx.conn.ExecContext(ctx, probeTasksSQL)
+		return nil, err
+	}})
+	return s.clock.now(), err
 }
 
 // ClaimTasks implements backlog.TaskStore.

@@ -1,6 +1,7 @@
 package sqlitebacklog
 
 import (
+	"os"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -90,4 +91,22 @@ func TestTasks_ClaimsDoNotCrowdOutCommits(t *testing.T) {
 		require.NoError(t, claims.Wait())
 		require.EqualValues(t, 1, waiters)
 	})
+}
+
+func TestProbeTasks_WritesOnlyWithUnfinishedTasks(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, fileConfig(t))
+	walSizeAfterProbe := func() int64 {
+		_, err := s.probeTasks(t.Context())
+		require.NoError(t, err)
+		info, err := os.Stat(s.path + "-wal")
+		require.NoError(t, err)
+		return info.Size()
+	}
+	size := walSizeAfterProbe()
+	require.Equal(t, size, walSizeAfterProbe())
+	_, err := s.Enqueue(t.Context(), testTask)
+	require.NoError(t, err)
+	size = walSizeAfterProbe()
+	require.Greater(t, walSizeAfterProbe(), size)
 }

@@ -20,9 +20,11 @@ const (
 
 	taskSQL               = selectTasksSQL + `where tasks.id = ?`
 	taskWithoutContentSQL = `select ` + taskColumns + `, '', '', null from tasks where id = ?`
-	// nextDueTaskSQL reads one entry of the tasks_due index.
-	nextDueTaskSQL = selectTasksSQL + `where channel = ? and group_name = ? and finished is null and due <= ? order by due, tasks.id limit 1`
-	taskByKeySQL   = `select id from tasks where channel = ? and group_name = ? and unique_key = ? and finished is null and unique_key <> ''`
+	// nextDueTaskSQL reads one entry of the tasks_due index. If its last parameter is false, it
+	// skips expired leases.
+	nextDueTaskSQL = selectTasksSQL + `where channel = ? and group_name = ? and finished is null and due <= ?
+		and (? or state = 'waiting') order by due, tasks.id limit 1`
+	taskByKeySQL = `select id from tasks where channel = ? and group_name = ? and unique_key = ? and finished is null and unique_key <> ''`
 
 	insertTaskSQL    = `insert into tasks (channel, group_name, unique_key, release_key_on_claim, max_attempts, created, due) values (?, ?, ?, ?, ?, ?, ?)`
 	insertContentSQL = `insert into task_contents (id, content_type, headers, payload) values (?, ?, ?, ?)`
@@ -87,6 +89,8 @@ func (r *taskRow) finish(state backlog.TaskState, now time.Time) {
 type taskTx struct {
 	conn *sql.Conn
 	now  time.Time
+	// expireLeases allows claims to take running tasks whose lease has expired.
+	expireLeases bool
 }
 
 // taskFunc applies one request, and runs again if the transaction is retried. A non-nil
@@ -124,7 +128,7 @@ func (tx taskTx) claimDue(ctx context.Context, group backlog.GroupName, limit in
 	bytes := 0
 	for n := 0; n < backlog.MaxClaimTasks && len(claims) < limit && bytes < backlog.MaxClaimBytes; n++ {
 		var row taskRow
-		if found, err := tx.load(ctx, &row, nextDueTaskSQL, group.Channel, group.Group, tx.now.UnixMicro()); err != nil || !found {
+		if found, err := tx.load(ctx, &row, nextDueTaskSQL, group.Channel, group.Group, tx.now.UnixMicro(), tx.expireLeases); err != nil || !found {
 			return claims, false, err
 		}
 		rejection, err := tx.claim(ctx, &row, lease)
@@ -141,7 +145,7 @@ func (tx taskTx) claimDue(ctx context.Context, group backlog.GroupName, limit in
 
 func (tx taskTx) claim(ctx context.Context, row *taskRow, lease time.Duration) (rejection, err error) {
 	// For a running task, Due is the time at which its lease expires.
-	if row.State == backlog.TaskRunning && !row.Due.After(tx.now) {
+	if tx.expireLeases && row.State == backlog.TaskRunning && !row.Due.After(tx.now) {
 		tx.fail(row, "lease expired", 0)
 		if row.State == backlog.TaskDead {
 			return row.notOpenError(), tx.save(ctx, row)

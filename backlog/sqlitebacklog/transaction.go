@@ -93,7 +93,7 @@ func (t *transaction) run(ctx context.Context, items []*item) error {
 func (t *transaction) apply(ctx context.Context, it *item) (err error) {
 	switch {
 	case it.task != nil:
-		it.Err, err = it.task(ctx, taskTx{t.conn, timeFromMicros(t.now)})
+		it.Err, err = it.task(ctx, taskTx{conn: t.conn, now: timeFromMicros(t.now)})
 		t.changedTasks = t.changedTasks || it.Err == nil
 	case it.presence != nil:
 		it.Err, err = it.presence(ctx, t)

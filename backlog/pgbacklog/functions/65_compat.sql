@@ -1,4 +1,4 @@
--- Signatures that only release 0.2.0 uses. Remove them once upgrades start from a later release.
+-- Signatures that only earlier releases use. Remove them once upgrades start from a later release.
 
 -- Like the other _publish, but takes idempotency keys instead of their hashes. Replicas of 0.2.0
 -- call it. The two share a name so that the newer one inherits this one's grants.
@@ -28,4 +28,19 @@ language plpgsql volatile as $$
 begin
   key_hash := _key_hashes(p_channel, p_scope, p_key);
   select k.known, k.last_use into known, last_use from _find_keys(key_hash) k;
+end $$;
+
+-- Replicas up to 0.3.0 call these two functions, and never pause lease expiry.
+create or replace function _claim_tasks(p_channel text, p_group text, p_limit int, p_max_bytes int, p_lease interval)
+returns table (task tasks, more boolean)
+language plpgsql volatile security definer set search_path from current as $$
+begin
+  return query select * from _claim_tasks(p_channel, p_group, p_limit, p_max_bytes, p_lease, 'infinity');
+end $$;
+
+create or replace function _change_task(p_id bigint, p_action text, p_lease interval)
+returns table (task tasks, changed boolean)
+language plpgsql volatile security definer set search_path from current as $$
+begin
+  return query select * from _change_task(p_id, p_action, p_lease, 'infinity');
 end $$;

@@ -110,7 +110,11 @@ end $$;
 -- Locks and leases the tasks of a group that are due to run. "more" is true if p_limit or
 -- p_max_bytes was reached. The tasks are selected by a separate statement, because a
 -- subquery with LIMIT and SKIP LOCKED can be rescanned and so exceed its limit.
-create or replace function _claim_tasks(p_channel text, p_group text, p_limit int, p_max_bytes int, p_lease interval)
+--
+-- Expired leases count only while the time is before p_expiry_deadline. The replica sets it so
+-- that workers can report their results after an outage.
+create or replace function _claim_tasks(p_channel text, p_group text, p_limit int, p_max_bytes int, p_lease interval,
+  p_expiry_deadline timestamptz)
 returns table (task tasks, more boolean)
 language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off
@@ -127,6 +131,7 @@ begin
     select t.id, octet_length(t.payload) + octet_length(t.last_error) + coalesce(_header_bytes(t.headers), 0)
       from tasks t
      where t.channel = p_channel and t.group_name = p_group and t.state in ('waiting', 'running') and t.due <= v_now
+       and (t.state = 'waiting' or v_now < p_expiry_deadline)
      order by t.due, t.id limit p_limit for update skip locked
   loop
     v_ids := array_append(v_ids, v_id);
@@ -212,8 +217,8 @@ end $$;
 -- Claims, requeues or cancels one task. It returns no row for an unknown task, and
 -- "changed" is false if the action is not allowed in the task's current state. It raises
 -- lock_not_available (55P03) if the task or its unique key is locked, and unique_violation
--- (23505) if an unfinished task has the same unique key.
-create or replace function _change_task(p_id bigint, p_action text, p_lease interval)
+-- (23505) if an unfinished task has the same unique key. See _claim_tasks for p_expiry_deadline.
+create or replace function _change_task(p_id bigint, p_action text, p_lease interval, p_expiry_deadline timestamptz)
 returns table (task tasks, changed boolean)
 language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
@@ -224,7 +229,8 @@ begin
   select * into task from tasks t where t.id = p_id for update nowait;
   if not found then return; end if;
   changed := true;
-  if p_action = 'claim' and (task.state = 'waiting' or task.state = 'running' and task.due <= v_now) then
+  if p_action = 'claim'
+     and (task.state = 'waiting' or task.state = 'running' and task.due <= v_now and v_now < p_expiry_deadline) then
     select * into task from _lease_tasks(array[p_id], p_lease);
   elsif p_action = 'requeue' and task.state in ('dead', 'canceled') then
     update tasks t set state = 'waiting', attempt = 0, due = v_now, finished = null
