@@ -434,8 +434,8 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 	if t != snap.tail || t != nil && (t.streamEpoch != snap.streamEpoch || t.previousEpoch != snap.previousEpoch) {
 		return false
 	}
-	if snap.readID < s.appliedReadID && loaded.State.Exists && !s.state.Exists {
-		return false // a later read found no stream, so this one may predate its expiry
+	if snap.readID < s.appliedReadID && t.state == tailWaiting && (loaded.State.Head != s.state.Head || loaded.State.Closed != s.state.Closed) {
+		return false // this read may predate the close or expiry that a later read has found
 	}
 	s.markHasEphemeralsLocked(loaded.State.Ephemeral, hooks)
 	if t == nil {

@@ -568,3 +568,27 @@ func TestStream_OvertakenReadDoesNotReviveExpiredStream(t *testing.T) {
 		s.expectCaughtUpAndIdle()
 	})
 }
+
+// A slow refresh sees a stream between the loss of its close and a second close.
+func TestStream_OvertakenReadDoesNotReopenClosedStream(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.bus.publish(ordersStream, "old")
+		backup := fx.store.backUp(ordersStream)
+		fx.bus.close(ordersStream)
+		fx.subscribe(ordersStream, Live())
+		release := make(chan struct{})
+		fx.store.afterRead = func(string) {
+			fx.store.afterRead = nil
+			<-release
+		}
+		fx.bus.disconnect()
+		fx.store.restore(ordersStream, backup)
+		fx.bus.listen()
+		synctest.Wait()
+		fx.bus.close(ordersStream)
+		s := fx.subscribe(ordersStream, Live())
+		close(release)
+		synctest.Wait()
+		s.expectCaughtUpAndIdle()
+	})
+}
