@@ -115,8 +115,10 @@ class InstallTest(unittest.TestCase):
             for name, text in ("fanfare_client.egg-info/PKG-INFO", metadata), ("build/lib/fanfare/deleted.py", ""):
                 (source / name).parent.mkdir(parents=True, exist_ok=True)
                 (source / name).write_text(text)
-            run(source / "install-agent.sh", directory, FANFARE_TEST_PYTHON=python, PIP_NO_DEPS="1")
-            installed = {path.name for path in pathlib.Path(directory).glob("lib/*/site-packages/fanfare/*")}
+            target = pathlib.Path(directory, "agent")
+            target.mkdir()
+            run(source / "install-agent.sh", target, FANFARE_TEST_PYTHON=python, PIP_NO_DEPS="1")
+            installed = {path.name for path in target.glob("lib/*/site-packages/fanfare/*")}
         self.assertIn("client.py", installed)
         self.assertNotIn("deleted.py", installed)
 
