@@ -137,7 +137,7 @@ test-containers: # Build the image, and run it alone and with Compose (needs Doc
 
 .PHONY: test-balancing
 test-balancing: $(filter $(TOOLS)/%,$(FANFARE_TEST_HAPROXY)) # Test clients and HAProxy with a sick replica, outages, overload and an added replica, and log the times
-	FANFARE_LONG=1 $(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 -v -timeout 40m -run '^(TestSickReplica|TestTaskOutage|TestBalancing_)' ./clientlib/conformance
+	FANFARE_LONG=1 $(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 -v -timeout 60m -run '^(TestSickReplica|TestTaskOutage|TestBalancing_)' ./clientlib/conformance
 
 .PHONY: test-cluster
 test-cluster: $(CLUSTER)/run ## Fail over a Patroni cluster in network namespaces and check the guarantees; set SEED to reproduce a run

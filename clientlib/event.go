@@ -127,10 +127,11 @@ func (r GapReason) String() string {
 	return fmt.Sprintf("GapReason(%d)", int32(r))
 }
 
-// Status reports the state of the server's database listener. While the listener is
-// disconnected, durable frames are delayed and ephemeral frames may be missed.
+// Status reports whether the server can deliver to the subscription. While it
+// cannot, durable frames are delayed and ephemeral frames may be missed.
 type Status struct {
-	// Listening is true if the server is receiving notifications of new frames.
+	// Listening is false while the server's database listener is disconnected, its database has
+	// failed pings for 10 seconds, or stale revocations pause the subscription.
 	Listening bool
 }
 

@@ -34,6 +34,8 @@ type messageSource interface {
 	finalStatus(err error) error
 	// discardLocked drops frames that were fetched from the hub but not yet sent.
 	discardLocked()
+	// onPauseChangedLocked is called after callWriter.paused has changed.
+	onPauseChangedLocked()
 }
 
 // callWriter is the sending side of a Subscribe or Session call. It handles heartbeats,
@@ -112,7 +114,7 @@ func (w *callWriter) wait() error {
 	// A session cannot change its subject, so the first token's subject holds for the whole call.
 	if caller := auth.FromContext(w.stream.Context()); caller != nil {
 		defer w.server.cfg.Revocations.Watch(caller.Subject, w.onTimer)()
-		w.wake() // a pause may have ended before Watch
+		w.onTimer() // a pause may have begun or ended before Watch
 	}
 	serverClosing := w.server.closing
 	for {
@@ -165,12 +167,13 @@ func (w *callWriter) Flush(now time.Time) {
 			w.endLocked(panicError(p))
 		}
 	}()
-	w.paused = w.caller != nil && w.server.cfg.Revocations.Paused(w.caller.Subject, now)
+	w.updatePausedLocked(now)
 	if w.deadlineCheckDue.Load() && w.deadlineCheckDue.Swap(false) {
 		// Read the clock again. The timer may have fired after the pool read the clock, while
 		// other streams were being flushed. With the stale time, the deadline would be missed
 		// and the timer never reset.
 		now = time.Now()
+		w.updatePausedLocked(now) // before checkOpenCall, because a pause can end with a revocation
 		w.checkDeadlinesLocked(now)
 		if err := w.server.checkOpenCall(w.caller); err != nil {
 			w.tokenErr = toAuthError(err)
@@ -186,6 +189,13 @@ func (w *callWriter) Flush(now time.Time) {
 		if !w.sendLocked(now) {
 			return
 		}
+	}
+}
+
+func (w *callWriter) updatePausedLocked(now time.Time) {
+	if w.caller != nil && w.paused != w.server.cfg.Revocations.Paused(w.caller.Subject, now) {
+		w.paused = !w.paused
+		w.source.onPauseChangedLocked()
 	}
 }
 
@@ -262,10 +272,10 @@ func (w *callWriter) checkDeadlinesLocked(now time.Time) {
 
 // startClosingLocked sets closeErr, which makes the source send a Reconnect message. A close
 // due to MaxCallAge is postponed if the call has not started yet. It is also postponed
-// while the server is not receiving database notifications, because the client would be
+// while the call's Status is not listening, because the client would be
 // unable to resubscribe.
 func (w *callWriter) startClosingLocked(now time.Time) {
-	if !w.draining && (!w.source.startedLocked() || w.server.bus.Current().ID == 0) {
+	if !w.draining && (!w.source.startedLocked() || w.paused || w.server.bus.Current().ID == 0 || w.server.health.current().storeFailing) {
 		w.closeAt = now.Add(time.Second + rand.N(w.server.cfg.MaxCallAge/10+1))
 		return
 	}

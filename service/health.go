@@ -53,6 +53,8 @@ const (
 	outageTolerance = time.Second
 	// stableAfter is how long the server must be ready before StableService reports SERVING.
 	stableAfter = 10 * time.Second
+	// storeFailingAfter is how long every ping must fail before open calls get a Status.
+	storeFailingAfter = 10 * time.Second
 	// busPollInterval is how often the bus's in-memory state is polled. Polling is needed
 	// because the bus does not signal disconnects.
 	busPollInterval = 100 * time.Millisecond
@@ -76,10 +78,12 @@ type healthService struct {
 	started     time.Time
 	revocations *auth.Revocations // may be nil
 	verifier    *auth.Verifier    // may be nil
+	// onPing, if not nil, receives healthState.storeFailing after each ping.
+	onPing func(storeFailing bool)
 
 	mu    sync.Mutex // guards the fields below
 	state healthState
-	// listeningChanged is closed and replaced when the bus connects or disconnects.
+	// listeningChanged is closed and replaced when state.listening changes.
 	listeningChanged chan struct{}
 }
 
@@ -90,7 +94,10 @@ type healthState struct {
 	store, bus       dependencyState
 	revocationsStale bool
 	lacksKeys        bool
+	storeFailing     bool // see storeFailingAfter
 }
+
+func (s *healthState) listening() bool { return s.bus.healthy() && !s.storeFailing }
 
 // dependencyState is the health of the store or the bus.
 type dependencyState struct {
@@ -169,12 +176,12 @@ func (h *healthService) current() healthState {
 	return h.state
 }
 
-// listening reports whether the bus is connected, and returns a channel that is closed when
-// that changes.
+// listening reports whether the bus is connected and the store has no lasting outage, and returns
+// a channel that is closed when that changes.
 func (h *healthService) listening() (connected bool, changed <-chan struct{}) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.state.bus.healthy(), h.listeningChanged
+	return h.state.listening(), h.listeningChanged
 }
 
 // run monitors the store and the bus until ctx is canceled.
@@ -194,6 +201,9 @@ func (h *healthService) watchStore(ctx context.Context) {
 		}
 		wait := pingInterval
 		h.updateState(func(s *healthState) {
+			// One ping is never enough, even if the process was suspended during it. An embedded
+			// store announces every commit even while it fails pings, and has no other replica.
+			s.storeFailing = err != nil && !s.store.healthy() && time.Since(s.store.since) >= storeFailingAfter && h.busKind != BusInProcess
 			if err == nil {
 				s.store.markHealthy(time.Now())
 				return
@@ -201,6 +211,9 @@ func (h *healthService) watchStore(ctx context.Context) {
 			wait = pingRetryInterval
 			s.store.markUnhealthy(start, toReadError(err))
 		})
+		if h.onPing != nil {
+			h.onPing(h.current().storeFailing)
+		}
 		sleep(ctx, wait)
 	}
 }
@@ -269,7 +282,7 @@ func (h *healthService) updateState(change func(s *healthState)) {
 	s := &h.state
 	before := *s
 	change(s)
-	if s.bus.healthy() != before.bus.healthy() {
+	if s.listening() != before.listening() {
 		close(h.listeningChanged)
 		h.listeningChanged = make(chan struct{})
 	}
@@ -279,7 +292,7 @@ func (h *healthService) updateState(change func(s *healthState)) {
 	now := time.Now()
 	h.updateReadinessLocked(now)
 	// An outage that readiness still tolerates may be the start of one for all replicas.
-	s.stable = s.ready && now.Sub(s.since) >= stableAfter && s.store.healthy() && s.bus.healthy()
+	s.stable = s.ready && now.Sub(s.since) >= stableAfter && s.store.healthy() && s.bus.healthy() && !h.revocations.Overdue(now)
 	if s.ready != before.ready || s.stable != before.stable {
 		h.setGRPCStatusLocked()
 	}

@@ -17,7 +17,9 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
@@ -164,6 +166,158 @@ func TestHealth_StableAfterUnbrokenReadiness(t *testing.T) {
 		time.Sleep(time.Second)
 		require.False(fx.t, fx.isServing(StableService))
 	})
+}
+
+// The revocations of all replicas go stale at slightly different times if the outbox is locked.
+// Clients must not move to the last one.
+func TestHealth_NotStableWithOverdueRevocations(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := configuredServer(nil, Config{Revocations: loadedRevocations()})
+		makeReady(s, time.Now())
+		for _, stable := range []bool{true, false} {
+			time.Sleep(s.Revocations().MaxAge() / 3)
+			makeReady(s, time.Now())
+			require.True(t, s.Ready())
+			require.Equal(t, stable, s.health.current().stable)
+		}
+	})
+}
+
+func TestHealth_StoreFailingExceptions(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		name, busKind string
+		wait          time.Duration
+		failing       bool
+	}{
+		{"one slow ping", BusPostgreSQL, 90 * time.Second, false},
+		{"two slow pings", BusPostgreSQL, 150 * time.Second, true},
+		{"embedded store", BusInProcess, 150 * time.Second, false},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ping := func(ctx context.Context) error {
+				time.Sleep(time.Minute)
+				return ctx.Err()
+			}
+			fx := &healthFixture{t: t, healthService: newHealthService(ping, &fakeBus{}, c.busKind, slog.New(slog.DiscardHandler))}
+			fx.state.store.markHealthy(time.Now())
+			fx.whileRunning(func() {
+				time.Sleep(c.wait)
+				assert.Equal(t, c.failing, fx.current().storeFailing, c.name)
+			})
+		})
+	}
+}
+
+// newStatusFixture returns a fixture that pings its store, and whose revocations are current for an hour.
+func newStatusFixture(t *testing.T, maxCallAge time.Duration) *fixture {
+	fx := newFixtureWithHub(t, hub.Config{StatusNotices: true}, func(c *Config) {
+		c.Verifier, c.Revocations, c.Heartbeat, c.MaxCallAge = testVerifier(t), loadedRevocations(), time.Hour, maxCallAge
+	})
+	fx.goroutines.Go(func() { fx.server.health.watchStore(t.Context()) })
+	return fx
+}
+
+// expireRevocations lets the revocations go stale without any other event.
+func (fx *fixture) expireRevocations() {
+	r := fx.server.Revocations()
+	r.MarkCurrent(time.Now().Add(time.Second - r.MaxAge()))
+	time.Sleep(time.Second)
+}
+
+// watchStatuses returns a function that takes the Status values that a call has received so far.
+func watchStatuses[R interface{ GetStatus() *fanfarev1.Status }](recv func() (R, error)) func() []bool {
+	received := make(chan bool, 100)
+	go func() {
+		for response, err := recv(); err == nil; response, err = recv() {
+			if response.GetStatus() != nil {
+				received <- response.GetStatus().GetListening()
+			}
+		}
+	}()
+	return func() (statuses []bool) {
+		for synctest.Wait(); len(received) > 0; {
+			statuses = append(statuses, <-received)
+		}
+		return statuses
+	}
+}
+
+// watchCalls opens one idle call of each kind, and returns a function that checks their new statuses.
+func watchCalls(t *testing.T, conn *grpc.ClientConn, subject string) func(want ...bool) {
+	ctx, client := tenantContext(t, subject), fanfarev1.NewFanfareServiceClient(conn)
+	call, err := client.Subscribe(ctx, &fanfarev1.SubscribeRequest{Channel: "chat"})
+	require.NoError(t, err)
+	session, err := client.Session(ctx)
+	require.NoError(t, err)
+	require.NoError(t, session.SendMsg(validRequests[fanfarev1.FanfareService_Session_FullMethodName]))
+	worker, err := fanfarev1.NewTaskServiceClient(conn).Work(ctx)
+	require.NoError(t, err)
+	require.NoError(t, worker.Send(workStartRequest(0)))
+	calls := map[string]func() []bool{"Subscribe": watchStatuses(call.Recv), "Session": watchStatuses(session.Recv), "Work": watchStatuses(worker.Recv)}
+	return func(want ...bool) {
+		t.Helper()
+		time.Sleep(pingRetryInterval)
+		for name, statuses := range calls {
+			assert.Equal(t, want, statuses(), name)
+		}
+	}
+}
+
+func TestStatus_CombinesCauses(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newStatusFixture(t, 0)
+		conn := serveInMemory(t, fx.server, insecure.NewCredentials())
+		expectRevocable, expectSubjectless := watchCalls(t, conn, "alice"), watchCalls(t, conn, "")
+		expectAll := func(want ...bool) {
+			t.Helper()
+			expectRevocable(want...)
+			expectSubjectless(want...)
+		}
+		expectAll()
+		fx.expireRevocations()
+		expectRevocable(false)
+		fx.server.Revocations().MarkCurrent(time.Now())
+		expectRevocable(true)
+		expectSubjectless()
+
+		fx.store.setErr(backlog.ErrUnavailable)
+		time.Sleep(storeFailingAfter - time.Second)
+		expectAll()
+		time.Sleep(2 * time.Second)
+		expectAll(false)
+		fx.disconnect()
+		fx.expireRevocations()
+		fx.listen(2)
+		expectAll()
+		fx.store.setErr(nil)
+		expectSubjectless(true)
+		expectRevocable()
+		fx.server.Revocations().MarkCurrent(time.Now())
+		expectRevocable(true)
+	})
+}
+
+func TestMaxCallAge_PostponedWhileClientCannotResubscribe(t *testing.T) {
+	t.Parallel()
+	for _, fault := range []func(*fixture){(*fixture).expireRevocations, func(fx *fixture) { fx.store.setErr(backlog.ErrUnavailable) }} {
+		synctest.Test(t, func(t *testing.T) {
+			fx := newStatusFixture(t, 2*storeFailingAfter)
+			var err error
+			fx.caller, err = fx.server.Authenticate(t.Context(), "Bearer "+signToken(t, subscribeGrant("alice", "chat")))
+			require.NoError(t, err)
+			call := fx.subscribe(chatLobby, newConn())
+			call.readAll()
+			fault(fx)
+			for range 3 {
+				time.Sleep(storeFailingAfter)
+				call.readAll()
+			}
+			call.requireRunning()
+		})
+	}
 }
 
 func TestHealth_DrainIsPermanent(t *testing.T) {

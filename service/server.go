@@ -237,6 +237,9 @@ func New(store backlog.Store, h *hub.Hub, bus hub.Bus, tasks *work.Dispatcher, c
 	s.health = newHealthService(store.Ping, bus, cfg.BusKind, cfg.Logger)
 	s.health.revocations = cfg.Revocations
 	s.health.verifier = cfg.Verifier
+	if h != nil {
+		s.health.onPing = h.SetStoreFailing
+	}
 	return s
 }
 

@@ -50,13 +50,11 @@ type session struct {
 	// pendingKind is the kind of the writer's pending message.
 	pendingKind messageKind
 	// listenerDown is true if the latest Status notice sent to all subscriptions reported
-	// that the database listener was disconnected.
+	// that the server was not listening.
 	listenerDown bool
 	// statusVersion counts the Status notices that were sent to all subscriptions.
 	statusVersion            uint32
 	heartbeatDue, halfClosed bool
-	// wasPaused is the value of callWriter.paused when the previous message was chosen.
-	wasPaused bool
 }
 
 type messageKind uint8
@@ -177,12 +175,6 @@ func (s *session) controlQueueFull() bool {
 // on every call, so that a new control response is sent ahead of a delivery that is
 // still waiting.
 func (s *session) prepareNextLocked() bool {
-	if s.wasPaused && !s.paused {
-		for _, m := range s.members.entries {
-			s.ready.push(m) // the hub does not wake a paused subscription
-		}
-	}
-	s.wasPaused = s.paused
 	for {
 		s.clearPendingLocked()
 		switch {
@@ -311,6 +303,13 @@ func (s *session) advanceMemberLocked() {
 func (s *session) startedLocked() bool { return true }
 
 func (s *session) discardLocked() { s.current = memberDelivery{} }
+
+func (s *session) onPauseChangedLocked() {
+	for _, m := range s.members.entries {
+		m.sub.SetSuspended(s.paused)
+		s.ready.push(m)
+	}
+}
 
 func (s *session) queueHeartbeatLocked() { s.heartbeatDue = true }
 

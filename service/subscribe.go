@@ -62,6 +62,8 @@ type subscribeCall struct {
 
 	// subscribedSent is true once the initial Subscribed message has been sent.
 	subscribedSent bool
+	// reportedDown is true if the latest Status was not listening.
+	reportedDown bool
 	// atEnd is true if the pending message was the last message available from the hub.
 	// callWriter can then stop after sending that message, without asking the hub again.
 	atEnd bool
@@ -94,6 +96,12 @@ func (c *subscribeCall) prepareNextLocked() bool {
 	}
 	if !ok {
 		return false
+	}
+	if status, ok := next.Notice.(hub.Status); ok {
+		if c.reportedDown && !status.Listening {
+			return c.prepareNextLocked() // only the cause has changed
+		}
+		c.reportedDown = !status.Listening
 	}
 	c.pendingPosition, c.atEnd = next.Last, next.AtEnd
 	if next.Notice == nil {
@@ -147,6 +155,8 @@ func (c *subscribeCall) onSentLocked() (mayHaveMore bool) {
 func (c *subscribeCall) startedLocked() bool { return c.subscribedSent }
 
 func (c *subscribeCall) discardLocked() {}
+
+func (c *subscribeCall) onPauseChangedLocked() { c.sub.SetSuspended(c.paused) }
 
 func (c *subscribeCall) queueHeartbeatLocked() {
 	position := c.sub.Position()

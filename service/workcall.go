@@ -64,7 +64,7 @@ type workCall struct {
 	claimsReady  <-chan struct{}
 	heartbeatDue <-chan time.Time
 
-	// listenerDown is true if the latest Status reported a disconnected listener.
+	// listenerDown is true if the latest Status was not listening.
 	listenerDown     bool
 	listeningChanged <-chan struct{}
 }
@@ -130,8 +130,8 @@ func (c *workCall) serve(ctx context.Context) (err error) {
 			c.sub.Close()
 		}
 	}()
-	resumed := make(chan struct{}, 1)
-	defer c.server.cfg.Revocations.Watch(c.caller.Subject, func() { signal(resumed) })()
+	pauseChanged := make(chan struct{}, 1)
+	defer c.server.cfg.Revocations.Watch(c.caller.Subject, func() { signal(pauseChanged) })()
 	for err == nil && ctx.Err() == nil {
 		requests := c.requests
 		if c.pending == maxPendingRequests {
@@ -147,8 +147,8 @@ func (c *workCall) serve(ctx context.Context) (err error) {
 			err = c.sendResult(result)
 		case <-c.claimsReady:
 			err = c.sendClaims(ctx)
-		case <-resumed:
-			err = c.sendClaims(ctx)
+		case <-pauseChanged:
+			err = c.onPauseChanged(ctx)
 		case <-c.listeningChanged:
 			err = c.sendStatusIfChanged()
 		case <-c.heartbeatDue:
@@ -214,10 +214,22 @@ func (c *workCall) start(ctx context.Context, start *fanfarev1.WorkStart) error 
 	return c.sendStatusIfChanged()
 }
 
-// sendStatusIfChanged tells the worker when the listener has disconnected or reconnected.
+// onPauseChanged sends what is due after the revocations have become stale or current.
+func (c *workCall) onPauseChanged(ctx context.Context) error {
+	if c.sub == nil {
+		return nil // WorkStarted must be the first response
+	}
+	if err := c.sendStatusIfChanged(); err != nil {
+		return err
+	}
+	return c.sendClaims(ctx)
+}
+
+// sendStatusIfChanged tells the worker when delivery has been interrupted or has resumed.
 func (c *workCall) sendStatusIfChanged() error {
 	listening, changed := c.server.health.listening()
 	c.listeningChanged = changed
+	listening = listening && !c.server.cfg.Revocations.Paused(c.caller.Subject, time.Now())
 	if c.listenerDown == !listening {
 		return nil
 	}

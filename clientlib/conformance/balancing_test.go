@@ -39,10 +39,11 @@ func TestBalancing_DatabaseOutage(t *testing.T) {
 	}{
 		{"pause of 3 s", (*node).dropDatabaseTraffic, 3 * time.Second, 0, 6},
 		{"no response", (*node).dropDatabaseTraffic, 2 * time.Minute, 5 * time.Second, 1},
+		{"pools hang", (*node).hangPools, 2 * time.Minute, 5 * time.Second, 1},
 		{"connections refused", (*node).refuseDatabaseConnections, 2 * time.Minute, 5 * time.Second, 1},
 	} {
 		t.Run(outage.name, func(t *testing.T) {
-			d := startBusyDeployment(t, commands)
+			d := startBusyDeployment(t, commands, false)
 			d.awaitSteadyState()
 			for range outage.repeats {
 				for _, n := range d.nodes {
@@ -132,7 +133,7 @@ func TestBalancing_Overload(t *testing.T) {
 		return clientlib.Stream{Channel: "load", Scope: strconv.Itoa(i % streams)}
 	}
 
-	var subscribed, delivered, published atomic.Int64
+	var subscribed, delivered, published, statuses atomic.Int64
 	for i := range subscribers / 2 {
 		d.goroutines.Go(func() {
 			for event, err := range client.Subscribe(d.ctx, stream(i), clientlib.Live()).All(d.ctx) {
@@ -142,6 +143,8 @@ func TestBalancing_Overload(t *testing.T) {
 				switch event.(type) {
 				case *clientlib.Subscribed:
 					subscribed.Add(1)
+				case *clientlib.Status:
+					statuses.Add(1)
 				case *clientlib.Frame:
 					delivered.Add(1)
 				}
@@ -178,6 +181,7 @@ func TestBalancing_Overload(t *testing.T) {
 		t.Logf("%s was not ready %d times", n.ip, strings.Count(n.process.Log(), `msg="not ready"`))
 	}
 	assert.Positive(t, delivered.Load())
+	assert.Zero(t, statuses.Load(), "a Status would make clients without the proxy look for another replica")
 	assert.NotRegexp(t, markedDown, proxy.Log())
 }
 

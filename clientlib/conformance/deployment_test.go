@@ -45,7 +45,8 @@ type deployment struct {
 	t           *testing.T
 	databaseURL string
 	flags       []string
-	nodes       []*node // sorted by address, so publish affinity prefers the first
+	authFlags   []string // nil turns authentication off
+	nodes       []*node  // sorted by address, so publish affinity prefers the first
 
 	// ctx ends when the test does, and goroutines is then waited for.
 	ctx        context.Context
@@ -59,34 +60,45 @@ type deployment struct {
 	stopTicks   func()
 }
 
-// node is a replica with its own IP address and its own link to the database.
+// node is a replica with its own IP address and its own links to the database.
 type node struct {
-	ip      string
-	link    *pgtest.ProxyServer
-	process *servicetest.Process
-	conn    *grpc.ClientConn
+	ip         string
+	link       *pgtest.ProxyServer // for the pools
+	listenLink *pgtest.ProxyServer
+	process    *servicetest.Process
+	conn       *grpc.ClientConn
 }
 
 func (n *node) address() string { return n.ip + ":7420" }
 
-func (n *node) dropDatabaseTraffic() { n.link.Blackhole(pgtest.BothWays) }
+func (n *node) hangPools() { n.link.Blackhole(pgtest.BothWays) }
+
+func (n *node) dropDatabaseTraffic() {
+	n.hangPools()
+	n.listenLink.Blackhole(pgtest.BothWays)
+}
 
 func (n *node) refuseDatabaseConnections() {
 	n.link.Refuse()
 	n.link.Cut()
+	n.listenLink.Refuse()
+	n.listenLink.Cut()
 }
 
-func (n *node) restoreDatabase() { n.link.Restore() }
+func (n *node) restoreDatabase() {
+	n.link.Restore()
+	n.listenLink.Restore()
+}
 
 // newDeployment prepares replicas, but does not start them.
 func newDeployment(t *testing.T, replicas int, flags ...string) *deployment {
-	d := &deployment{t: t, ctx: t.Context(), databaseURL: pgtest.NewDatabase(t), flags: append(authFlags(t), flags...)}
+	d := &deployment{t: t, ctx: t.Context(), databaseURL: pgtest.NewDatabase(t), flags: flags, authFlags: authFlags(t)}
 	ips := make([]string, replicas)
 	for i := range ips {
 		ips[i] = haproxytest.NewIP(t)
 	}
 	for _, ip := range ips {
-		n := &node{ip: ip, link: pgtest.Proxy(t, d.databaseURL)}
+		n := &node{ip: ip, link: pgtest.Proxy(t, d.databaseURL), listenLink: pgtest.Proxy(t, d.databaseURL)}
 		n.conn = clienttest.Connect(t, []string{n.address()}, grpc.WithConnectParams(fastReconnect), grpc.WithPerRPCCredentials(bearerToken(d.token("test"))))
 		d.nodes = append(d.nodes, n)
 	}
@@ -113,12 +125,12 @@ func (d *deployment) addresses() (addresses []string) {
 
 func (d *deployment) start(nodes ...*node) {
 	for _, n := range nodes {
-		d.serve(n, n.link.URL(d.databaseURL))
+		d.serve(n, n.link.URL(d.databaseURL), "--listen-store", n.listenLink.URL(d.databaseURL))
 	}
 }
 
-func (d *deployment) serve(n *node, storeURL string) {
-	n.process, _ = servicetest.Serve(d.t, append([]string{"--store", storeURL, "--grpc", n.address(), "--http", n.ip + ":7480"}, d.flags...)...)
+func (d *deployment) serve(n *node, storeURL string, flags ...string) {
+	n.process, _ = servicetest.Serve(d.t, slices.Concat([]string{"--store", storeURL, "--grpc", n.address(), "--http", n.ip + ":7480"}, flags, d.authFlags, d.flags)...)
 }
 
 func (d *deployment) awaitStable(nodes ...*node) {
@@ -134,7 +146,7 @@ func (d *deployment) awaitStable(nodes ...*node) {
 // startEdge starts an edge that knows all replicas, and returns its HTTP address.
 func (d *deployment) startEdge() string {
 	address := haproxytest.NewIP(d.t) + ":7480"
-	command := servicetest.Command(d.t, append([]string{"edge", "--http", address, "--server", strings.Join(d.addresses(), ",")}, authFlags(d.t)...)...)
+	command := servicetest.Command(d.t, append([]string{"edge", "--http", address, "--server", strings.Join(d.addresses(), ",")}, d.authFlags...)...)
 	command.Env = append(command.Env, "FANFARE_TOKEN="+d.token("service:edge"))
 	_, err := servicetest.Launch(d.t, command).AwaitOutput(d.ctx, "serving")
 	require.NoError(d.t, err)
@@ -248,7 +260,11 @@ func (d *deployment) follow(a *agent, id string, handle func(message)) {
 func (d *deployment) addSubscriber(name string, a *agent) {
 	c, id := &consumer{name: name}, fmt.Sprint("subscriber", len(d.subscribers))
 	d.subscribers = append(d.subscribers, c)
-	a.send(message{"op": "subscribe", "id": id, "channel": room.Channel, "scope": room.Scope, "start": message{"oldest": true}, "join": message{"name": "", "info": ""}})
+	member := "" // the token's subject
+	if d.authFlags == nil {
+		member = id
+	}
+	a.send(message{"op": "subscribe", "id": id, "channel": room.Channel, "scope": room.Scope, "start": message{"oldest": true}, "join": message{"name": member, "info": ""}})
 	d.follow(a, id, c.handleAgentEvent)
 }
 
@@ -272,7 +288,8 @@ func (d *deployment) addBrowser(name, address string) {
 		}
 	}
 	onReconnect := func() { c.update(func() { c.interruptions++ }) }
-	d.readEvents(address, room.Channel+"/"+room.Scope+"?from=oldest&join=here", fmt.Sprint("browser", len(d.subscribers)), onEvent, onReconnect)
+	subject := fmt.Sprint("browser", len(d.subscribers))
+	d.readEvents(address, room.Channel+"/"+room.Scope+"?from=oldest&join=here&member="+subject, subject, onEvent, onReconnect)
 }
 
 // readEvents reads /v1/events/PATH in the background, and reconnects as EventSource does.

@@ -37,18 +37,24 @@ func TestSickReplica(t *testing.T) {
 		return func(n *node) { _ = n.process.Signal(s) } // fails only if the process has exited
 	}
 	for _, fault := range []struct {
-		name       string
-		begin, end func(*node)
+		name                string
+		begin, end          func(*node)
+		anonymous, longOnly bool
 	}{
 		{name: "killed", begin: signal(syscall.SIGKILL)},
 		{name: "drained", begin: signal(syscall.SIGTERM)},
 		{name: "frozen", begin: signal(syscall.SIGSTOP), end: signal(syscall.SIGCONT)},
 		{name: "cut off silently", begin: (*node).dropDatabaseTraffic, end: (*node).restoreDatabase},
 		{name: "cut off with errors", begin: (*node).refuseDatabaseConnections, end: (*node).restoreDatabase},
+		{name: "pools hang", begin: (*node).hangPools, end: (*node).restoreDatabase, longOnly: true},
+		{name: "pools hang without authentication", begin: (*node).hangPools, end: (*node).restoreDatabase, longOnly: true, anonymous: true},
 	} {
+		if fault.longOnly && !testenv.Long() {
+			continue
+		}
 		// The runs are not parallel, because on an overloaded machine every replica looks sick.
 		t.Run(fault.name, func(t *testing.T) {
-			d := startBusyDeployment(t, commands)
+			d := startBusyDeployment(t, commands, fault.anonymous)
 			sick, healthy := d.nodes[0], d.nodes[1]
 			publishers, probes := d.startPublishers(), d.startProbes()
 			d.awaitSteadyState()
@@ -99,8 +105,11 @@ type busyDeployment struct {
 	directSubscribers []string
 }
 
-func startBusyDeployment(t *testing.T, commands map[string][]string) *busyDeployment {
+func startBusyDeployment(t *testing.T, commands map[string][]string, anonymous bool) *busyDeployment {
 	d := &busyDeployment{deployment: newDeployment(t, 3), agents: map[string]*agent{}}
+	if anonymous {
+		d.authFlags = nil
+	}
 	languages := slices.Sorted(maps.Keys(commands))
 	proxiedLanguages := testenv.Scale(languages[:1], languages)
 	// HAProxy balances by the number of calls, so three of a kind reach every replica.

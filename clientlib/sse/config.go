@@ -137,7 +137,8 @@ type Grant struct {
 	Watch func(revoke func(retryIn time.Duration)) (stop func())
 	// Paused, if not nil, is called before each write of frames, and must not block. While it
 	// returns true, frames are held back, heartbeats and memberships continue, and it is called
-	// again every second. Use it while revocations cannot be checked.
+	// again every second. Use it while revocations cannot be checked. The client gets a
+	// fanfare.status event when the result changes.
 	Paused func() bool
 	// Begin, if not nil, is called before the event stream starts. Use it to enforce quotas
 	// or limits shared with other handlers. If it fails, the client receives the error's

@@ -458,7 +458,7 @@ func (c *conn) writePending(ctx context.Context) bool {
 		if !c.heartbeatIfDue() {
 			return false
 		}
-		if c.reachedMaxAge() {
+		if c.reachedMaxAge(b.paused) {
 			return c.sendReconnect(reasonMaxAge)
 		}
 		done, err := c.collect(b)
@@ -486,11 +486,11 @@ func (c *conn) writePending(ctx context.Context) bool {
 
 // reachedMaxAge reports whether the response must end because of Config.MaxAge. While a stream
 // is not live, it postpones the end instead.
-func (c *conn) reachedMaxAge() bool {
+func (c *conn) reachedMaxAge(paused bool) bool {
 	if c.closeAt.IsZero() || time.Now().Before(c.closeAt) {
 		return false
 	}
-	if slices.ContainsFunc(c.cursors, func(cursor *cursor) bool { return cursor.relay.isInterrupted() }) {
+	if paused || slices.ContainsFunc(c.cursors, func(cursor *cursor) bool { return cursor.relay.isInterrupted() }) {
 		c.closeAt = time.Now().Add(time.Second + rand.N(c.handler.config.MaxAge/10+1))
 		return false
 	}

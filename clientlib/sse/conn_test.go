@@ -207,9 +207,16 @@ func TestConn_PausedGrantHoldsBackFrames(t *testing.T) {
 		server.publish(1)
 		start := time.Now()
 		time.AfterFunc(20*time.Second-time.Millisecond, func() { paused.Store(false) })
+		expectStatus := func(b *browser, listening string) {
+			require.Regexp(t, `^fanfare.status .*"listening":`+listening, b.next().String())
+		}
+		expectStatus(replaying, "false")
+		expectStatus(live, "false")
+		expectStatus(live, "true")
 		live.expect("1-2")
 		require.Equal(t, 20*time.Second, time.Since(start))
 		require.Equal(t, 1, live.parser.comments, "heartbeats")
+		expectStatus(replaying, "true")
 		replaying.expect("1-1")
 		require.Equal(t, 1, replaying.parser.comments, "heartbeats")
 	})

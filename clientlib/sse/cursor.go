@@ -86,6 +86,8 @@ type cursor struct {
 	ephemeralGapChecked bool
 	// resubscribesAtAttach is how many times the relay had resubscribed when the cursor attached.
 	resubscribesAtAttach int
+	// pauseReported is true between the two status events for Grant.Paused.
+	pauseReported bool
 	// done is true after the last event.
 	done bool
 	// err is the error that ended the cursor, or nil if the stream was closed.
@@ -227,6 +229,9 @@ func (c *cursor) fail(err error) { c.done, c.err = true, err }
 func (c *cursor) advance(b *batch) {
 	for b.hasSpace() && !c.done {
 		switch {
+		case b.paused != c.pauseReported && (b.paused || !c.relay.isInterrupted()):
+			c.pauseReported = b.paused
+			b.add(c, outNotice, encodeStatus(c.relay.stream, !b.paused))
 		case c.ephemeralGapDue && c.attached:
 			c.ephemeralGapDue = false
 			b.add(c, outEphemeralGap, c.encodeEphemeralGap())
@@ -304,7 +309,9 @@ func (c *cursor) emit(b *batch, e *entry) {
 	case kindEphemeralGap:
 		b.add(c, outEphemeralGap, c.encodeEphemeralGapLocked()) // encoded per cursor, because it includes the position
 	case kindStatus:
-		b.add(c, outNotice, e.encoded[c.format])
+		if !c.pauseReported {
+			b.add(c, outNotice, e.encoded[c.format])
+		}
 	}
 }
 

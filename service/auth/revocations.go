@@ -51,10 +51,11 @@ type Revocations struct {
 	staleAt  atomic.Pointer[time.Time]
 	rejected atomic.Uint64
 
-	mu        sync.RWMutex // guards the fields below
-	subjects  map[string]revocation
-	watchers  map[string]*list.List // of func()
-	nextPrune time.Time
+	mu         sync.RWMutex // guards the fields below
+	subjects   map[string]revocation
+	watchers   map[string]*list.List // of func()
+	nextPrune  time.Time
+	staleTimer *time.Timer // calls the watchers at staleAt
 }
 
 // revocation applies to tokens issued at or before cutoff. Both times are in Unix seconds,
@@ -101,9 +102,20 @@ func (r *Revocations) appendWatchersLocked(wakes []func(), subject string) []fun
 // MarkCurrent records that every revocation that was stored before asOf has been added. If the set
 // was stale, it calls all watchers.
 func (r *Revocations) MarkCurrent(asOf time.Time) {
-	if previous := r.staleAt.Swap(new(asOf.Add(r.maxAge))); time.Now().Before(*previous) {
-		return
+	staleAt := asOf.Add(r.maxAge)
+	r.mu.Lock()
+	previous := r.staleAt.Swap(&staleAt)
+	if r.staleTimer != nil {
+		r.staleTimer.Stop()
 	}
+	r.staleTimer = time.AfterFunc(time.Until(staleAt), r.wakeAll)
+	r.mu.Unlock()
+	if !time.Now().Before(*previous) {
+		r.wakeAll()
+	}
+}
+
+func (r *Revocations) wakeAll() {
 	var wakes []func()
 	r.mu.RLock()
 	for subject := range r.watchers {
@@ -118,6 +130,9 @@ func (r *Revocations) MarkCurrent(asOf time.Time) {
 // Stale reports whether the set is too old to be trusted at the time now. It compares times instead
 // of relying on a timer, so that a process that was suspended is stale as soon as it continues.
 func (r *Revocations) Stale(now time.Time) bool { return r != nil && !now.Before(*r.staleAt.Load()) }
+
+// Overdue reports whether the set is at least halfway to being stale at the time now.
+func (r *Revocations) Overdue(now time.Time) bool { return r != nil && r.Stale(now.Add(r.maxAge/2)) }
 
 // Paused reports whether the subject's open calls must deliver nothing, because the set is stale.
 // Call it before looking for a revocation: the read that ends a pause may also revoke the subject.
@@ -154,7 +169,7 @@ func (r *Revocations) Check(subject string, issued time.Time) error {
 	}
 }
 
-// Watch calls wake whenever the subject is revoked or the set stops being stale, until stop is
+// Watch calls wake whenever the subject is revoked or the set becomes stale or current, until stop is
 // called. If the subject already has a revocation, Watch calls wake before it returns, so that a
 // revocation between Check and Watch is not missed. wake must not block, and may race with stop.
 func (r *Revocations) Watch(subject string, wake func()) (stop func()) {

@@ -101,9 +101,9 @@ class GapError(FanfareError):
 
 @dataclass(frozen=True)
 class Status:
-    """Reports whether the server's database listener is connected.
+    """Reports whether the server can use its database to deliver frames.
 
-    While it is disconnected, durable frames are delayed and ephemeral frames may be missed.
+    While it cannot, durable frames are delayed and ephemeral frames may be missed.
     """
 
     listening: bool

@@ -120,6 +120,7 @@ func (Closed) notice()     {}
 // between reads, only the latest is delivered. Status is delivered only if
 // [Config.StatusNotices] is set.
 type Status struct {
+	// Listening is also false because of [Hub.SetStoreFailing] or [Subscription.SetSuspended].
 	Listening bool
 }
 

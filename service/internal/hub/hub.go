@@ -122,10 +122,11 @@ type Hub struct {
 	bus    Bus
 	reader Reader
 	encode func(backlog.Frame) []byte
-	// statusVersion counts changes of the bus's connection status, and is odd while the bus
-	// is disconnected. Every Subscription.TryNext call reads it, so it is placed next to
+	// statusVersion counts changes of the status, and is odd while the bus or the store
+	// has a fault. Every Subscription.TryNext call reads it, so it is placed next to
 	// fields that rarely change to avoid cache line contention.
 	statusVersion atomic.Uint32
+	faults        faults
 	cfg           Config
 	log           *slog.Logger
 

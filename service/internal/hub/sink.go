@@ -4,6 +4,7 @@ import (
 	"context"
 	"math"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -30,7 +31,7 @@ func (h *Hub) OnListen(session backlog.ListenSession) {
 	h.origin.Store(session.Origin)
 	h.disconnected.Store(false)
 	h.waitingSince.Store(nil)
-	h.setStatus(true)
+	h.setFault(&h.faults.bus, false)
 	signal(h.listenSignal)
 }
 
@@ -38,7 +39,7 @@ func (h *Hub) OnListen(session backlog.ListenSession) {
 // store in the next listen session.
 func (h *Hub) OnDisconnect(error) {
 	h.waitingSince.CompareAndSwap(nil, new(time.Now()))
-	h.setStatus(false)
+	h.setFault(&h.faults.bus, true)
 	// Some subscriptions wait for announcements before they start, but no announcements
 	// arrive while disconnected. Set h.disconnected first, so that no more subscriptions
 	// begin waiting. The scheduler then queues a store read for the subscriptions that are
@@ -143,10 +144,22 @@ func (h *Hub) queueRefreshes(streams []*stream) {
 	h.refreshes.push(toQueue...)
 }
 
-// setStatus records whether the bus is listening. statusVersion increases with each
-// change: it is even while listening and odd while disconnected. Only the bus's goroutine
-// calls setStatus.
-func (h *Hub) setStatus(listening bool) {
+// faults holds the causes for which every subscription's [Status] is not listening.
+type faults struct {
+	mu         sync.Mutex // also serializes writes of Hub.statusVersion
+	bus, store bool
+}
+
+// SetStoreFailing records whether the store has a lasting outage. It affects only [Status].
+func (h *Hub) SetStoreFailing(failing bool) { h.setFault(&h.faults.store, failing) }
+
+// setFault sets a field of h.faults. statusVersion increases with each change of the
+// status: it is odd while there is any fault.
+func (h *Hub) setFault(fault *bool, active bool) {
+	h.faults.mu.Lock()
+	defer h.faults.mu.Unlock()
+	*fault = active
+	listening := !h.faults.bus && !h.faults.store
 	if n := h.statusVersion.Load(); h.cfg.StatusNotices && (n%2 == 0) != listening {
 		h.statusVersion.Store(n + 1)
 		signal(h.statusSignal)

@@ -60,6 +60,8 @@ type Subscription struct {
 	// statusVersion is the value of Hub.statusVersion as of the subscription's start or
 	// its last Status notice. If the two values differ, a Status notice is due.
 	statusVersion uint32
+	// statusDue is true if suspended has changed since the last Status; see SetSuspended.
+	suspended, statusDue bool
 
 	// pendingGap, if set, is delivered before any more durable frames.
 	pendingGap *pendingGap
@@ -145,6 +147,16 @@ func (s *Subscription) TryNext(maxBytes int) (Delivery, bool, error) {
 // flow-control credit. If a frame is next, the subscription pauses, and the wake hook
 // fires only for a [Status] or [ErrSlowSubscriber]. Call TryNext to resume.
 func (s *Subscription) TryNotice() (Delivery, bool, error) { return s.tryRead(0) }
+
+// SetSuspended records whether the caller withholds frames because of a fault of its own. A
+// change queues a [Status], but does not fire the wake hook.
+func (s *Subscription) SetSuspended(suspended bool) {
+	s.stream.mu.Lock()
+	defer s.stream.mu.Unlock()
+	if s.suspended != suspended {
+		s.suspended, s.statusDue = suspended, s.hub.cfg.StatusNotices
+	}
+}
 
 // tryRead implements TryNext and, if maxBytes is 0, TryNotice.
 func (s *Subscription) tryRead(maxBytes int) (Delivery, bool, error) {
@@ -278,7 +290,7 @@ func (s *Subscription) stepLocked(maxBytes int) (Delivery, stepResult) {
 		d := Delivery{Last: s.cursor, Notice: *s.subscribed}
 		s.subscribed = nil
 		return d, stepDelivered
-	case s.statusVersion != s.hub.statusVersion.Load():
+	case s.statusDue || s.statusVersion != s.hub.statusVersion.Load():
 		return s.deliverStatusLocked(), stepDelivered
 	case s.pendingGap != nil:
 		return s.deliverGapLocked(maxBytes)
@@ -442,10 +454,10 @@ func (s *Subscription) queueHoleGapLocked(hole *backlog.Hole) {
 }
 
 func (s *Subscription) deliverStatusLocked() Delivery {
-	s.statusVersion = s.hub.statusVersion.Load()
+	s.statusVersion, s.statusDue = s.hub.statusVersion.Load(), false
 	// The version counts disconnects and reconnects, so it is even while the hub is
 	// listening.
-	return Delivery{Last: s.cursor, Notice: Status{Listening: s.statusVersion%2 == 0}}
+	return Delivery{Last: s.cursor, Notice: Status{Listening: s.statusVersion%2 == 0 && !s.suspended}}
 }
 
 // pendingGap is an undelivered Gap and the position at which delivery continues. If

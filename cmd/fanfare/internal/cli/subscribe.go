@@ -79,7 +79,7 @@ position. These are the values of "type", each with its additional fields:
   caught_up    The stored frames have been replayed, and new frames follow.
   gap          Frames after the requested position may have been missed.
                Fields: reason, requested, oldest, head
-  status       The server lost or restored its LISTEN connection to PostgreSQL.
+  status       The server lost or restored its access to PostgreSQL.
                Fields: listening
   interrupted  The subscription failed, and the command will reconnect.
                Fields: error, retry_in_ms
@@ -442,9 +442,9 @@ func newNotice(event clientlib.Event, position clientlib.Position) *notice {
 			warning: true,
 		}
 	case *clientlib.Status:
-		text := "server lost its LISTEN connection; stored frames are delayed and ephemeral frames may be missed"
+		text := "server lost its database access; stored frames are delayed and ephemeral frames may be missed"
 		if e.Listening {
-			text = "server restored its LISTEN connection"
+			text = "server restored its database access"
 		}
 		return &notice{object: statusJSON{eventJSON{"status", resumePoint}, e.Listening}, text: text, warning: !e.Listening}
 	case *clientlib.Interrupted:

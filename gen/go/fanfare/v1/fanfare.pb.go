@@ -1488,7 +1488,7 @@ type SubscribeResponse_Heartbeat struct {
 }
 
 type SubscribeResponse_Status struct {
-	// The server's listener disconnected or reconnected.
+	// Delivery was interrupted or has resumed.
 	Status *Status `protobuf:"bytes,6,opt,name=status,proto3,oneof"`
 }
 
@@ -1799,7 +1799,7 @@ func (x *Heartbeat) GetPosition() *Position {
 	return nil
 }
 
-// Status reports the state of the server's listener. While the listener is disconnected,
+// Status reports whether the server can deliver to this call. While it cannot,
 // durable frames are delayed and ephemeral frames may be missed.
 //
 // The database may be down for every replica, so keep the call open unless another replica
@@ -1807,7 +1807,9 @@ func (x *Heartbeat) GetPosition() *Position {
 // of unbroken readiness.
 type Status struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Whether LISTEN is active.
+	// False while LISTEN is not active. Since 0.4.0, also false after PostgreSQL has failed
+	// every ping for 10 seconds, and while stale revocations pause the call. True once every
+	// cause has cleared.
 	Listening     bool `protobuf:"varint,1,opt,name=listening,proto3" json:"listening,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2506,7 +2508,7 @@ type SessionResponse_Heartbeat struct {
 }
 
 type SessionResponse_Status struct {
-	// The server's listener disconnected or reconnected.
+	// Delivery was interrupted or has resumed.
 	Status *Status `protobuf:"bytes,6,opt,name=status,proto3,oneof"`
 }
 

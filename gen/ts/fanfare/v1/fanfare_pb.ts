@@ -673,7 +673,7 @@ export type SubscribeResponse = Message<"fanfare.v1.SubscribeResponse"> & {
     case: "heartbeat";
   } | {
     /**
-     * The server's listener disconnected or reconnected.
+     * Delivery was interrupted or has resumed.
      *
      * @generated from field: fanfare.v1.Status status = 6;
      */
@@ -883,7 +883,7 @@ export const HeartbeatSchema: GenMessage<Heartbeat> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 16);
 
 /**
- * Status reports the state of the server's listener. While the listener is disconnected,
+ * Status reports whether the server can deliver to this call. While it cannot,
  * durable frames are delayed and ephemeral frames may be missed.
  *
  * The database may be down for every replica, so keep the call open unless another replica
@@ -894,7 +894,9 @@ export const HeartbeatSchema: GenMessage<Heartbeat> = /*@__PURE__*/
  */
 export type Status = Message<"fanfare.v1.Status"> & {
   /**
-   * Whether LISTEN is active.
+   * False while LISTEN is not active. Since 0.4.0, also false after PostgreSQL has failed
+   * every ping for 10 seconds, and while stale revocations pause the call. True once every
+   * cause has cleared.
    *
    * @generated from field: bool listening = 1;
    */
@@ -1185,7 +1187,7 @@ export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
     case: "heartbeat";
   } | {
     /**
-     * The server's listener disconnected or reconnected.
+     * Delivery was interrupted or has resumed.
      *
      * @generated from field: fanfare.v1.Status status = 6;
      */

@@ -430,7 +430,7 @@ export type WorkResponse = Message<"fanfare.v1.WorkResponse"> & {
     case: "heartbeat";
   } | {
     /**
-     * The server's listener has disconnected or reconnected. If it is disconnected when the
+     * Delivery was interrupted or has resumed. If it is interrupted when the
      * call starts, a Status follows WorkStarted. A worker that moves to another replica keeps
      * its leases. Servers before 0.3.0 do not send it.
      *
