@@ -76,7 +76,7 @@ class Route(Generic[Connection]):
         self._in_call = False
         self._outages.remove(self)
         if self.moved_to is not None:
-            message = f"the listener of {self.target} is disconnected; moving to {self.moved_to}"
+            message = f"replica {self.target} is not ready; moving to {self.moved_to}"
             return FanfareError(grpc.StatusCode.UNAVAILABLE, message, reason="NOT_LISTENING"), True
         if error is not None and error.reason == "MAX_CALL_AGE":
             self._rebalance = True  # connect picks the replica later, after any DNS lookup that is due

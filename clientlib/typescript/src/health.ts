@@ -54,7 +54,7 @@ export async function isStable(client: Client, signal: AbortSignal): Promise<boo
 /** Ends a call that the client moves to a ready replica. The call resumes without a backoff. */
 export class MovedError extends FanfareError {
   constructor(from: string, to: string) {
-    super('UNAVAILABLE', `replica ${from} has lost its database listener; moving to ${to}`, { reason: 'NOT_LISTENING' });
+    super('UNAVAILABLE', `replica ${from} is not ready; moving to ${to}`, { reason: 'NOT_LISTENING' });
   }
 }
 

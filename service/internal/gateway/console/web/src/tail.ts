@@ -166,8 +166,8 @@ export class Tail {
           this.addNote(
             'note',
             status.listening
-              ? 'The database listener reconnected.'
-              : 'The database listener is disconnected. New frames are delayed.',
+              ? 'The server regained access to its database.'
+              : 'The server lost access to its database. New frames are delayed.',
           );
         }
         this.status.value = status;
