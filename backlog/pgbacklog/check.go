@@ -303,6 +303,8 @@ func wrapConnectError(err error) error {
 		return fmt.Errorf("connection pooler does not support prepared statements; set default_query_exec_mode=cache_describe in the URL: %w", err)
 	case errors.Is(err, errStandby), errors.Is(err, errReadOnly):
 		return err
+	case strings.Contains(err.Error(), "require_auth check failed"), strings.Contains(err.Error(), "sslcertmode check failed"): // pgx has no types for these
+		return fmt.Errorf("PostgreSQL did not use the authentication that require_auth or sslcertmode demands; check pg_hba.conf: %w", err)
 	case lacksRequiredTLS(err):
 		return fmt.Errorf("PostgreSQL lacks the TLS support that the URL requires; check its sslmode and channel_binding: %w", err)
 	case isTLSAlert(err):

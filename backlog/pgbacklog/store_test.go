@@ -108,12 +108,18 @@ func TestOpen_MissingSchemaOrDatabase(t *testing.T) {
 	}
 }
 
-func TestOpen_ServerWithoutRequiredTLS(t *testing.T) {
+func TestOpen_ServerWithoutRequiredProtection(t *testing.T) {
 	t.Parallel()
 	u := pgtest.Start(t).URL("postgres")
-	for _, parameters := range []string{"sslmode=require", "channel_binding=require"} {
+	for parameters, advice := range map[string]string{
+		"sslmode=require":                       "sslmode and channel_binding",
+		"channel_binding=require":               "sslmode and channel_binding",
+		"require_auth=scram-sha-256":            "pg_hba.conf",
+		"sslcertmode=require":                   "pg_hba.conf",
+		"sslmode=disable&sslnegotiation=direct": "sslnegotiation",
+	} {
 		err := openError(t, Config{URL: strings.Replace(u, "sslmode=disable", parameters, 1)})
-		requireErrorContains(t, err, "sslmode and channel_binding")
+		assert.ErrorContains(t, err, advice, parameters)
 		require.NotErrorIs(t, err, backlog.ErrUnavailable)
 	}
 }

@@ -2,6 +2,7 @@ package pgurl
 
 import (
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"os"
 	"slices"
@@ -46,6 +47,9 @@ func EnforceSecurityOptions(config *pgconn.Config) error {
 		}
 		delete(config.RuntimeParams, option.name)
 	}
+	if config.SSLNegotiation == "direct" && allowsPlaintext(config) {
+		return errors.New("sslnegotiation=direct conflicts with an sslmode that allows plaintext; use sslmode=require or verify-full")
+	}
 	return nil
 }
 
@@ -55,7 +59,11 @@ func attempts(config *pgconn.Config) []*pgconn.FallbackConfig {
 }
 
 func meetsRequireSSL(config *pgconn.Config, value string) bool {
-	return value == "0" || !slices.ContainsFunc(attempts(config), func(a *pgconn.FallbackConfig) bool {
+	return value == "0" || !allowsPlaintext(config)
+}
+
+func allowsPlaintext(config *pgconn.Config) bool {
+	return slices.ContainsFunc(attempts(config), func(a *pgconn.FallbackConfig) bool {
 		network, _ := pgconn.NetworkAddress(a.Host, a.Port)
 		return network != "unix" && a.TLSConfig == nil
 	})
