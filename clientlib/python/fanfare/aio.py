@@ -530,19 +530,13 @@ class _Pipeline(PipelineBase):
         error = None
         try:
             rpc = self._rpc(timeout=timeout, metadata=metadata)
+            rpc.add_done_callback(lambda _: call.close())
+            reader = _ResponseReader(rpc)
             writer = asyncio.create_task(_write_requests(rpc, next_request))
             timer = asyncio.get_running_loop().call_later(call.close_at - time.monotonic(), call.close)
             try:
-                async for response in rpc:  # unlike read, this drains the responses after a failed write
+                while (response := await reader.read()) is not None:
                     call.handle_response(response)
-            except grpc.RpcError as rpc_error:
-                if rpc_error.code() is grpc.StatusCode.INTERNAL:
-                    # If a write races with the end of the call, grpc reports INTERNAL until it has
-                    # processed the server's status, which may prove that nothing else was stored.
-                    call.close()
-                    await asyncio.sleep(0.1)
-                    await rpc.wait_for_connection()  # raises the current status
-                raise
             finally:
                 for pending in (rpc, writer, timer):
                     pending.cancel()
@@ -886,20 +880,21 @@ class Worker(WorkerBase):
         requests: asyncio.Queue[Optional[WorkRequest]] = asyncio.Queue()
         requests.put_nowait(self._start_request)
         writer = asyncio.create_task(_write_requests(call, requests.get))
-        read = asyncio.create_task(call.read())
+        reader = _ResponseReader(call)
+        read = asyncio.create_task(reader.read())
         try:
             # For a Work call, the idle timeout applies only to the first response.
             await asyncio.wait((read,), timeout=self._client._idle_timeout)
             if not read.done():
                 raise self._start_timeout_error()
             response = read.result()
-            while response is not grpc.aio.EOF:
+            while response is not None:
                 self._auth.mark_accepted()
                 if response.HasField("status"):
                     self._route.handle_status(response.status.listening, call)
                 self._handle_response(response, requests.put_nowait)
                 self._state_changed.set()
-                response = await call.read()
+                response = await reader.read()
         except grpc.RpcError as rpc_error:
             raise from_rpc_error(rpc_error) from rpc_error
         except asyncio.CancelledError:
@@ -909,6 +904,61 @@ class Worker(WorkerBase):
         finally:
             for pending in (call, read, writer):
                 pending.cancel()
+
+
+class _ResponseReader:
+    """Reads a bidirectional call, and preserves the server's status.
+
+    If a write races with the end of the call, grpc.aio sets the call's status twice, in either
+    order: to the server's status, and to INTERNAL for the failed write. The server's status decides
+    whether to retry, on which replica, and whether frames may have been stored.
+    """
+
+    _POLL_SECONDS = 0.01
+    _MAX_POLLS = 100
+
+    def __init__(self, call: Any) -> None:
+        self._call = call
+        self._responses = call.__aiter__()  # unlike call.read, this drains the responses after a failed write
+        self._status: Optional[grpc.aio.AioRpcError] = None
+        # A task would run too late to see the first status.
+        call.add_done_callback(self._save_status)
+
+    async def read(self) -> Any:
+        """Returns the next response, or None after status OK. Raises `grpc.RpcError` for any other status."""
+        try:
+            return await self._responses.__anext__()
+        except StopAsyncIteration:
+            return None
+        except grpc.RpcError as rpc_error:
+            await self._wait_for_status()
+            status = self._status or rpc_error
+            if status.code() is grpc.StatusCode.OK:
+                return None
+            raise status from None
+
+    async def _wait_for_status(self) -> None:
+        """Polls, because grpc does not announce the second status."""
+        for _ in range(self._MAX_POLLS):
+            self._save_status(self._call)
+            if self._status is not None:
+                return
+            await asyncio.sleep(self._POLL_SECONDS)
+
+    def _save_status(self, call: Any) -> None:
+        code, details = _result_now(call.code()), _result_now(call.details())
+        if (code, details) != (grpc.StatusCode.INTERNAL, "Internal error from Core"):
+            trailers, debug = _result_now(call.trailing_metadata()), _result_now(call.debug_error_string())
+            self._status = grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailers, details, debug)
+
+
+def _result_now(coroutine: Any) -> Any:
+    """Runs a coroutine that has nothing to wait for, such as a status accessor of a finished call."""
+    try:
+        coroutine.send(None)
+    except StopIteration as stop:
+        return stop.value
+    raise RuntimeError("grpc has no status for a finished call")
 
 
 async def _write_requests(call: Any, next_request: Callable[[], Awaitable[Any]]) -> None:
