@@ -15,6 +15,8 @@ Payload = Union[bytes, bytearray, memoryview, str]
 FEED_CHANNEL = "fanfare.feed"
 """The channel of the feeds. The scope is the name of the channel whose frames are copied."""
 
+_UNIX_EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.timezone.utc)
+
 _POSITION = re.compile(r"(0|[1-9][0-9]{0,18})-(0|[1-9][0-9]{0,18})", re.ASCII)
 
 # The server sets this header, and rejects a request that contains it.
@@ -177,12 +179,14 @@ def position_from_proto(message: pb.Position) -> Position:
 
 
 def frame_from_proto(message: pb.Frame) -> Frame:
+    # This runs for every frame. Copying an empty map and Timestamp.ToDatetime are both slow.
+    headers, created = message.headers, message.created
     return Frame(
         position=None if message.ephemeral else position_from_proto(message.position),
         payload=message.payload,
         content_type=message.content_type,
         event_type=message.event_type,
-        headers=dict(message.headers),
-        created=message.created.ToDatetime().replace(tzinfo=datetime.timezone.utc),
+        headers=dict(headers) if headers else {},
+        created=_UNIX_EPOCH + datetime.timedelta(0, created.seconds, created.nanos // 1000),
         ephemeral=message.ephemeral,
     )

@@ -69,6 +69,13 @@ class ResumptionTest(unittest.TestCase):
         resumption.handle(subscribed(after))
         return resumption
 
+    def test_created_is_truncated_to_microseconds(self) -> None:
+        response = frames(1)
+        response.frames[0].created.FromJsonString("2026-03-04T05:06:07.999999999Z")
+        frame = self.subscribed_resumption().handle(response)[0].event
+        assert isinstance(frame, Frame)
+        self.assertEqual(frame.created.isoformat(), "2026-03-04T05:06:07.999999+00:00")
+
     def test_first_request_uses_given_start(self) -> None:
         for start, kind in (
             (Start.oldest(), "oldest"),

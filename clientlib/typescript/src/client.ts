@@ -69,6 +69,9 @@ const channelDefaults: ChannelOptions = {
   'grpc.keepalive_timeout_ms': 5_000,
   'grpc.initial_reconnect_backoff_ms': 100,
   'grpc.max_reconnect_backoff_ms': 5_000,
+  // grpc-js never grows HTTP/2's 64 KiB window, which limits the bytes per round trip. The
+  // window is also the amount of undecoded data that a stalled subscription can hold.
+  'grpc-node.flow_control_window': 1024 * 1024,
   // The server enforces the size limits.
   'grpc.max_receive_message_length': -1,
   'grpc.max_send_message_length': -1,

@@ -1,6 +1,7 @@
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { writeFileSync } from 'node:fs';
+import { createServer as createHttp2Server, type ServerHttp2Stream } from 'node:http2';
 import { createServer, type AddressInfo } from 'node:net';
 import { test, type TestContext } from 'node:test';
 
@@ -60,4 +61,19 @@ test('reports a connection attempt that times out', async (t) => {
   await once(silent, 'listening');
   const client = newClient(t, `127.0.0.1:${(silent.address() as AddressInfo).port}`, { connectTimeout: 50 });
   assert.match(await firstFailure(client), /timed out/);
+});
+
+test('advertises a 1 MiB flow-control window unless channelOptions sets another', async (t) => {
+  for (const [channelOptions, expected] of [[{}, 1024 * 1024], [{ 'grpc-node.flow_control_window': 100_000 }, 100_000]] as const) {
+    const server = createHttp2Server().listen(0, '127.0.0.1');
+    server.on('session', (session) => t.after(() => session.destroy()));
+    t.after(() => server.close());
+    await once(server, 'listening');
+    const subscription = newClient(t, `127.0.0.1:${(server.address() as AddressInfo).port}`, { channelOptions }).subscribe({ channel: 'c' });
+    const next = subscription.next();
+    const [stream] = await once(server, 'stream') as [ServerHttp2Stream];
+    assert.equal(stream.session?.remoteSettings.initialWindowSize, expected);
+    await subscription.close();
+    await next;
+  }
 });
