@@ -141,6 +141,7 @@ func (d *diagnosis) run(ctx context.Context) []Finding {
 		{"notification-queue", "primary", d.checkNotificationQueue},
 		{"snapshots", "primary", d.checkSnapshots},
 		{"bloat", "primary", d.checkBloat},
+		{"checkpoints", "primary", d.checkCheckpoints},
 		{"outbox", "privileges", d.checkOutbox},
 		{"dead-letters", "privileges", d.checkDeadLetters},
 		{"payload-visibility", "privileges", d.checkPayloadVisibility},
