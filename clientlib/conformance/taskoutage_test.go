@@ -46,6 +46,7 @@ func testTaskOutage(t *testing.T, commands map[string][]string, outage func(*pgt
 	d.databaseURL = server.NewDatabase(t)
 	for _, n := range d.nodes {
 		n.link.SetTarget(t, d.databaseURL)
+		n.listenLink.SetTarget(t, d.databaseURL)
 	}
 	d.start(d.nodes...)
 	agents := map[string][]*agent{}
