@@ -155,7 +155,7 @@ bench: build ## Run the system benchmarks described in docs/benchmarks
 	$(WITH_POSTGRES) docs/benchmarks/run.sh
 
 bench-peers: build $(CENTRIFUGO) $(NATS_SERVER) $(NCHAN)/installed ## Compare Fanfare with Centrifugo, NATS JetStream and Nchan; pass flags in TESTFLAGS
-	$(WITH_POSTGRES) go test -C cmd/benchpeers -bench . -benchtime 1x -bin '$(abspath $(BIN))' \
+	$(WITH_POSTGRES) go test -C cmd/benchpeers -bench . -benchtime 1x -timeout 0 -bin '$(abspath $(BIN))' \
 		-centrifugo '$(CENTRIFUGO)' -nats '$(NATS_SERVER)' -nchan '$(NCHAN)' $(TESTFLAGS)
 
 bench-tasks: # Compare the task queue with River; see docs/benchmarks/tasks.md

@@ -27,6 +27,8 @@ var (
 	duration    = flag.Duration("time", time.Second, "length of a publish measurement, and half that of a latency measurement")
 	subscribers = flag.Int("subscribers", 4000, "number of subscribers, at least 5")
 	baseline    = flag.String("baseline", "", "absolute path of another fanfare binary to compare with, instead of the peers")
+	minutes     = flag.Int("minutes", 0, "length of each sustained run, instead of the short comparison")
+	rate        = flag.Int("rate", 5000, "messages per second that a sustained run offers")
 
 	// "make bench-peers" sets these paths.
 	binDir         = flag.String("bin", "", "directory that holds fanfare and receives the report")
@@ -56,8 +58,8 @@ func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
 // BenchmarkPeers measures each system once per round, so that a slow period of the machine
 // affects all of them. Servers start afresh, because a used heap would hide their growth.
 func BenchmarkPeers(b *testing.B) {
-	if *baseline != "" {
-		b.Skip("-baseline selects BenchmarkBaseline")
+	if *baseline != "" || *minutes != 0 {
+		b.Skip("-baseline and -minutes select other benchmarks")
 	}
 	require.NotEmpty(b, *binDir, `run this benchmark with "make bench-peers"`)
 	require.GreaterOrEqual(b, *subscribers, 5, "-subscribers")

@@ -154,8 +154,7 @@ const (
 	noFlushColor = "#c4ccd4"
 )
 
-// chart draws a panel of bars for each metric of the tables. The background is opaque, so that
-// the chart is readable on light and dark pages.
+// chart draws a panel of bars for each metric of the tables.
 func chart(rows []row) string {
 	var c canvas
 	y := 28
@@ -176,15 +175,20 @@ func chart(rows []row) string {
 	c.text(panelsLeft+38, y, 400, "Flushes to disk before acknowledging")
 	c.bar(panelsLeft+panelsWidth/2, y, 14, noFlushColor)
 	c.text(panelsLeft+panelsWidth/2+20, y, 400, "Does not flush first")
-	return fmt.Sprintf(`<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" width="%[1]d" height="%[2]d" `+
-		`font-family="Helvetica, Arial, sans-serif" font-size="13" fill="#1f2328">
-<rect width="100%%" height="100%%" rx="6" fill="#fff"/>
-%s</svg>
-`, chartWidth, y+20, c.String())
+	return c.svg(y + 20)
 }
 
 // canvas collects SVG elements. In its methods, y is the baseline of a line of text.
 type canvas struct{ strings.Builder }
+
+// svg returns the image. The background is opaque, so that it is readable on light and dark pages.
+func (c *canvas) svg(height int) string {
+	return fmt.Sprintf(`<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" width="%[1]d" height="%[2]d" `+
+		`font-family="Helvetica, Arial, sans-serif" font-size="13" fill="#1f2328">
+<rect width="100%%" height="100%%" rx="6" fill="#fff"/>
+%s</svg>
+`, chartWidth, height, c.String())
+}
 
 func (c *canvas) text(x, y, weight int, content string) {
 	fmt.Fprintf(c, `<text x="%d" y="%d" font-weight="%d">%s</text>`+"\n", x, y, weight, html.EscapeString(content))

@@ -6,6 +6,7 @@ import (
 	"bufio"
 	"bytes"
 	"context"
+	"crypto/rand"
 	"fmt"
 	"io"
 	"net"
@@ -71,7 +72,8 @@ func allSystems() []system {
 		// Separate JetStream streams flush in parallel, which makes "sync always" several times
 		// as fast. They also cost more CPU per message, so the default setting uses only one.
 		{newRow("JetStream, sync always", true), jetStream("always", streams, 100), natsAlways, natsAlways},
-		{newRow("JetStream, 3 nodes, sync always", true), jetStreamCluster, jetStreamCluster, nil},
+		{newRow("JetStream, 3 nodes, sync always", true), jetStreamCluster(withoutIDs), jetStreamCluster(withoutIDs), nil},
+		{newRow("JetStream, 3 nodes, message IDs", true), jetStreamCluster(withIDs), nil, nil},
 		{newRow("JetStream, default sync", false), jetStream("2m", streams, 1), natsDefault, natsDefault},
 		{newRow("Nchan, SSE", false), nchan, nchan, nchan},
 	}
@@ -95,7 +97,11 @@ type replica struct {
 }
 
 func startFanfare(b *testing.B, path string) replica {
-	db, grpcAddr, httpAddr := startPostgreSQL(b), pgtest.FreeAddress(b), pgtest.FreeAddress(b)
+	return startReplica(b, path, startPostgreSQL(b))
+}
+
+func startReplica(b *testing.B, path string, db *pgtest.Server) replica {
+	grpcAddr, httpAddr := pgtest.FreeAddress(b), pgtest.FreeAddress(b)
 	process := launch(b, httpAddr, path, "serve", "--store", db.URL("postgres"), "--grpc", grpcAddr, "--http", httpAddr, "--drain-delay", "0")
 	_, err := process.AwaitReady(b.Context())
 	require.NoError(b, err)
@@ -241,17 +247,28 @@ func jetStream(syncInterval string, subjects, natsStreams int) func(*testing.B) 
 			_, err := js.AddStream(config, nats.Context(ctx))
 			return err
 		})
-		return jetStreamServer(b, address, pid)
+		return jetStreamServer(b, address, withoutIDs, pid)
 	}
 }
+
+// messageIDs says whether each message has a unique Nats-Msg-Id, JetStream's idempotency key.
+type messageIDs bool
+
+const withIDs, withoutIDs messageIDs = true, false
 
 // jetStreamCluster replicates one stream with many subjects to three nodes, each of which flushes
 // before it acknowledges. A replicated stream flushes waiting messages together, so one stream
 // is faster than many. Clients connect to the stream's leader, which saves a hop.
-func jetStreamCluster(b *testing.B) server {
+func jetStreamCluster(ids messageIDs) func(*testing.B) server {
+	return func(b *testing.B) server {
+		address, pids := startNATSCluster(b)
+		return jetStreamServer(b, address, ids, pids...)
+	}
+}
+
+func startNATSCluster(b *testing.B) (leaderAddress string, pids []int) {
 	routes := []string{pgtest.FreeAddress(b), pgtest.FreeAddress(b), pgtest.FreeAddress(b)}
 	addresses := map[string]string{} // by node name
-	var pids []int
 	for i, route := range routes {
 		name := fmt.Sprint("node", i)
 		address, pid := startNATS(b, "always", fmt.Sprintf(`
@@ -274,7 +291,7 @@ func jetStreamCluster(b *testing.B) server {
 		}
 		return leader != ""
 	})
-	return jetStreamServer(b, addresses[leader], pids...)
+	return addresses[leader], pids
 }
 
 func startNATS(b *testing.B, syncInterval, moreConfig string) (address string, pid int) {
@@ -297,13 +314,17 @@ func subject(stream string) string { return "bench." + stream }
 
 // jetStreamServer gives each subscriber an ordered push consumer, which can resume and needs no
 // acknowledgments.
-func jetStreamServer(b *testing.B, address string, pids ...int) server {
+func jetStreamServer(b *testing.B, address string, ids messageIDs, pids ...int) server {
 	js, err := connectNATS(b.Context(), address)
 	require.NoError(b, err)
 	return server{
 		pids: pids,
 		publish: func(ctx context.Context, stream string, payload []byte) error {
-			_, err := js.Publish(subject(stream), payload, nats.Context(ctx))
+			options := []nats.PubOpt{nats.Context(ctx)}
+			if ids {
+				options = append(options, nats.MsgId(rand.Text()))
+			}
+			_, err := js.Publish(subject(stream), payload, options...)
 			return err
 		},
 		subscribe: func(ctx context.Context, stream string, from startPoint) (func() ([]byte, error), error) {
