@@ -35,7 +35,7 @@ func TestBudget_BoundsPagesOfStalledClients(t *testing.T) {
 		const maxExpectedBytes int64 = limit + replays*(2*size+1<<10)
 		f, server := newFakeFixture(t, sse.Config{MaxReplayBytes: limit, MaxReplays: replays, RelayBytes: 1, WriteTimeout: time.Hour, SubscribeTimeout: time.Hour})
 		server.publishPadded(clients+4, size)
-		f.openCaughtUp(streamPath + "?from=live") // leaves only the newest frame in the ring
+		f.openCaughtUp(streamPath + "?last=1") // leaves only the newest frame in the ring
 		before := heapBytes()
 		for i := range clients {
 			f.rawGet(fmt.Sprint(streamPath, "?after=1-", i), "HTTP/1.1")
@@ -156,7 +156,7 @@ func TestBudget_StalledHeartbeat(t *testing.T) {
 				f, server := newFakeFixture(t, sse.Config{Heartbeat: time.Second, MaxReplayBytes: 1, RelayBytes: 1, WriteTimeout: time.Hour})
 				server.publishPadded(c.largeFrames, 20<<10) // each frame is large enough to be written as its own batch
 				server.publish(c.smallFrames)
-				f.openCaughtUp(streamPath + "?from=live") // leaves only the newest frame in the ring
+				f.openCaughtUp(streamPath + "?last=1") // leaves only the newest frame in the ring
 
 				conn := f.rawGet(streamPath+"?heartbeat=event", "HTTP/1.1")
 				readThrough(t, conn, "xxx")      // the start of the first frame's padding

@@ -254,7 +254,7 @@ func (c *conn) attach(ctx context.Context) error {
 		if err := c.request.refusals[i]; err != nil && c.endStream(i, err) {
 			continue
 		}
-		r, err := c.handler.acquire(s)
+		r, err := c.handler.acquire(s, c.request.starts[i])
 		if config := &c.handler.config; config.OnMaxRelays != nil && errors.Is(err, errTooManyRelays) {
 			config.OnMaxRelays(ctx, config.MaxRelays)
 		}

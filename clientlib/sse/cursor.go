@@ -192,7 +192,7 @@ func (c *cursor) switchRelayIfClosed() bool {
 	if !streamClosed {
 		return false
 	}
-	next, err := r.handler.acquire(r.stream)
+	next, err := r.handler.acquire(r.stream, c.start)
 	if err != nil {
 		c.fail(err)
 		return true

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"slices"
 	"time"
 
 	"github.com/fanfare-io/fanfare/clientlib"
@@ -12,6 +13,8 @@ import (
 const (
 	// pageBytes is the size at which a page is full; its last frame may exceed it.
 	pageBytes = 128 << 10
+	// largePageBytes replaces pageBytes while memory is plentiful; see Handler.pageLimit.
+	largePageBytes = 1 << 20
 	// pageFillTimeout limits how long a non-empty page waits for more frames from a slow
 	// server.
 	pageFillTimeout = 100 * time.Millisecond
@@ -77,17 +80,21 @@ type readQueue struct{ current, next *pageRead }
 // readKey identifies the cursors that may share page reads.
 type readKey struct {
 	from start
+	// first is true for the page that begins a response.
+	first bool
 	// throttled is nil unless the cursors belong to an identity that has used up its share of
 	// the budget. Their reads wait for that share, so other identities must not depend on them.
 	throttled *budget
 }
+
+func (k readKey) resumes() bool { return k.first && k.from.kind == fromAfter }
 
 // readPage requests the page at the given start and wakes c when the page is ready. It
 // returns false if the handler is closed.
 func (r *relay) readPage(c *cursor, from start) (*pageRead, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	key := readKey{from: from}
+	key := readKey{from: from, first: !c.started}
 	hasShare := c.budget.parent != nil
 	if hasShare && !c.budget.tryBeginRead() {
 		key.throttled = c.budget
@@ -170,12 +177,17 @@ func (r *relay) runCurrentRead(ctx context.Context, key readKey, queue *readQueu
 		cancel()
 	}
 	r.mu.Unlock()
+	defer r.awaitBackfill(ctx, key)()
 	p, err := r.readWithinLimits(ctx, key, read)
 	r.mu.Lock()
 	read.done, read.page, read.err = true, p, err
 	waiters := read.waiters
 	read.waiters = nil
-	if p != nil {
+	if p != nil && len(waiters) > 0 { // without waiters, the relay may have been released
+		r.backfillLocked(p)
+		for _, e := range p.entries {
+			e.frame = nil // the page is already encoded in every waiter's format
+		}
 		for c := range waiters {
 			c.budget.acquire(p, p.bytes, true)
 		}
@@ -188,11 +200,45 @@ func (r *relay) runCurrentRead(ctx context.Context, key readKey, queue *readQueu
 	for c := range waiters {
 		c.wake()
 	}
+	r.handler.evictCachedEvents()
+}
+
+// awaitBackfill makes clients that resume just before the ring take turns, because one client's
+// page usually caches the positions of many others. The wait is short, so that a throttled
+// read cannot block other identities. The result ends the turn.
+func (r *relay) awaitBackfill(ctx context.Context, key readKey) (done func()) {
+	r.mu.RLock()
+	near := key.resumes() && r.ring.canExtendTo(key.from.position)
+	r.mu.RUnlock()
+	if near {
+		select {
+		case r.backfillSlot <- struct{}{}:
+			return func() { <-r.backfillSlot }
+		case <-time.After(pageFillTimeout):
+		case <-ctx.Done():
+		}
+	}
+	return func() {}
+}
+
+// emptyPageIfCached starts read and returns its empty page if the ring has been backfilled to
+// the position from which its clients resume. Otherwise it returns nil.
+func (r *relay) emptyPageIfCached(key readKey, read *pageRead) *page {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if _, cached := r.ring.find(key.from.position); !cached || !key.resumes() {
+		return nil
+	}
+	read.started = true
+	return &page{resumeAfter: key.from.position, trimmed: r.confirmedState.Trimmed}
 }
 
 // readWithinLimits reads a page once Config.MaxReplays and Config.MaxReplayBytes allow
 // it.
 func (r *relay) readWithinLimits(ctx context.Context, key readKey, read *pageRead) (*page, error) {
+	if p := r.emptyPageIfCached(key, read); p != nil {
+		return p, nil
+	}
 	h := r.handler
 	if key.throttled != nil {
 		if err := h.beginRead(ctx, key.throttled); err != nil {
@@ -210,7 +256,7 @@ func (r *relay) readWithinLimits(ctx context.Context, key readKey, read *pageRea
 	read.started = true
 	r.mu.Unlock()
 	h.pages.Add(1)
-	p, err := r.subscribePage(ctx, key.from)
+	p, err := r.subscribePage(ctx, key.from, h.pageLimit(key.first))
 	if err != nil {
 		return nil, err
 	}
@@ -220,11 +266,40 @@ func (r *relay) readWithinLimits(ctx context.Context, key readKey, read *pageRea
 	return p, nil
 }
 
+// pageLimit returns the size of the next page. Each page costs a query, so pages are large while
+// the budget is under an eighth full. The reads in progress can then add another eighth. A first
+// page is always small, because the response waits for it and the client may never read it.
+func (h *Handler) pageLimit(first bool) int {
+	eighth := h.config.MaxReplayBytes / 8
+	if first || h.budget.used() >= int64(eighth) {
+		return pageBytes
+	}
+	return max(pageBytes, min(largePageBytes, eighth/h.config.MaxReplays))
+}
+
+// backfillLocked caches the last frames of a page that ends where the ring begins, so that the
+// next clients that resume among those frames need no page.
+func (r *relay) backfillLocked(p *page) {
+	previousBytes := r.ring.bytes
+	for i, e := range slices.Backward(p.entries) {
+		previous := p.resumeAfter
+		if i > 0 {
+			previous = p.entries[i-1].position
+		}
+		if !r.ring.canPrepend(e, previous) || r.ring.bytes > r.handler.config.RelayBytes {
+			break
+		}
+		r.ring.prepend(newEntry(r.stream, e.frame, e.position, r.formats), previous)
+		r.updatedAt = time.Now()
+	}
+	r.trimLocked(previousBytes)
+}
+
 // subscribePage reads a page through a temporary subscription.
-func (r *relay) subscribePage(ctx context.Context, from start) (*page, error) {
-	s := r.handler.client.Subscribe(ctx, r.stream, from.toClientStart(), clientlib.WithReadAhead(pageBytes))
+func (r *relay) subscribePage(ctx context.Context, from start, limit int) (*page, error) {
+	s := r.handler.client.Subscribe(ctx, r.stream, from.toClientStart(), clientlib.WithReadAhead(limit))
 	defer func() { _ = s.Close() }()
-	builder := pageBuilder{relay: r, from: from, page: &page{}}
+	builder := pageBuilder{relay: r, from: from, page: &page{}, limit: limit}
 	nextCtx := ctx
 	for {
 		e, err := s.Next(nextCtx)
@@ -251,6 +326,7 @@ type pageBuilder struct {
 	relay *relay
 	from  start
 	page  *page
+	limit int // size at which the page is full
 	// expectsClosedEvent is true when replaying a closed stream, so a Closed event will
 	// follow.
 	expectsClosedEvent bool
@@ -294,7 +370,7 @@ func (p *pageBuilder) handleFrame(f *clientlib.Frame) (complete bool) {
 		return true
 	default:
 		p.add(newEntry(r.stream, f, f.Position, r.enabledFormats()))
-		return p.page.bytes >= pageBytes || loc == justBeforeRing
+		return p.page.bytes >= p.limit || loc == justBeforeRing
 	}
 }
 
@@ -313,6 +389,9 @@ func (p *pageBuilder) handleSubscribed(e *clientlib.Subscribed) (complete bool) 
 func (p *pageBuilder) add(e *entry) {
 	p.page.entries = append(p.page.entries, e)
 	p.page.bytes += e.size
+	if e.frame != nil {
+		p.page.bytes -= len(e.frame.Payload) // runCurrentRead drops the decoded frame
+	}
 }
 
 // location is a durable frame's position relative to the ring.

@@ -13,10 +13,12 @@ import (
 )
 
 const (
-	// relayPreloadFrames is the number of frames a new relay preloads, so that
+	// relayPreloadFrames is the most frames that a new relay preloads, so that
 	// reconnecting clients usually find their position in its event cache. Loading the
 	// entire backlog would delay the first client.
 	relayPreloadFrames = 256
+	// relayPreloadBytes is the payload size at which a preload is retried with fewer frames.
+	relayPreloadBytes = 1 << 20
 	// relayReadAhead is the size, in bytes, of the upstream subscription's receive buffer.
 	// It can be small because a relay never blocks on its clients.
 	relayReadAhead = 64 << 10
@@ -27,6 +29,8 @@ const (
 type relay struct {
 	handler *Handler
 	stream  clientlib.Stream
+	// backfillSlot is the semaphore of awaitBackfill.
+	backfillSlot chan struct{}
 
 	// refs and cancel are guarded by Handler.mu.
 	refs   int
@@ -88,11 +92,11 @@ type relay struct {
 // run feeds the ring until the subscription ends or ctx is done. If the stream is sealed
 // (complete), run keeps the relay alive until ctx is done, so that clients that arrive
 // in the meantime can still use its cache.
-func (r *relay) run(ctx context.Context) {
-	s := r.handler.client.Subscribe(ctx, r.stream, clientlib.Last(relayPreloadFrames), clientlib.WithReadAhead(relayReadAhead))
-	defer func() { _ = s.Close() }()
+func (r *relay) run(ctx context.Context, from start) {
 	r.handler.relayLoop.Begin()
 	waitingSince := time.Now()
+	s := r.subscribe(ctx, from)
+	defer func() { _ = s.Close() }()
 	for {
 		e, err := s.Next(ctx)
 		waitingSince = r.trackWait(ctx, waitingSince, e, err)
@@ -109,6 +113,72 @@ func (r *relay) run(ctx context.Context) {
 			return
 		}
 	}
+}
+
+// subscribe starts the upstream subscription with the stored frames for a first client. A
+// request cannot limit their size, so subscribe starts again with fewer if they are too large.
+func (r *relay) subscribe(ctx context.Context, from start) *preloadedSubscription {
+	frames := uint64(relayPreloadFrames)
+	if from.kind == fromLive || from.kind == fromLast {
+		frames = min(frames, from.last)
+	}
+	for {
+		s := &preloadedSubscription{
+			Subscription: r.handler.client.Subscribe(ctx, r.stream, clientlib.Last(frames), clientlib.WithReadAhead(relayReadAhead)),
+		}
+		if frames == 0 || s.preload(ctx, from, frames) {
+			return s
+		}
+		_ = s.Close()
+		frames = uint64(len(s.events)-1) / 2 // the ring holds each frame twice: decoded and encoded
+	}
+}
+
+// preloadedSubscription is a subscription whose first results have been buffered.
+type preloadedSubscription struct {
+	*clientlib.Subscription
+	events []clientlib.Event
+	err    error
+}
+
+// preload buffers the Subscribed event and up to the given number of frames. It stops at any
+// other event. It returns false if the frames exceed relayPreloadBytes or are not needed.
+func (s *preloadedSubscription) preload(ctx context.Context, from start, frames uint64) bool {
+	for bytes := 0; uint64(len(s.events)) <= frames; {
+		if bytes > relayPreloadBytes {
+			return false
+		}
+		var event clientlib.Event
+		if event, s.err = s.Subscription.Next(ctx); s.err != nil {
+			return true
+		}
+		s.events = append(s.events, event)
+		switch e := event.(type) {
+		case *clientlib.Subscribed:
+			if from.kind == fromOldest && e.ResumeAfter.Sequence >= e.Oldest {
+				return false // the client needs pages anyway, and the last one backfills the ring
+			}
+		case *clientlib.Frame:
+			bytes += len(e.Payload)
+		default:
+			return true
+		}
+	}
+	return true
+}
+
+// Next returns the buffered results first.
+func (s *preloadedSubscription) Next(ctx context.Context) (clientlib.Event, error) {
+	if len(s.events) > 0 {
+		e := s.events[0]
+		s.events[0], s.events = nil, s.events[1:]
+		return e, nil
+	}
+	s.events = nil
+	if s.err != nil {
+		return nil, s.err
+	}
+	return s.Subscription.Next(ctx)
 }
 
 // trackWait reports a result of Subscription.Next to relayLoop. It takes and returns the time
@@ -262,7 +332,7 @@ func (r *relay) setListeningLocked(listening bool) {
 		return
 	}
 	r.listening = listening
-	if r.ring.end > 0 || !listening {
+	if r.ring.end > firstIndex || !listening {
 		r.addLocked(newControlEntry(kindStatus, r.position, encodeStatus(r.stream, listening)))
 	}
 }
@@ -360,8 +430,8 @@ func (r *relay) wake() {
 }
 
 // acquire returns a reference to the stream's relay, starting one if needed. The error
-// is errHandlerClosed or errTooManyRelays.
-func (h *Handler) acquire(s clientlib.Stream) (*relay, error) {
+// is errHandlerClosed or errTooManyRelays. from is the client's start.
+func (h *Handler) acquire(s clientlib.Stream, from start) (*relay, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if r := h.relays[s]; r != nil {
@@ -372,9 +442,10 @@ func (h *Handler) acquire(s clientlib.Stream) (*relay, error) {
 	if len(h.relays) >= h.config.MaxRelays {
 		return nil, errTooManyRelays
 	}
-	r := &relay{handler: h, stream: s, refs: 1, confirmedThrough: h.requests.Load()}
+	r := &relay{handler: h, stream: s, backfillSlot: make(chan struct{}, 1), refs: 1, confirmedThrough: h.requests.Load()}
+	r.ring = ring{base: firstIndex, end: firstIndex, segmentStart: firstIndex}
 	var ok bool
-	if r.cancel, ok = h.startTaskLocked(r.run); !ok {
+	if r.cancel, ok = h.startTaskLocked(func(ctx context.Context) { r.run(ctx, from) }); !ok {
 		return nil, errHandlerClosed
 	}
 	h.relays[s] = r

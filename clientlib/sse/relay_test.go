@@ -1,6 +1,7 @@
 package sse_test
 
 import (
+	"fmt"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -45,6 +46,66 @@ func TestRelay_SharesOneSubscription(t *testing.T) {
 		require.Equal(t, clients, stats.Connections)
 		require.EqualValues(t, clients, stats.Requests)
 		require.EqualValues(t, 2*clients, stats.Frames)
+	})
+}
+
+func TestRelay_BoundsPreload(t *testing.T) {
+	for query, limit := range map[string]int64{"from=live": 0, "last=0": 0, "last=1": 1e6, "after=1-299": 10e6} {
+		t.Run(query, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f, u := newFakeFixture(t, sse.Config{})
+				u.publish(300)
+				payload := []byte(strings.Repeat("x", 1e6))
+				for _, frame := range u.frames {
+					frame.Payload = payload
+				}
+				b := f.openCaughtUp(streamPath + "?" + query)
+				synctest.Wait()
+				require.Equal(t, "1-300", b.lastEventID())
+				require.LessOrEqual(t, u.sentBytes.Load(), limit)
+			})
+		})
+	}
+}
+
+// A live client's relay starts empty. One page must fill it for all clients that resume later.
+func TestRelay_BackfillsFromPage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{})
+		u.publish(4)
+		live := f.openCaughtUp(streamPath + "?from=live")
+		f.open(streamPath+"?after=1-1").expect("1-2", "1-3", "1-4")
+		f.open(streamPath+"?after=1-2").expect("1-3", "1-4")
+		require.Equal(t, "1-2", f.open(streamPath+"?after=1-1&format=json").next().id)
+		require.EqualValues(t, 1, f.Stats().Pages)
+		u.publish(1)
+		live.expect("1-5")
+	})
+}
+
+func TestRelay_ConcurrentResumesShareBackfill(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{})
+		u.publish(30)
+		f.openCaughtUp(streamPath + "?from=live")
+		u.holdSubscribesMatching(func(r *fanfarev1.SubscribeRequest) bool { return r.GetAfter() != nil })
+		for i := range 20 {
+			f.rawGet(fmt.Sprint(streamPath, "?after=1-", i+1), "HTTP/1.1")
+			synctest.Wait()
+		}
+		u.holdSubscribes(false)
+		require.EqualValues(t, 1, f.statsWhenIdle().Pages)
+	})
+}
+
+func TestRelay_ReplaysInLargePages(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{RelayBytes: 1})
+		u.publishPadded(300, 10_000)
+		b := f.open(streamPath)
+		require.Less(t, f.statsWhenIdle().ReplayBytes, int64(150<<10), "the first page must be small")
+		b.await("1-300")
+		require.LessOrEqual(t, f.Stats().Pages, uint64(4))
 	})
 }
 
@@ -142,7 +203,7 @@ func TestRelay_SecondFormatRespectsLimits(t *testing.T) {
 	for _, config := range []sse.Config{{RelayBytes: limit}, {MaxRelayBytes: limit}} {
 		f, u := newFakeFixture(t, config)
 		u.publishPadded(50, 850)
-		plainClient := f.openCaughtUp(streamPath + "?from=live")
+		plainClient := f.openCaughtUp(streamPath)
 		require.Greater(t, f.Stats().RelayBytes, int64(limit*9/10))
 		jsonClient := f.openCaughtUp(streamPath + "?format=json&from=live")
 		// A request does not wait for an eviction that another goroutine has begun.
@@ -168,7 +229,7 @@ func TestRelay_EvictsRingOfClosedStream(t *testing.T) {
 
 		time.Sleep(time.Second)
 		u.publishPadded(4, 10<<10)
-		f.openCaughtUp(streamPath + "?from=live")
+		f.openCaughtUp(streamPath)
 		pageReadsBefore := f.Stats().Pages
 		// The reopened stream's events must still be cached, so resuming reads no pages
 		// from upstream.

@@ -1,6 +1,7 @@
 package sse
 
 import (
+	"slices"
 	"sort"
 
 	"github.com/fanfare-io/fanfare/clientlib"
@@ -39,7 +40,7 @@ type entry struct {
 	removal bool
 	// position is the stream's position after the event.
 	position clientlib.Position
-	// frame is nil for control events.
+	// frame is nil for control events and in completed pages.
 	frame *clientlib.Frame
 	// encoded holds the event's bytes in each requested format.
 	encoded [numFormats][]byte
@@ -109,6 +110,34 @@ type ring struct {
 	// lostEphemeralEnd is the index after the newest ephemeral entry that was evicted or
 	// belongs to an earlier segment.
 	lostEphemeralEnd uint64
+}
+
+// firstIndex is the index of the first entry added to a ring. Lower indexes are for prepend.
+const firstIndex = relayPreloadFrames
+
+// canExtendTo reports whether p precedes the ring, with unused indexes for the frames between
+// them. It is false after an eviction or a gap, so that no index is used twice.
+func (r *ring) canExtendTo(p clientlib.Position) bool {
+	intact := r.base == r.segmentStart && r.base <= firstIndex
+	return intact && p.Sequence < r.basePosition.Sequence && r.basePosition.Sequence-p.Sequence <= r.base
+}
+
+// canPrepend reports whether e, which follows position previous, is the frame before the ring's
+// oldest entry.
+func (r *ring) canPrepend(e *entry, previous clientlib.Position) bool {
+	if previous.Sequence == 0 && previous.Epoch != e.position.Epoch {
+		return false // only a server can resolve such a position
+	}
+	return r.canExtendTo(previous) && e.kind == kindDurable && e.position == r.basePosition
+}
+
+// prepend inserts an entry for which canPrepend is true.
+func (r *ring) prepend(e *entry, previous clientlib.Position) {
+	r.entries = slices.Insert(r.entries, 0, e)
+	r.base--
+	r.segmentStart--
+	r.bytes += e.size
+	r.basePosition, r.baseAlias = previous, previous
 }
 
 // startSegment begins a new segment after the given position.

@@ -120,7 +120,7 @@ func TestSeal_CacheIsSharedUntilStreamIsClosed(t *testing.T) {
 		}
 		clienttest.CloseStream(t, f.replica, "1")
 	}
-	require.Zero(t, f.Stats().Pages)
+	require.EqualValues(t, 2, f.Stats().Pages, "one page fills each relay's cache")
 }
 
 func TestSeal_StreamIsReplacedDuringReplay(t *testing.T) {

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -21,6 +22,9 @@ import (
 // one stream, and ignores the stream name in requests.
 type upstream struct {
 	fanfarev1.UnimplementedFanfareServiceServer
+
+	// sentBytes counts the payload bytes sent on all calls.
+	sentBytes atomic.Int64
 
 	mu sync.Mutex // guards the fields below
 	// firstEpoch is the epoch in which the stream was opened, or zero if it does not exist.
@@ -143,6 +147,9 @@ func (u *upstream) Subscribe(r *fanfarev1.SubscribeRequest, s fanfarev1.FanfareS
 		for _, response := range pending {
 			if err := s.Send(response); err != nil {
 				return err
+			}
+			for _, f := range response.GetFrames() {
+				u.sentBytes.Add(int64(len(f.GetPayload())))
 			}
 		}
 		if done {
