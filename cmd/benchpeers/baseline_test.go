@@ -3,12 +3,15 @@
 package benchpeers
 
 import (
+	"context"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
@@ -21,35 +24,111 @@ func BenchmarkBaseline(b *testing.B) {
 	}
 	require.NotEmpty(b, *binDir, `run this benchmark with "make bench-peers"`)
 	current, previous := newRow("current", true), newRow("baseline", true)
-	run := func(build row, name, path string, measure func(*testing.B, replica) figures) {
-		build.run(b, name, func(b *testing.B) figures { return measure(b, startFanfare(b, path)) })
-	}
-	alternate := func(name string, measureCurrent, measurePrevious func(*testing.B, replica) figures) {
-		for round := range *rounds {
-			if round%2 == 0 {
-				run(current, name, fanfarePath(), measureCurrent)
+	paths := map[string]string{current.name: fanfarePath(), previous.name: *baseline}
+	alternate := func(name string, measure func(b *testing.B, path string) figures) {
+		builds := []row{current, previous}
+		for range *rounds {
+			for _, build := range builds {
+				build.run(b, name, func(b *testing.B) figures { return measure(b, paths[build.name]) })
 			}
-			run(previous, name, *baseline, measurePrevious)
-			if round%2 == 1 {
-				run(current, name, fanfarePath(), measureCurrent)
-			}
+			slices.Reverse(builds)
 		}
 	}
-	sustainedShared := func(b *testing.B, r replica) figures { return measureSustained(b, r, r.withSharedPublisher(b).publish) }
-	sustainedUnary := func(b *testing.B, r replica) figures { return measureSustained(b, r, r.overGRPC().publish) }
-	alternate("fresh", measureFresh, measureFresh)
-	alternate("sustained", sustainedShared, sustainedUnary)
+	alternate("fresh", measureFresh)
+	alternate("replay", measureSSEReplay)
+	alternate("memory", measureMemory)
+	alternate("replicas", measureThreeReplicas)
+	alternate("sustained", measureSustained)
 	printComparison(current, previous)
 }
 
-func measureFresh(b *testing.B, r replica) figures {
+func measureFresh(b *testing.B, path string) figures {
+	r := startFanfare(b, path)
 	unary, shared := r.overGRPC(), r.withSharedPublisher(b)
 	result := measureLatency(b, unary)
 	warmUp(b, unary.publish)
 	result[oneCaller] = publishRate(b, unary.publish, singleCaller, *duration)
 	result[manyCallers] = publishRate(b, unary.publish, smallMessages, *duration)
 	result[manyShared] = publishRate(b, shared.publish, smallMessages, *duration)
+	result[sqlSend] = sendRate(b, r)
 	return result
+}
+
+// sendRate returns the fanfare.send transactions per second of eight connections.
+func sendRate(b *testing.B, r replica) float64 {
+	idle := make(chan publishFunc, 8)
+	for range cap(idle) {
+		conn := pgtest.Dial(b, r.db.URL("postgres"))
+		idle <- func(ctx context.Context, stream string, payload []byte) error {
+			_, err := conn.Exec(ctx, "select fanfare.send('bench', $1, $2::text)", stream, string(payload))
+			return err
+		}
+	}
+	return publishRate(b, func(ctx context.Context, stream string, payload []byte) error {
+		send := <-idle
+		defer func() { idle <- send }()
+		return send(ctx, stream, payload)
+	}, workload{cap(idle), streams, smallPayload}, *duration)
+}
+
+func measureThreeReplicas(b *testing.B, path string) figures {
+	db := startPostgreSQL(b)
+	var replicas [3]server
+	for i := range replicas {
+		replicas[i] = startReplica(b, path, db).withSharedPublisher(b)
+	}
+	var calls atomic.Int64
+	publish := func(ctx context.Context, stream string, payload []byte) error {
+		return replicas[calls.Add(1)%3].publish(ctx, stream, payload)
+	}
+	warmUp(b, publish)
+	return figures{threeReplicas: publishRate(b, publish, smallMessages, *duration)}
+}
+
+func measureMemory(b *testing.B, path string) figures {
+	return figures{
+		memory:    measureSubscribers(b, startFanfare(b, path).overGRPC())[memory],
+		memorySSE: measureSubscribers(b, startFanfare(b, path).overSSE())[memory],
+	}
+}
+
+func measureSSEReplay(b *testing.B, path string) figures {
+	r := startFanfare(b, path)
+	replayMillis(b, r.overSSE(), "warmup", history/10, replayPayload)
+	return figures{
+		replayLarge: replayMillis(b, r.overSSE(), "replay", history, replayPayload),
+		resumeCold:  resumeCPUMillis(b, r, "cold", false),
+		resumeLive:  resumeCPUMillis(b, r, "live", true),
+	}
+}
+
+// resumeCPUMillis returns the servers' CPU time for 100 SSE readers that resume at once, from 1
+// to 100 frames behind. It includes the live reader that opens the stream first, if there is one.
+func resumeCPUMillis(b *testing.B, r replica, stream string, liveReader bool) float64 {
+	const frames, readers = 300, 100
+	ctx, cancel := context.WithTimeout(b.Context(), timeout)
+	defer cancel()
+	var urls []string
+	for i := range frames {
+		result, err := r.client.Publish(ctx, frameInput(stream, payload(i, 1000)))
+		require.NoError(b, err)
+		urls = append(urls, fmt.Sprintf("http://%s/v1/events/bench/%s?after=%s", r.httpAddr, stream, result.Position))
+	}
+	cpuUsed := startCPUTimer(b, r.pids)
+	if liveReader {
+		_, err := r.overSSE().subscribe(ctx, stream, fromLive)
+		require.NoError(b, err)
+	}
+	var group errgroup.Group
+	for i := range readers {
+		behind := 1 + i*37%readers // each distance once, in a scattered order
+		group.Go(func() error {
+			_, err := subscribeSSE(ctx, urls[frames-1-behind], fromLive, fmt.Sprint(sequencePrefix, frames-1, "x"))
+			return err
+		})
+	}
+	require.NoError(b, group.Wait())
+	return cpuUsed().Seconds() * 1000
 }
 
 // shortenRetentionSQL makes frames and keys expire within seconds. The lifetime of a generated
@@ -64,7 +143,9 @@ end $$`
 
 // measureSustained measures publishing after half a minute of load, when the server deletes
 // frames and keys about as fast as it adds them.
-func measureSustained(b *testing.B, r replica, publish publishFunc) figures {
+func measureSustained(b *testing.B, path string) figures {
+	r := startFanfare(b, path)
+	publish := r.withSharedPublisher(b).publish
 	// Cleanup runs in bursts, 5 to 15 seconds apart. The measurement must span several of them.
 	const load, measurement = 30 * time.Second, 30 * time.Second
 	conn := pgtest.Dial(b, r.db.URL("postgres"))
@@ -92,26 +173,32 @@ func measureSustained(b *testing.B, r replica, publish publishFunc) figures {
 }
 
 // printComparison prints medians, and the median of each round's speedup. A speedup above 1
-// means that the current build is faster.
+// means that the current build is better.
 func printComparison(current, previous row) {
 	fmt.Print("\n| Measurement | Current | Baseline | Speedup | Range |\n|---|--:|--:|--:|--:|\n")
 	for _, c := range []struct {
-		title             string
-		current, previous metric
+		title  string
+		metric metric
 	}{
-		{"Shared Publisher against the baseline's Publish, 512 callers", manyShared, manyCallers},
-		{"The same, after 30 s of trimming and key expiry", sustained, sustained},
-		{"Shared Publisher, 512 callers", manyShared, manyShared},
-		{"Publish, 512 callers", manyCallers, manyCallers},
-		{"Publish, 1 caller", oneCaller, oneCaller},
-		{"Idle latency p50", latencyP50, latencyP50},
-		{"Idle latency p99", latencyP99, latencyP99},
+		{"Shared Publisher, 512 callers", manyShared},
+		{"The same, after 30 s of trimming and key expiry", sustained},
+		{"Shared Publishers, three replicas", threeReplicas},
+		{"Publish, 512 callers", manyCallers},
+		{"Publish, 1 caller", oneCaller},
+		{"`fanfare.send`, 8 connections", sqlSend},
+		{"Idle latency p50", latencyP50},
+		{"Idle latency p99", latencyP99},
+		{"SSE replay, 1,000 frames of 10 KB", replayLarge},
+		{"CPU for 100 resuming SSE readers", resumeCold},
+		{"The same, after a live reader", resumeLive},
+		{"Memory per gRPC subscriber", memory},
+		{"Memory per SSE subscriber", memorySSE},
 	} {
 		var speedups []float64
-		ours, theirs := current.samples[c.current], previous.samples[c.previous]
+		ours, theirs := current.samples[c.metric], previous.samples[c.metric]
 		for i := range min(len(ours), len(theirs)) {
 			speedup := ours[i] / theirs[i]
-			if c.current == latencyP50 || c.current == latencyP99 {
+			if metrics[c.metric].suffix != "/s" { // a cost, not a rate
 				speedup = 1 / speedup
 			}
 			speedups = append(speedups, speedup)
@@ -119,8 +206,8 @@ func printComparison(current, previous row) {
 		if len(speedups) == 0 {
 			continue // excluded by the -bench pattern
 		}
-		_, currentLabel := current.median(c.current)
-		_, previousLabel := previous.median(c.previous)
+		_, currentLabel := current.median(c.metric)
+		_, previousLabel := previous.median(c.metric)
 		fmt.Printf("| %s | %s | %s | %.2f | %.2f to %.2f |\n",
 			c.title, currentLabel, previousLabel, quantile(speedups, 0.5), slices.Min(speedups), slices.Max(speedups))
 	}

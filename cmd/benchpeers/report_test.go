@@ -35,6 +35,11 @@ const (
 	sustained
 	trimmed
 	expired
+	sqlSend
+	threeReplicas
+	resumeCold
+	resumeLive
+	memorySSE
 )
 
 var metrics = [...]struct{ title, suffix, unit string }{
@@ -51,6 +56,12 @@ var metrics = [...]struct{ title, suffix, unit string }{
 	sustained:   {suffix: "/s", unit: "publishes/s@sustained"},
 	trimmed:     {unit: "trimmed-frames/publish"},
 	expired:     {unit: "expired-keys/publish"},
+
+	sqlSend:       {suffix: "/s", unit: "sends/s"},
+	threeReplicas: {suffix: "/s", unit: "publishes/s@3replicas"},
+	resumeCold:    {suffix: " ms", unit: "resume-CPU-ms@cold"},
+	resumeLive:    {suffix: " ms", unit: "resume-CPU-ms@live"},
+	memorySSE:     {suffix: " KiB", unit: "KiB/SSE-subscriber"},
 }
 
 // section is a table of the report and a band of the chart.
