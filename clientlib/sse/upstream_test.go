@@ -314,6 +314,9 @@ func (u *upstream) closeStream() {
 	}
 	u.closed, u.everClosed = true, true
 	for c := range u.calls {
+		if c.done {
+			continue // an interrupted call has missed frames
+		}
 		c.enqueue(closedResponse(u.positionAt(u.head())))
 		c.finish(nil)
 	}
