@@ -29,7 +29,7 @@ type committer struct {
 	// Only the goroutine that holds the store's single write connection may use tx. Every
 	// transaction reuses tx to avoid allocations.
 	tx transaction
-	// failing is true from a failed transaction until the next successful write, so that
+	// failing is true from a failed transaction until new data is stored again, so that
 	// an outage is logged once.
 	failing atomic.Bool
 }
@@ -111,14 +111,14 @@ func (c *committer) reportCommit(items []*item) {
 	}
 }
 
-// logCommit logs the start or the end of an outage after a successful commit. Duplicates, most
-// ephemeral frames and the writes that may use the disk's reserve succeed even on a full disk, so
-// they do not indicate recovery.
+// logCommit logs the start or the end of an outage after a successful commit. Only new data
+// indicates recovery: duplicates, most ephemeral frames, probes and the writes that may use the
+// disk's reserve succeed even on a full disk.
 func (c *committer) logCommit() {
 	switch space := &c.store.space; {
 	case space.refused:
 		c.logFailure(errReserveReached)
-	case c.failing.Load() && c.tx.hasWrites() && (!space.short || space.admitted > 0):
+	case c.failing.Load() && space.admitted > 0:
 		c.failing.Store(false)
 		c.store.logger.Info("publishing recovered", "file", c.store.Path())
 	}

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"slices"
 	"strings"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -32,7 +31,6 @@ type transaction struct {
 	newKeys       []keyHash
 	retired       []streamRow // the last state of each closed stream that was reopened
 	announcements []backlog.Announcement
-	changedTasks  bool
 
 	// inAtomicBatch is true while applying an atomic batch. During the batch, a row is copied
 	// to the undo slice before every change, so that the batch can be rolled back.
@@ -76,7 +74,6 @@ func (t *transaction) begin(s *Store, conn *sql.Conn) {
 	t.newKeys = t.newKeys[:0]
 	t.retired = t.retired[:0]
 	t.undo = t.undo[:0]
-	t.changedTasks = false
 	t.announcements = nil // not reused, because the bus may still hold the previous slice
 }
 
@@ -94,7 +91,6 @@ func (t *transaction) apply(ctx context.Context, it *item) (err error) {
 	switch {
 	case it.task != nil:
 		it.Err, err = it.task(ctx, taskTx{conn: t.conn, now: timeFromMicros(t.now)})
-		t.changedTasks = t.changedTasks || it.Err == nil
 	case it.presence != nil:
 		it.Err, err = it.presence(ctx, t)
 	case it.close != nil:
@@ -395,11 +391,6 @@ func (t *transaction) lookupKey(ctx context.Context, hash keyHash) (keyRow, erro
 	}
 	t.keys[hash] = keyRecord
 	return keyRecord, nil
-}
-
-// hasWrites reports whether the transaction changes any stored data.
-func (t *transaction) hasWrites() bool {
-	return t.changedTasks || slices.ContainsFunc(t.orderedRows, func(row *streamRow) bool { return row.changed })
 }
 
 // write executes the pending changes.

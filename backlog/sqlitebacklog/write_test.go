@@ -94,8 +94,10 @@ func TestStore_DiskFull(t *testing.T) {
 	retryOutcome, err := backlog.Publish(t.Context(), s, keyedFrame)
 	require.NoError(t, err)
 	require.Equal(t, backlog.Outcome{Position: first.Position, Duplicate: true}, retryOutcome)
-	// An ephemeral frame writes nothing, so its success must not be logged as recovery.
+	// Ephemeral frames and probes add no data, so their success must not be logged as recovery.
 	publishEphemeral(t, s, "known", "x")
+	_, err = s.probeTasks(t.Context())
+	require.NoError(t, err)
 	_, err = publishText(s.Store, backlog.StreamName{Channel: "b"}, strings.Repeat("x", 10_000))
 	require.ErrorIs(t, err, backlog.ErrDiskFull)
 	require.Len(t, log.Lines("publish transaction failed"), 1)
