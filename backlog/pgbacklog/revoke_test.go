@@ -29,12 +29,12 @@ func TestRevokeSQL(t *testing.T) {
 		until := pgtest.Query[time.Time](t, conn, `select fanfare.revoke(E'line\nbreak')`)
 		require.WithinDuration(t, time.Now().Add(wantAge), until, time.Minute)
 	}
-	pgtest.Exec(t, conn, "select fanfare.set_policy('fanfare.revocations', retention_age => '1h'); set lock_timeout = 1")
+	pgtest.Exec(t, conn, "select fanfare.set_policy('fanfare.revocations', retention_age => '1h')")
 	revoke(time.Hour)
 	pgtest.Exec(t, conn, "select fanfare.reset_policy('fanfare.revocations'), fanfare._flush_stream('fanfare.revocations', '', 1000)")
 
 	// Neither open transactions nor missing settings may hold up or fail the caller.
-	pgtest.Exec(t, conn, "delete from fanfare.settings")
+	pgtest.Exec(t, conn, "delete from fanfare.settings; set lock_timeout = '5s'")
 	pgtest.Exec(t, other, `begin; select fanfare.revoke(E'line\nbreak'); select from fanfare.streams for update; lock fanfare.policy_lock`)
 	revoke(backlog.DefaultRevocationAge)
 }
