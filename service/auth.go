@@ -34,7 +34,8 @@ func (s *Server) authenticateUnary(ctx context.Context, req any, info *grpc.Unar
 		return nil, err
 	}
 	defer releaseQuota(ctx)
-	return handler(ctx, req)
+	response, err := handler(ctx, req)
+	return response, withSubject(err, auth.FromContext(ctx))
 }
 
 func (s *Server) authenticateStream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
@@ -44,7 +45,9 @@ func (s *Server) authenticateStream(srv any, stream grpc.ServerStream, info *grp
 	result := make(chan error, 1)
 	go func() {
 		result <- catchPanic(func() (err error) {
-			ctx, err = s.authenticate(ctx, info.FullMethod)
+			if ctx, err = s.authenticate(ctx, info.FullMethod); err != nil {
+				s.logRejectedCall(ctx, info.FullMethod, err)
+			}
 			return err
 		})
 	}()
@@ -52,7 +55,7 @@ func (s *Server) authenticateStream(srv any, stream grpc.ServerStream, info *grp
 		return err
 	}
 	defer releaseQuota(ctx)
-	return handler(srv, &middleware.WrappedServerStream{ServerStream: stream, WrappedContext: ctx})
+	return withSubject(handler(srv, &middleware.WrappedServerStream{ServerStream: stream, WrappedContext: ctx}), auth.FromContext(ctx))
 }
 
 // authenticate verifies the caller's token, checks that it permits the method, and
@@ -60,15 +63,19 @@ func (s *Server) authenticateStream(srv any, stream grpc.ServerStream, info *grp
 // table is denied. On success, the call counts against the caller's quota until
 // releaseQuota is called.
 func (s *Server) authenticate(ctx context.Context, method string) (context.Context, error) {
-	methodInfo := methods[method]
-	if methodInfo.Public {
+	if methods[method].Public {
 		return ctx, nil
 	}
 	caller, err := s.verifyCaller(ctx)
 	if err != nil {
-		return ctx, toAuthError(err)
+		return ctx, withSubject(toAuthError(err), caller)
 	}
-	if !methodInfo.anyToken && !caller.AllowsAny(methodInfo.action) {
+	ctx, err = s.admitCaller(ctx, method, caller)
+	return ctx, withSubject(err, caller)
+}
+
+func (s *Server) admitCaller(ctx context.Context, method string, caller *auth.Identity) (context.Context, error) {
+	if methodInfo := methods[method]; !methodInfo.anyToken && !caller.AllowsAny(methodInfo.action) {
 		if methodInfo.action == auth.Ephemeral {
 			return ctx, permissionDeniedError(auth.Publish, `or "ephemeral" for `+method)
 		}
@@ -191,11 +198,14 @@ func toAuthError(err error) *rpcError {
 			rpcErr.message += "; reconnect with a new token"
 		}
 		rpcErr.retryIn = revoked.RetryIn
+		rpcErr.subject, rpcErr.revoked = auth.RejectedSubject(err), true
 		return rpcErr
 	}
 	switch {
 	case errors.Is(err, auth.ErrExpired):
-		return tokenExpiredError()
+		rpcErr := tokenExpiredError()
+		rpcErr.subject = auth.RejectedSubject(err)
+		return rpcErr
 	case errors.Is(err, auth.ErrInvalid):
 		rpcErr := &rpcError{
 			code:    codes.Unauthenticated,
@@ -257,12 +267,13 @@ func permissionDeniedError(action auth.Action, target string) *rpcError {
 var proxiedMethod = "/" + fanfarev1.FanfareService_ServiceDesc.ServiceName + "/*"
 
 // Authenticate verifies the values of a request's Authorization header, so that a proxy
-// can reject the request before reading its body. It does not check permissions.
+// can reject the request before reading its body. It does not check permissions. method is the
+// RPC's full name, if the proxy knows it.
 //
 // It returns the identity, which is nil if authentication is disabled. On failure it logs
 // and returns the gRPC status that the call would fail with. It may block for up to 5
 // seconds while keys are fetched, and is safe for concurrent use.
-func (s *Server) Authenticate(ctx context.Context, authorization ...string) (*auth.Identity, error) {
+func (s *Server) Authenticate(ctx context.Context, method string, authorization []string) (*auth.Identity, error) {
 	if s.cfg.Verifier == nil {
 		return nil, nil
 	}
@@ -270,7 +281,8 @@ func (s *Server) Authenticate(ctx context.Context, authorization ...string) (*au
 	if err == nil {
 		return identity, nil
 	}
-	rpcErr := toAuthError(err)
-	s.callLog.logCall(ctx, proxiedMethod, rpcErr, 0)
-	return nil, rpcErr
+	err = withSubject(toAuthError(err), identity)
+	s.callLog.logCall(ctx, proxiedMethod, err, 0)
+	s.logRejectedCall(ctx, method, err)
+	return nil, err
 }

@@ -450,7 +450,7 @@ func TestServer_Authenticate(t *testing.T) {
 	fx := newAuthFixture(t)
 	validHeader := "Bearer " + signToken(t, subscribeGrant("alice", "chat"))
 	authenticate := func(s *Server, authorization ...string) error {
-		_, err := s.Authenticate(t.Context(), authorization...)
+		_, err := s.Authenticate(t.Context(), "", authorization)
 		return err
 	}
 	require.NoError(t, authenticate(fx.Server, validHeader))

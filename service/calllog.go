@@ -72,7 +72,7 @@ func (l *callLog) logCall(ctx context.Context, fullMethod string, err error, dur
 		return
 	}
 	service, method, _ := strings.Cut(strings.TrimPrefix(fullMethod, "/"), "/")
-	fields := append([]any{"grpc.service", service, "grpc.method", method}, peerFields(ctx)...)
+	fields := append([]any{"grpc.service", service, "grpc.method", method}, callerFields(ctx, err)...)
 	fields = append(fields, "grpc.code", code.String())
 	if err != nil {
 		fields = append(fields, "grpc.error", err.Error())
@@ -93,14 +93,14 @@ func (l *callLog) logInBandError(ctx context.Context, message string, err *rpcEr
 		return
 	}
 	code, reason := err.code.String(), reasonName(err.reason)
-	fields := append(peerFields(ctx), "grpc.code", code, "reason", reason, "grpc.error", err.Error())
+	fields := append(callerFields(ctx, err), "grpc.code", code, "reason", reason, "grpc.error", err.Error())
 	l.write(ctx, logLevelForStatus(err.code, err.reason), message+code+reason, message, fields)
 }
 
 // recordRejection counts and logs a request that was rejected because it exceeded a limit.
 func (l *callLog) recordRejection(ctx context.Context, err *rpcError) {
 	method, _ := grpc.Method(ctx)
-	fields := append(peerFields(ctx), "grpc.method", method[strings.LastIndex(method, "/")+1:], "reason", reasonName(err.reason), "grpc.error", err.Error())
+	fields := append(callerFields(ctx, err), "grpc.method", method[strings.LastIndex(method, "/")+1:], "reason", reasonName(err.reason), "grpc.error", err.Error())
 	if err.identity != "" {
 		fields = append(fields, "identity", err.identity)
 	}
@@ -155,6 +155,8 @@ const (
 	// forwardedForKey is the metadata key in which the HTTP gateway passes the client's
 	// address. It is trusted only from in-process peers.
 	forwardedForKey = "x-forwarded-for"
+	// inProcessAddress stands for the address of a call that this process makes for itself.
+	inProcessAddress = "in-process"
 )
 
 // isInProcess reports whether a call arrived through an in-memory listener.
@@ -163,23 +165,33 @@ func isInProcess(ctx context.Context) bool {
 	return ok && p.Addr != nil && p.Addr.Network() == inProcessNetwork
 }
 
-// peerFields returns the log attributes that identify the caller. For an HTTP client,
-// the address is that of the direct peer, which may be a proxy.
-func peerFields(ctx context.Context) []any {
-	p, ok := peer.FromContext(ctx)
-	if !ok || p.Addr == nil {
-		return nil
+// callerFields returns the log attributes that identify the caller of a call that ended with err.
+func callerFields(ctx context.Context, err error) (fields []any) {
+	if subject := subjectOfCall(ctx, err); subject != "" {
+		fields = append(fields, "subject", subject)
 	}
-	address, network := p.Addr.String(), p.Addr.Network()
-	if network == inProcessNetwork {
-		address = "in-process"
-		if client := metadata.ValueFromIncomingContext(ctx, forwardedForKey); len(client) == 1 {
-			address, network = client[0], httpNetwork
-		}
+	address, network := peerAddress(ctx)
+	if address != "" {
+		fields = append(fields, "peer.address", address)
 	}
-	fields := []any{"peer.address", address}
 	if network == httpNetwork {
 		fields = append(fields, "peer.via", httpNetwork)
 	}
 	return fields
+}
+
+// peerAddress returns the caller's address, or "" if it is unknown. For an HTTP client, the
+// address is that of the direct peer, which may be a proxy.
+func peerAddress(ctx context.Context) (address, network string) {
+	p, ok := peer.FromContext(ctx)
+	if !ok || p.Addr == nil {
+		return "", ""
+	}
+	if p.Addr.Network() != inProcessNetwork {
+		return p.Addr.String(), p.Addr.Network()
+	}
+	if client := metadata.ValueFromIncomingContext(ctx, forwardedForKey); len(client) == 1 {
+		return client[0], httpNetwork
+	}
+	return inProcessAddress, inProcessNetwork
 }

@@ -106,7 +106,7 @@ func TestCallLog_PeerAddress(t *testing.T) {
 		{"several forwarded addresses", func() { getStream(inProcessConn, withForwardedFor("192.0.2.7:1", "192.0.2.8:1")) }, "peer.address=in-process grpc", "192.0.2"},
 		{"spoofed over TCP", func() { getStream(tcpConn, withForwardedFor("192.0.2.7:1234")) }, "peer.address=127.0.0.1:", "192.0.2"},
 		{"rejected by Authenticate", func() {
-			_, _ = fx.Authenticate(peer.NewContext(t.Context(), &peer.Peer{Addr: httpAddr("192.0.2.9:1")}))
+			_, _ = fx.Authenticate(peer.NewContext(t.Context(), &peer.Peer{Addr: httpAddr("192.0.2.9:1")}), "", nil)
 		}, "peer.address=192.0.2.9:1 peer.via=http ", inProcessNetwork},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -75,6 +75,9 @@ type rpcError struct {
 	// identity names the authenticated client that exceeded it.
 	limit    limits.Limit
 	identity string
+	// subject and revoked are only logged. subject is that of the caller's verified token.
+	subject string
+	revoked bool
 }
 
 func (e *rpcError) Error() string {

@@ -306,7 +306,7 @@ func TestMaxCallAge_PostponedWhileClientCannotResubscribe(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			fx := newStatusFixture(t, 2*storeFailingAfter)
 			var err error
-			fx.caller, err = fx.server.Authenticate(t.Context(), "Bearer "+signToken(t, subscribeGrant("alice", "chat")))
+			fx.caller, err = fx.server.Authenticate(t.Context(), "", []string{"Bearer " + signToken(t, subscribeGrant("alice", "chat"))})
 			require.NoError(t, err)
 			call := fx.subscribe(chatLobby, newConn())
 			call.readAll()

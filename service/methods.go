@@ -41,6 +41,9 @@ type Method struct {
 	handlesDrainAndExpiry bool
 }
 
+// subscribes reports whether the RPC is Subscribe or Session.
+func (m Method) subscribes() bool { return m.Streaming && m.action == auth.Subscribe }
+
 // methods describes every RPC that the server registers. Add new RPCs here: when
 // authentication is enabled, unlisted RPCs are denied.
 var methods = map[string]Method{

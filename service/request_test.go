@@ -107,7 +107,7 @@ func TestSubscribe_Validation(t *testing.T) {
 		"terminal escape sequence in channel": {&fanfarev1.SubscribeRequest{Channel: "a\x1b[2J"}, "channel"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			requireInvalidField(t, testServer(nil).Subscribe(test.req, nil), test.field)
+			requireInvalidField(t, testServer(nil).Subscribe(test.req, contextOnlyStream{ctx: t.Context()}), test.field)
 		})
 	}
 }
@@ -153,6 +153,15 @@ func TestServer_ReadAndCloseValidation(t *testing.T) {
 	}
 }
 
+// contextOnlyStream is a Subscribe stream for a call that must fail before it sends anything.
+type contextOnlyStream struct {
+	fanfarev1.FanfareService_SubscribeServer
+
+	ctx context.Context
+}
+
+func (s contextOnlyStream) Context() context.Context { return s.ctx }
+
 func TestServer_NilRequests(t *testing.T) {
 	t.Parallel()
 	s := testServer(nil)
@@ -162,7 +171,7 @@ func TestServer_NilRequests(t *testing.T) {
 		"ReadFrames":   func() error { _, err := s.ReadFrames(t.Context(), nil); return err },
 		"GetStream":    func() error { _, err := s.GetStream(t.Context(), nil); return err },
 		"CloseStream":  func() error { _, err := s.CloseStream(t.Context(), nil); return err },
-		"Subscribe":    func() error { return s.Subscribe(nil, nil) },
+		"Subscribe":    func() error { return s.Subscribe(nil, contextOnlyStream{ctx: t.Context()}) },
 	}
 	for name, call := range calls {
 		assert.Equal(t, codes.InvalidArgument, status.Code(call()), name)

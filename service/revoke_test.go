@@ -29,7 +29,7 @@ func loadedRevocations() *auth.Revocations {
 func TestRevocations_UnavailableUntilLoaded(t *testing.T) {
 	t.Parallel()
 	s := configuredServer(nil, Config{Verifier: testVerifier(t), Revocations: auth.NewRevocations(0)})
-	_, err := s.Authenticate(t.Context(), "Bearer "+signToken(t, subscribeGrant("alice", "chat")))
+	_, err := s.Authenticate(t.Context(), "", []string{"Bearer " + signToken(t, subscribeGrant("alice", "chat"))})
 	require.Equal(t, codes.Unavailable, status.Code(err))
 	s.health.updateState(func(h *healthState) { h.store.err, h.bus.err = nil, nil })
 	require.False(t, s.Stats().Ready)

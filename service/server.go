@@ -37,6 +37,9 @@ type Config struct {
 	// hidden from clients. Repeated warnings and errors are sampled. Default:
 	// slog.Default().
 	Logger *slog.Logger
+	// SubscriptionLogger, if not nil, receives the start, gaps and end of every subscription, and
+	// every rejected one, without sampling. It must not block.
+	SubscriptionLogger *slog.Logger
 	// MaxFrameBytes is the maximum payload size. It must match the store's limit.
 	// Default: 1 MiB.
 	MaxFrameBytes int

@@ -1,6 +1,7 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,6 +14,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/subscriptionlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
@@ -77,6 +79,7 @@ type memberDelivery struct {
 func (s *Server) Session(stream fanfarev1.FanfareService_SessionServer) error {
 	conn, err := s.admitCall(stream.Context())
 	if err != nil {
+		s.logRejectedCall(stream.Context(), fanfarev1.FanfareService_Session_FullMethodName, err)
 		return err
 	}
 	session := &session{requests: stream, controlSent: make(chan struct{}, 1)}
@@ -92,18 +95,20 @@ func (s *Server) Session(stream fanfarev1.FanfareService_SessionServer) error {
 	})
 
 	err = session.wait()
-	session.closeAll()
+	session.closeAll(err)
 	s.releaseCall(stream.Context(), session.sender.Tracker())
 	return err
 }
 
-// closeAll ends the call if it is still running, and releases all subscriptions.
-func (s *session) closeAll() {
+// closeAll ends the call if it is still running, and releases all subscriptions. status is nil if
+// the client has half-closed the call.
+func (s *session) closeAll(status error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.endLocked(nil)
 	s.server.usedSlots.Add(-int64(len(s.members.entries)))
 	for _, m := range s.members.entries {
+		endLogEntry(m.log, cmp.Or(status, context.Canceled))
 		m.sub.Close()
 		m.membership.Leave()
 		m.account.Release(limits.QuotaSubscriptions)
@@ -280,6 +285,7 @@ func (s *session) onSentLocked() bool {
 func (s *session) advanceMemberLocked() {
 	m, d := s.current.member, s.current.Delivery
 	s.current = memberDelivery{}
+	logSent(m.log, d.Last, isDurableGap(d.Notice))
 	switch d.Notice.(type) {
 	case nil:
 		if m.flowControlled {
@@ -288,7 +294,7 @@ func (s *session) advanceMemberLocked() {
 	case hub.Subscribed:
 		m.statusVersion = s.statusVersion
 	case hub.Closed:
-		s.removeMemberLocked(m)
+		s.removeMemberLocked(m, nil)
 	case hub.Status:
 		// If the two versions are equal, the member subscribed after the latest broadcast
 		// and may need its own Status notice. This member now knows the status, so
@@ -373,13 +379,15 @@ func (s *session) subscribeLocked(r *fanfarev1.SessionSubscribe) error {
 	if s.members.entries[id] != nil {
 		return &backlog.LimitError{Field: "subscribe.subscription_id", Message: fmt.Sprintf("%d is already in use", id)}
 	}
-	if err := s.addMemberLocked(r); err != nil {
+	log := s.server.newLogEntry(s.stream.Context(), requestedStream(r.GetRequest()))
+	if err := s.addMemberLocked(r, log); err != nil {
+		endLogEntry(log, err)
 		s.queueEndedLocked(toRPCError(err), id)
 	}
 	return nil
 }
 
-func (s *session) addMemberLocked(r *fanfarev1.SessionSubscribe) error {
+func (s *session) addMemberLocked(r *fanfarev1.SessionSubscribe, log *subscriptionlog.Entry) error {
 	if r.GetRequest() == nil {
 		return &backlog.LimitError{Field: "request", Message: "must be set"}
 	}
@@ -417,7 +425,7 @@ func (s *session) addMemberLocked(r *fanfarev1.SessionSubscribe) error {
 		return err
 	}
 	m := &member{
-		session: s, sub: s.server.hub.Subscribe(name, start), account: account, membership: membership,
+		session: s, sub: s.server.hub.Subscribe(name, start), account: account, membership: membership, log: log,
 		id: r.GetSubscriptionId(), encodedID: encodeSubscriptionID(r.GetSubscriptionId()),
 		flowControlled: r.Credit != nil, credit: int64(r.GetCredit()),
 	}
@@ -435,7 +443,7 @@ func (s *session) unsubscribeLocked(id uint32) error {
 		return err
 	}
 	if m := s.members.entries[id]; m != nil {
-		s.removeMemberLocked(m)
+		s.removeMemberLocked(m, context.Canceled)
 		s.queueControlLocked(&fanfarev1.SessionResponse{
 			Notice:          &fanfarev1.SessionResponse_Unsubscribed{Unsubscribed: &fanfarev1.Unsubscribed{}},
 			SubscriptionIds: []uint32{id},
@@ -456,8 +464,7 @@ func (s *session) addCreditLocked(r *fanfarev1.SessionCredit) error {
 		return nil
 	}
 	if r.GetBytes() > math.MaxInt64 || int64(r.GetBytes()) > math.MaxInt64-max(0, m.credit) {
-		s.removeMemberLocked(m)
-		s.queueEndedLocked(toRPCError(&backlog.LimitError{Field: "credit.bytes", Message: "must keep the total credit below 2^63"}), m.id)
+		s.failMemberLocked(m, toRPCError(&backlog.LimitError{Field: "credit.bytes", Message: "must keep the total credit below 2^63"}))
 		return nil
 	}
 	if m.credit <= 0 {

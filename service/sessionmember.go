@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/fanfare-io/fanfare/backlog/subscriptionlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
@@ -18,6 +19,7 @@ type member struct {
 	session *session
 	sub     *hub.Subscription
 	id      uint32
+	log     *subscriptionlog.Entry
 	// membership is nil unless the subscriber joins the stream.
 	membership *presence.Membership
 	// encodedID is appended to each of the member's responses; see encodeSubscriptionID.
@@ -61,8 +63,10 @@ func (m *member) nextDelivery() (hub.Delivery, bool, error) {
 	return tryNext(m.sub, m.session.paused || m.flowControlled && m.credit <= 0)
 }
 
-// removeMemberLocked ends m's subscription without notifying the client.
-func (s *session) removeMemberLocked(m *member) {
+// removeMemberLocked ends m's subscription without notifying the client. cause is nil if the
+// stream has ended.
+func (s *session) removeMemberLocked(m *member, cause error) {
+	endLogEntry(m.log, cause)
 	m.removed = true
 	m.sub.Close()
 	m.membership.Leave()
@@ -79,7 +83,7 @@ func (s *session) removeMemberLocked(m *member) {
 // failMemberLocked ends m's subscription and queues an Ended notice for it.
 func (s *session) failMemberLocked(m *member, err error) {
 	rpcErr := subscriptionError(m.sub, err)
-	s.removeMemberLocked(m)
+	s.removeMemberLocked(m, rpcErr)
 	s.queueEndedLocked(rpcErr, m.id)
 }
 

@@ -5,6 +5,7 @@ import (
 	"io"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/subscriptionlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
@@ -13,7 +14,9 @@ import (
 )
 
 // Subscribe implements FanfareService.
-func (s *Server) Subscribe(req *fanfarev1.SubscribeRequest, stream fanfarev1.FanfareService_SubscribeServer) error {
+func (s *Server) Subscribe(req *fanfarev1.SubscribeRequest, stream fanfarev1.FanfareService_SubscribeServer) (err error) {
+	log := s.newLogEntry(stream.Context(), requestedStream(req))
+	defer func() { endLogEntry(log, err) }()
 	name, start, err := parseSubscribeRequest(req)
 	if err != nil {
 		return toRPCError(err)
@@ -36,7 +39,7 @@ func (s *Server) Subscribe(req *fanfarev1.SubscribeRequest, stream fanfarev1.Fan
 		return toRPCError(err)
 	}
 	defer membership.Leave()
-	c := &subscribeCall{sub: s.hub.Subscribe(name, start), membership: membership}
+	c := &subscribeCall{sub: s.hub.Subscribe(name, start), membership: membership, log: log}
 	c.open(s, conn, stream, c, (*fanfarev1.SubscribeResponse)(nil), s.jitteredMaxAge())
 	c.sub.SetWake(c.wake)
 	membership.SetWake(c.wake)
@@ -47,6 +50,11 @@ func (s *Server) Subscribe(req *fanfarev1.SubscribeRequest, stream fanfarev1.Fan
 	c.sub.Close()
 	s.releaseCall(ctx, c.sender.Tracker())
 	return err
+}
+
+// requestedStream returns the stream that req names, which may be invalid.
+func requestedStream(req *fanfarev1.SubscribeRequest) backlog.StreamName {
+	return backlog.StreamName{Channel: req.GetChannel(), Scope: req.GetScope()}
 }
 
 // subscribeCall implements messageSource: it supplies the messages that callWriter sends
@@ -60,6 +68,7 @@ type subscribeCall struct {
 	// callWriter.mu guards the fields below. The pending message is the next message to
 	// send.
 
+	log *subscriptionlog.Entry
 	// subscribedSent is true once the initial Subscribed message has been sent.
 	subscribedSent bool
 	// reportedDown is true if the latest Status was not listening.
@@ -67,6 +76,8 @@ type subscribeCall struct {
 	// atEnd is true if the pending message was the last message available from the hub.
 	// callWriter can then stop after sending that message, without asking the hub again.
 	atEnd bool
+	// pendingIsGap is true if the pending message skips durable frames.
+	pendingIsGap bool
 	// pendingPosition is the client's position after the pending message.
 	pendingPosition backlog.Position
 	// sentPosition is the client's position after all messages passed to grpc-go.
@@ -103,7 +114,7 @@ func (c *subscribeCall) prepareNextLocked() bool {
 		}
 		c.reportedDown = !status.Listening
 	}
-	c.pendingPosition, c.atEnd = next.Last, next.AtEnd
+	c.pendingPosition, c.atEnd, c.pendingIsGap = next.Last, next.AtEnd, isDurableGap(next.Notice)
 	if next.Notice == nil {
 		c.setFramesLocked(next.Frames)
 	} else {
@@ -130,7 +141,7 @@ func tryNext(sub *hub.Subscription, noticesOnly bool) (hub.Delivery, bool, error
 func (c *subscribeCall) setNoticeLocked(notice *fanfarev1.SubscribeResponse, last, resume backlog.Position) {
 	c.setMessageLocked(notice)
 	c.setResumeLocked(resume)
-	c.pendingPosition, c.atEnd = last, false
+	c.pendingPosition, c.atEnd, c.pendingIsGap = last, false, false
 }
 
 // queueReconnectLocked queues a Reconnect notice, which tells the client where to resume,
@@ -147,6 +158,7 @@ func (c *subscribeCall) queueReconnectLocked() bool {
 }
 
 func (c *subscribeCall) onSentLocked() (mayHaveMore bool) {
+	logSent(c.log, c.pendingPosition, c.pendingIsGap)
 	c.subscribedSent = true
 	c.sentPosition, c.sentResume = c.pendingPosition, c.pendingResume
 	return !c.atEnd || c.closeErr != nil

@@ -1,10 +1,12 @@
 package sse
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"net"
 	"net/http"
+	"strings"
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -107,6 +109,10 @@ type Config struct {
 	// Rejections are logged at WARN, or at DEBUG for expired credentials. URLs and headers
 	// are never logged, because they may hold credentials. Nil disables logging.
 	Logger *slog.Logger
+	// SubscriptionLogger, if not nil, receives the start, gaps and end of each stream of every
+	// request, and every rejected request, at INFO and without sampling. Its handler runs on the
+	// goroutines that deliver events, so it must not block.
+	SubscriptionLogger *slog.Logger
 	// Loops lets Fanfare's own servers report relays that cannot subscribe. Applications should
 	// leave it nil, because its type is not part of the supported API.
 	Loops *backlog.Loops
@@ -125,6 +131,8 @@ type Config struct {
 //
 // Experimental: this type may change in any release.
 type Grant struct {
+	// Subject, if not empty, names the user in the log.
+	Subject string
 	// Identity, if not empty, names the user or tenant. The connections of one identity may
 	// together use half of [Config.MaxReplayBytes] and a sixteenth of [Config.MaxReplays].
 	Identity string
@@ -170,6 +178,10 @@ type Rejection struct {
 	// Cause, if not nil, is logged in place of Message and is not sent to the client. It
 	// must not contain the credential.
 	Cause error
+	// Subject, if not empty, names the user in the log. Set it only if the credential is authentic.
+	Subject string
+	// Revoked marks, for the log, a TOKEN_EXPIRED that is due to a revocation.
+	Revoked bool
 }
 
 // Error returns Message.
@@ -177,6 +189,17 @@ func (r *Rejection) Error() string { return r.Message }
 
 // Unwrap returns the cause.
 func (r *Rejection) Unwrap() error { return r.Cause }
+
+func (r *Rejection) status() int {
+	if r.Status == http.StatusUnauthorized {
+		return http.StatusUnauthorized
+	}
+	return http.StatusForbidden
+}
+
+func (r *Rejection) reason() string {
+	return cmp.Or(r.Reason, strings.ToUpper(codeByStatus[r.status()]))
+}
 
 func (c Config) withDefaults() Config {
 	setDefault(&c.Heartbeat, defaultHeartbeat)

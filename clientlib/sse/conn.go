@@ -1,6 +1,7 @@
 package sse
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -13,6 +14,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
@@ -36,12 +38,16 @@ var (
 	reasonUnavailable  = "UNAVAILABLE" // specific to SSE; not in the proto enum
 )
 
+// reasonSlowSubscriber is only logged, because the client has stopped reading.
+var reasonSlowSubscriber = clientlib.ReasonName(fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER)
+
 // conn is one event stream response. It is owned by the request's goroutine or, once it is
 // hijacked, by the current writer goroutine.
 type conn struct {
 	handler *Handler
 	request streamRequest
 	grant   Grant
+	log     requestLog
 	// budget is the share of the grant's identity, or else the handler's budget. addConn sets it.
 	budget *budget
 	// writer is nil once the connection is hijacked.
@@ -97,6 +103,7 @@ type responseOutput struct {
 
 type grantEnd struct {
 	retryIn       time.Duration // see Grant.Watch
+	revoked       bool
 	writeDeadline time.Time
 }
 
@@ -129,7 +136,10 @@ func (c *conn) wake() {
 // serve streams events until the connection ends or is hijacked. c must have been added to the
 // handler.
 func (c *conn) serve(r *http.Request) {
-	c.onRelease(func() { c.handler.removeConn(c) })
+	c.onRelease(func() {
+		c.logBroken(nil)
+		c.handler.removeConn(c)
+	})
 	defer func() {
 		if c.hijacked.Load() == nil {
 			c.release()
@@ -138,6 +148,7 @@ func (c *conn) serve(r *http.Request) {
 	if c.grant.Begin != nil {
 		end, err := c.grant.Begin()
 		if err != nil {
+			c.log.end(reasonLimitReached, err)
 			c.respondWithReconnectMessage(reasonLimitReached, err.Error())
 			return
 		}
@@ -156,7 +167,7 @@ func (c *conn) serve(r *http.Request) {
 		}
 	})
 	if !c.grant.Expires.IsZero() {
-		expiry := time.AfterFunc(time.Until(c.grant.Expires), func() { c.revoke(0) })
+		expiry := time.AfterFunc(time.Until(c.grant.Expires), func() { c.endGrant(grantEnd{}) })
 		c.onRelease(func() { expiry.Stop() })
 	}
 	if c.grant.Watch != nil {
@@ -249,6 +260,7 @@ func (c *conn) attach(ctx context.Context) error {
 	requestNumber := c.handler.requests.Load()
 	for i, s := range c.request.streams {
 		if c.id[i].sealed {
+			c.log.stream(i).End(logReason(nil))
 			continue
 		}
 		if err := c.request.refusals[i]; err != nil && c.endStream(i, err) {
@@ -309,8 +321,9 @@ func (c *conn) endStream(i int, err error) bool {
 	c.detach(i)
 	c.wake() // begin may have been waiting for this stream only
 	c.request.refusals[i] = err
+	c.log.stream(i).End(logReason(err))
 	if err != nil {
-		c.handler.logError(context.Background(), slog.LevelWarn, "SSE stream failed", err)
+		c.handler.logError(context.Background(), slog.LevelWarn, "SSE stream failed", err, "subject", cmp.Or(c.grant.Subject, rejectedSubject(err)))
 		c.errorEvents = insertIndex(append(c.errorEvents, encodeError(c.request.streams[i], streamErrorBody(err))...), i)
 	}
 	return true
@@ -348,6 +361,7 @@ func (c *conn) open() bool {
 		c.id[cursor.index].position = cursor.position
 	}
 	if done {
+		c.log.end(logReason(nil))
 		c.writer.WriteHeader(http.StatusNoContent)
 		return false
 	}
@@ -358,6 +372,7 @@ func (c *conn) open() bool {
 	c.retry = c.handler.retryDelay()
 	b := appendRetry(nil, c.retry)
 	for i, cursor := range c.cursors {
+		c.log.stream(cursor.index).Advance(backlog.Position(cursor.position))
 		if c.request.perStream {
 			b = insertIndex(append(b, encodeSubscribed(cursor, &cursor.position)...), cursor.index)
 		} else {
@@ -409,6 +424,7 @@ func (c *conn) respondWithReconnect(reason string) { c.respondWithReconnectMessa
 
 func (c *conn) respondWithReconnectMessage(reason, message string) {
 	c.handler.toldToReconnect.Add(1)
+	c.logReconnect(reason)
 	c.writeHeader()
 	b := appendReconnect(nil, reason, message, c.reconnectDelay(reason))
 	if c.request.resuming {
@@ -426,6 +442,7 @@ func (c *conn) writeAndFlush(p []byte) bool {
 }
 
 func (c *conn) handleSubscribeError(ctx context.Context, err error) {
+	c.log.end(logReason(err))
 	if invalid := asInvalidField(err); invalid != nil {
 		c.handler.writeError(c.writer, http.StatusBadRequest, *invalid)
 		return
@@ -474,6 +491,7 @@ func (c *conn) writePending(ctx context.Context) bool {
 		}
 		switch {
 		case err != nil:
+			c.log.end(logReason(err))
 			return c.sendReconnect(reconnectReason(err))
 		case done:
 			return false
@@ -556,10 +574,13 @@ func (c *conn) expired() bool {
 	return c.grantEnd.Load() != nil || !c.grant.Expires.IsZero() && !time.Now().Before(c.grant.Expires)
 }
 
-// revoke ends the grant, and limits the write in progress, which a slow reader could otherwise
+func (c *conn) revoke(retryIn time.Duration) { c.endGrant(grantEnd{retryIn: retryIn, revoked: true}) }
+
+// endGrant ends the grant, and limits the write in progress, which a slow reader could otherwise
 // prolong for many minutes. It is safe for concurrent use and does not wait for the client.
-func (c *conn) revoke(retryIn time.Duration) {
-	c.grantEnd.CompareAndSwap(nil, &grantEnd{retryIn, time.Now().Add(closeTimeout)})
+func (c *conn) endGrant(end grantEnd) {
+	end.writeDeadline = time.Now().Add(closeTimeout)
+	c.grantEnd.CompareAndSwap(nil, &end)
 	c.wake()
 	c.handler.mu.Lock()
 	defer c.handler.mu.Unlock()
@@ -583,6 +604,7 @@ func (c *conn) reconnectDelay(reason string) time.Duration {
 
 // sendReconnect writes a final fanfare.reconnect event. It always returns false.
 func (c *conn) sendReconnect(reason string) bool {
+	c.logReconnect(reason)
 	b := appendReconnect(nil, reason, "", c.reconnectDelay(reason))
 	c.writeAndFlush(insertID(b, c.id))
 	return false
@@ -624,6 +646,7 @@ func (c *conn) writeBatch(b *batch) bool {
 	if !c.writeAndFlush(b.buf) {
 		return false
 	}
+	c.log.sent(b.events)
 	b.reset()
 	c.batchIsCharged = false
 	return true
@@ -651,7 +674,7 @@ func (c *conn) write(b []byte) bool {
 }
 
 // applyCloseDeadline shortens the write deadline if the handler is closed or the grant has ended.
-// Handler.Close and conn.revoke call it for writes in progress. conn.write also calls it after
+// Handler.Close and conn.endGrant call it for writes in progress. conn.write also calls it after
 // setting a new deadline, which might otherwise replace the shortened deadline.
 func (c *conn) applyCloseDeadline() {
 	if deadline := c.handler.closeDeadline.Load(); deadline != nil {
@@ -673,6 +696,7 @@ func (c *conn) flush() bool {
 }
 
 func (c *conn) handleWriteError(err error) bool {
+	c.logBroken(err)
 	switch {
 	case c.handler.isClosed(), c.expired(): // the deadline was shortened; the client was not slow
 	case errors.Is(err, os.ErrDeadlineExceeded):

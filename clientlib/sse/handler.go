@@ -273,10 +273,13 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 	h.requests.Add(1)
 	req, err := parseRequest(r, h.config.MaxStreams, h.config.Parameters)
 	if invalid := asInvalidField(err); invalid != nil {
+		// The message is not logged, because it can quote any part of the URL.
+		h.newLogEntry(r, "", clientlib.Stream{}).End(invalid.Reason, nil)
 		h.writeError(w, http.StatusBadRequest, *invalid)
 		return
 	}
 	if h.client == nil {
+		h.newLogEntry(r, "", clientlib.Stream{}).End(reasonUnavailable, nil)
 		h.newConn(w, r, req, Grant{}).respondWithReconnect(reasonUnavailable)
 		return
 	}
@@ -284,15 +287,22 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 	if err == nil {
 		err = grant.authorizeJoins(&req)
 		if invalid := asInvalidField(err); invalid != nil {
+			h.logRejection(r, &req, grant, err)
 			h.writeError(w, http.StatusBadRequest, *invalid)
 			return
 		}
+	}
+	if err != nil {
+		h.logRejection(r, &req, grant, err)
 	}
 	if rejection := (*Rejection)(nil); errors.As(err, &rejection) {
 		h.writeRejection(w, r, rejection)
 		return
 	}
 	c := h.newConn(w, r, req, grant)
+	if err == nil && r.Method == http.MethodGet {
+		c.log = h.newRequestLog(r, grant.Subject, &req)
+	}
 	switch {
 	case err != nil:
 		h.logAuthorizeError(r, err)
@@ -355,7 +365,7 @@ func (h *Handler) authorize(r *http.Request, streams []clientlib.Stream) (Grant,
 	}
 	g, err := h.config.Authorize(r, streams)
 	if err == nil && !g.Expires.IsZero() && !time.Now().Before(g.Expires) {
-		return g, &Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "credential has expired"}
+		return g, &Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "credential has expired", Subject: g.Subject}
 	}
 	return g, err
 }
@@ -364,6 +374,7 @@ func (h *Handler) authorize(r *http.Request, streams []clientlib.Stream) (Grant,
 // related endpoints that are not event streams, such as an endpoint that signs URLs. A
 // *[Rejection] produces 401 or 403; any other error produces 503.
 func (h *Handler) Reject(w http.ResponseWriter, r *http.Request, err error) {
+	h.logRejection(r, nil, Grant{}, err)
 	if rejection := (*Rejection)(nil); errors.As(err, &rejection) {
 		h.writeRejection(w, r, rejection)
 		return
@@ -386,14 +397,9 @@ func (h *Handler) logError(ctx context.Context, level slog.Level, msg string, er
 }
 
 func (h *Handler) writeRejection(w http.ResponseWriter, r *http.Request, rejection *Rejection) {
-	status := http.StatusForbidden
-	body := errorBody{Message: rejection.Message, Reason: rejection.Reason, RetryIn: rejection.RetryIn.Milliseconds()}
+	body := errorBody{Message: rejection.Message, Reason: rejection.reason(), RetryIn: rejection.RetryIn.Milliseconds()}
 	if rejection.Status == http.StatusUnauthorized {
-		status = http.StatusUnauthorized
 		w.Header().Set("WWW-Authenticate", "Bearer")
-	}
-	if body.Reason == "" {
-		body.Reason = strings.ToUpper(codeByStatus[status])
 	}
 	level := slog.LevelWarn
 	if body.Reason == reasonTokenExpired { // expiry is routine
@@ -408,9 +414,9 @@ func (h *Handler) writeRejection(w http.ResponseWriter, r *http.Request, rejecti
 		key, err = key+" with cause", rejection.Cause
 	}
 	if ctx := r.Context(); ctx.Err() == nil && !errors.Is(err, context.Canceled) {
-		h.log(ctx, level, key, "SSE request rejected", "peer.address", r.RemoteAddr, "reason", body.Reason, "error", err)
+		h.log(ctx, level, key, "SSE request rejected", "subject", rejection.Subject, "peer.address", r.RemoteAddr, "reason", body.Reason, "error", err)
 	}
-	h.writeError(w, status, body)
+	h.writeError(w, rejection.status(), body)
 }
 
 // errorBody is the JSON body of an error response. It matches the HTTP API's errors.

@@ -137,6 +137,7 @@ func (c *conn) joined() (all bool, err error) {
 // respondToJoinError answers a client whose response has not started. Unless the join is invalid,
 // the client is told to reconnect later.
 func (c *conn) respondToJoinError(err error) {
+	c.log.end(logReason(err))
 	if invalid := asInvalidField(err); invalid != nil {
 		c.handler.writeError(c.writer, http.StatusBadRequest, *invalid)
 	} else if e, ok := errors.AsType[*clientlib.Error](err); ok && e.Reason == reasonLimitReached {

@@ -164,14 +164,14 @@ func (s *Signer) Verify(r *http.Request, streams []clientlib.Stream) (Grant, err
 	if !valid || err != nil {
 		return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: "missing or invalid URL signature"}
 	}
-	expires := time.Unix(unixSeconds, 0)
+	expires, subject := time.Unix(unixSeconds, 0), query.Get(subjectField)
 	switch lifetime := time.Until(expires); {
 	case lifetime <= 0:
-		return Grant{}, &Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "signed URL has expired"}
+		return Grant{}, &Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "signed URL has expired", Subject: subject}
 	case lifetime > MaxSignedURLLifetime+maxSkew:
-		return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: fmt.Sprintf("signed URL lifetime exceeds %s", MaxSignedURLLifetime)}
+		return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: fmt.Sprintf("signed URL lifetime exceeds %s", MaxSignedURLLifetime), Subject: subject}
 	}
-	return Grant{Expires: expires}, nil
+	return Grant{Expires: expires, Subject: subject}, nil
 }
 
 // signature returns a base64url HMAC. Callers compare signatures in encoded form. Several

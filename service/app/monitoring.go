@@ -25,6 +25,8 @@ type MonitoringConfig struct {
 	// ServerCertificates and ClientCertificates are optional. Their expiry times are
 	// exported as metrics.
 	ServerCertificates, ClientCertificates *Certificates
+	// DroppedLogLines, if not nil, returns the total number of lines that the log has lost.
+	DroppedLogLines func() uint64
 }
 
 // publicHandler returns the gateway's handler for /metrics, or nil if metrics are private.
@@ -35,10 +37,14 @@ func (c MonitoringConfig) publicHandler(metrics http.Handler) http.Handler {
 	return metrics
 }
 
-// start registers the certificate metrics. If Address is set, it also starts an HTTP
+// start registers the metrics of the certificates and the log.
+// If Address is set, it also starts an HTTP
 // server there, which runs until lifecycle stops.
 func (c MonitoringConfig) start(ctx context.Context, lifecycle *replica.Lifecycle, registry *metrics.Registry, health http.Handler, logger *slog.Logger) error {
 	registry.AddCertificates(c.ServerCertificates.expiry, c.ClientCertificates.expiry)
+	if c.DroppedLogLines != nil {
+		registry.AddLog(c.DroppedLogLines)
+	}
 	if c.Address == "" {
 		return nil
 	}

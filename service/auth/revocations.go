@@ -31,6 +31,8 @@ type RevokedError struct {
 	// NoIssueTime is true if the token has no "iat" claim. The issuer's next token is then likely to
 	// count as revoked too, however long the client waits.
 	NoIssueTime bool
+
+	subject string
 }
 
 // Error returns a message that is safe to send to the client.
@@ -166,6 +168,7 @@ func (r *Revocations) Check(subject string, issued time.Time) error {
 	return &RevokedError{
 		RetryIn:     max(0, (retryIn + time.Millisecond - 1).Truncate(time.Millisecond)),
 		NoIssueTime: issued.IsZero(),
+		subject:     subject,
 	}
 }
 

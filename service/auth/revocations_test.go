@@ -22,14 +22,14 @@ func TestRevocations_Check(t *testing.T) {
 			issued  time.Time
 			want    error
 		}{
-			{"older token", 0, "alice", start.Add(-time.Hour), &RevokedError{RetryIn: 3 * time.Second}},
-			{"no issue time", 0, "alice", time.Time{}, &RevokedError{RetryIn: 3 * time.Second, NoIssueTime: true}},
+			{"older token", 0, "alice", start.Add(-time.Hour), &RevokedError{RetryIn: 3 * time.Second, subject: "alice"}},
+			{"no issue time", 0, "alice", time.Time{}, &RevokedError{RetryIn: 3 * time.Second, NoIssueTime: true, subject: "alice"}},
 			{"other subject", 0, "bob", start, nil},
-			{"issued at the cutoff", 2 * time.Second, "alice", start.Add(2 * time.Second), &RevokedError{RetryIn: time.Second}},
+			{"issued at the cutoff", 2 * time.Second, "alice", start.Add(2 * time.Second), &RevokedError{RetryIn: time.Second, subject: "alice"}},
 			{"issued at the retry time", 3 * time.Second, "alice", start.Add(3 * time.Second), nil},
-			{"issuer's clock is behind", 3 * time.Second, "alice", start.Add(time.Second), &RevokedError{RetryIn: 2 * time.Second}},
-			{"no need to wait", 5 * time.Second, "alice", start, &RevokedError{}},
-			{"last second", time.Hour, "alice", start, &RevokedError{}},
+			{"issuer's clock is behind", 3 * time.Second, "alice", start.Add(time.Second), &RevokedError{RetryIn: 2 * time.Second, subject: "alice"}},
+			{"no need to wait", 5 * time.Second, "alice", start, &RevokedError{subject: "alice"}},
+			{"last second", time.Hour, "alice", start, &RevokedError{subject: "alice"}},
 			{"revocation has ended", time.Hour + time.Second, "alice", start, nil},
 		} {
 			time.Sleep(time.Until(start.Add(c.after)))

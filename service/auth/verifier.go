@@ -156,7 +156,7 @@ func (v *Verifier) Verify(ctx context.Context, token string) (*Identity, error) 
 	hash := tokenHash(sha256.Sum256([]byte(token)))
 	if cachedIdentity := v.cache.get(hash, now); cachedIdentity != nil {
 		if cachedIdentity.Expired(now) {
-			return nil, ErrExpired
+			return nil, &expiredError{cachedIdentity.Subject}
 		}
 		return cachedIdentity, nil
 	}
@@ -218,6 +218,8 @@ func (v *Verifier) verifyWithoutFetch(token string) (identity *Identity, keyMiss
 		return identity, false, nil
 	case errors.Is(err, errNoMatchingKey), errors.Is(err, jwt.ErrTokenSignatureInvalid):
 		return nil, keyMissing, err
+	case errors.Is(err, jwt.ErrTokenExpired) && !isAny(err, nonExpiryErrors):
+		return nil, false, &expiredError{c.Subject} // golang-jwt checks the signature before the claims
 	default:
 		return nil, false, err
 	}
@@ -282,20 +284,34 @@ func keyID(t *jwt.Token) (string, error) {
 	return kid, nil
 }
 
-// classifyError maps a golang-jwt error to ErrInvalid or ErrExpired.
+// classifyError maps every error but ErrExpired to ErrInvalid.
 func classifyError(err error) error {
-	if err == nil {
-		return nil
-	}
-	for _, nonExpiryErr := range nonExpiryErrors {
-		if errors.Is(err, nonExpiryErr) {
-			return fmt.Errorf("%w: %w", ErrInvalid, err)
-		}
-	}
-	if errors.Is(err, jwt.ErrTokenExpired) {
-		return ErrExpired
+	if err == nil || errors.Is(err, ErrExpired) {
+		return err
 	}
 	return fmt.Errorf("%w: %w", ErrInvalid, err)
+}
+
+func isAny(err error, targets []error) bool {
+	return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })
+}
+
+// expiredError is the [ErrExpired] of a token with a valid signature.
+type expiredError struct{ subject string }
+
+func (e *expiredError) Error() string { return ErrExpired.Error() }
+func (e *expiredError) Unwrap() error { return ErrExpired }
+
+// RejectedSubject returns the subject of the token that err reports as expired or revoked, for the
+// log. It returns "" for other errors, because anyone can put a subject into an invalid token.
+func RejectedSubject(err error) string {
+	if expired, ok := errors.AsType[*expiredError](err); ok {
+		return expired.subject
+	}
+	if revoked, ok := errors.AsType[*RevokedError](err); ok {
+		return revoked.subject
+	}
+	return ""
 }
 
 // nonExpiryErrors are reported as ErrInvalid even if the token has also expired, because

@@ -94,6 +94,7 @@ func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (gra
 // pauses while the revocations are stale.
 func (a *authorizer) revocableGrant(expires time.Time, subject string, issued time.Time) sse.Grant {
 	return sse.Grant{
+		Subject: subject,
 		Expires: expires,
 		Paused:  func() bool { return a.revocations.Paused(subject, time.Now()) },
 		Watch: func(revoke func(retryIn time.Duration)) (stop func()) {
@@ -155,11 +156,12 @@ func (a *authorizer) verify(ctx context.Context, token string) (*auth.Identity, 
 // unchanged.
 func toRejection(err error) error {
 	revoked, isRevoked := errors.AsType[*auth.RevokedError](err)
+	subject := auth.RejectedSubject(err)
 	switch {
 	case isRevoked:
-		return &sse.Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: revoked.Error(), RetryIn: revoked.RetryIn}
+		return &sse.Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: revoked.Error(), RetryIn: revoked.RetryIn, Subject: subject, Revoked: true}
 	case errors.Is(err, auth.ErrExpired):
-		return &sse.Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "token expired", Cause: err}
+		return &sse.Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "token expired", Cause: err, Subject: subject}
 	case errors.Is(err, auth.ErrInvalid):
 		return &sse.Rejection{Status: http.StatusUnauthorized, Message: "invalid token; see the server log for details", Cause: err}
 	default:
@@ -203,7 +205,7 @@ func checkSubscribePermission(identity *auth.Identity, streams []clientlib.Strea
 				permission = "presence"
 				s.Channel = source
 			}
-			return &sse.Rejection{Status: http.StatusForbidden, Message: fmt.Sprintf("permission denied: token lacks %q on %s", permission, s)}
+			return &sse.Rejection{Status: http.StatusForbidden, Message: fmt.Sprintf("permission denied: token lacks %q on %s", permission, s), Subject: identity.Subject}
 		}
 	}
 	return nil

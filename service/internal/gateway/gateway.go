@@ -117,6 +117,8 @@ type Config struct {
 	Metrics http.Handler
 	// Logger defaults to slog.Default().
 	Logger *slog.Logger
+	// SubscriptionLogger, if not nil, logs event streams; see [sse.Config].
+	SubscriptionLogger *slog.Logger
 
 	// timeouts overrides defaultTimeouts in tests.
 	timeouts serverTimeouts
@@ -416,7 +418,7 @@ func (g *Gateway) AttachServer(backend Backend) error {
 		// truncate the response.
 		UnaryTimeout: g.config.timeouts.write * 2 / 3, WriteTimeout: g.config.timeouts.write * 2 / 3,
 		Authorize: func(r *http.Request) (limits.Caller, error) {
-			identity, err := backend.Service.Authenticate(r.Context(), r.Header.Values("Authorization")...)
+			identity, err := backend.Service.Authenticate(r.Context(), r.URL.Path, r.Header.Values("Authorization"))
 			if err == nil {
 				markAuthenticated(r, identity.QuotaOwner())
 			}
@@ -493,7 +495,10 @@ func (g *Gateway) attach(client *clientlib.Client, config sse.Config, holder *pr
 }
 
 func (g *Gateway) sseConfig() sse.Config {
-	return sse.Config{AllowedOrigins: g.config.AllowedOrigins, Retry: g.config.Retry, MaxAge: g.config.MaxAge, Logger: g.config.Logger}
+	return sse.Config{
+		AllowedOrigins: g.config.AllowedOrigins, Retry: g.config.Retry, MaxAge: g.config.MaxAge,
+		Logger: g.config.Logger, SubscriptionLogger: g.config.SubscriptionLogger,
+	}
 }
 
 // Stats returns the event stream counters of an attached gateway.

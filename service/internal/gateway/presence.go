@@ -59,7 +59,7 @@ func resolveJoin(identity *auth.Identity, join sse.Join) (backlog.Member, error)
 		return member, &clientlib.Error{Reason: clientlib.ReasonInvalidField, Field: invalid.Field, Message: invalid.Error()}
 	}
 	if source := presence.Source(stream); identity != nil && !identity.Allows(auth.Presence, source.Channel, source.Scope) {
-		return member, &sse.Rejection{Status: http.StatusForbidden, Message: fmt.Sprintf("permission denied: token lacks \"presence\" on %s", clientlib.Stream(source))}
+		return member, &sse.Rejection{Status: http.StatusForbidden, Message: fmt.Sprintf("permission denied: token lacks \"presence\" on %s", clientlib.Stream(source)), Subject: identity.Subject}
 	}
 	return member, nil
 }

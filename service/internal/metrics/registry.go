@@ -122,6 +122,13 @@ func (r *Registry) AddCertificates(serverExpiry, clientExpiry func() time.Time) 
 	})
 }
 
+// AddLog exports the number of lines that the process's log has lost.
+func (r *Registry) AddLog(dropped func() uint64) {
+	r.add(func(s sampleWriter) {
+		s.counter("fanfare_log_dropped_lines_total", "Log lines lost because standard error was too slow or failed.", dropped())
+	})
+}
+
 // AddEventStreams exports the statistics of an SSE handler.
 func (r *Registry) AddEventStreams(read func() sse.Stats) {
 	r.add(func(s sampleWriter) {

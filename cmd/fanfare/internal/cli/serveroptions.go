@@ -36,25 +36,27 @@ const (
 
 // serverOptions are the flags that the serve and edge commands share.
 type serverOptions struct {
-	auth            authOptions
-	tls             serverTLS
-	http            string
-	maxConnections  int
-	allowedOrigins  []string
-	cookie          string
-	signingKeyFiles []string
-	retry           time.Duration
-	allowRemote     bool
-	drainDelay      time.Duration
-	presence        app.PresenceConfig
-	logLevel        string
-	logFormat       string
-	monitoring      app.MonitoringConfig
-	quota           app.Quota
+	auth             authOptions
+	tls              serverTLS
+	http             string
+	maxConnections   int
+	allowedOrigins   []string
+	cookie           string
+	signingKeyFiles  []string
+	retry            time.Duration
+	allowRemote      bool
+	drainDelay       time.Duration
+	presence         app.PresenceConfig
+	logLevel         string
+	logFormat        string
+	logSubscriptions bool
+	monitoring       app.MonitoringConfig
+	quota            app.Quota
 
-	// The check method sets the fields below.
-	signer                     *sse.Signer // nil without signingKeyFiles
-	httpSet, maxConnectionsSet bool        // whether the user set --http and --http-max-connections
+	// The fields below are derived from the flags.
+	signer                     *sse.Signer  // nil without signingKeyFiles
+	subscriptionLogger         *slog.Logger // set by startLog; nil without logSubscriptions
+	httpSet, maxConnectionsSet bool         // whether the user set --http and --http-max-connections
 }
 
 // addFlags registers all shared flags except --http, whose help differs by command.
@@ -76,6 +78,7 @@ func (o *serverOptions) addFlags(cmd *cobra.Command) {
 	f.BoolVar(&o.monitoring.Pprof, "pprof", false, "serve Go profiles under /debug/pprof/ on --metrics-addr")
 	f.StringVar(&o.logLevel, "log-level", "info", "minimum log level: debug, info, warn or error")
 	f.StringVar(&o.logFormat, "log-format", "text", "log format: text or json")
+	f.BoolVar(&o.logSubscriptions, "log-subscriptions", false, "log the start, gaps and end of every subscription, and every rejected one, with the user's subject, whatever the log level")
 }
 
 // check validates the flags and loads the key files.
@@ -127,12 +130,13 @@ func (o *serverOptions) gatewayConfig(verifier *auth.Verifier) app.GatewayConfig
 		// --insecure-allow-remote applies only to an explicit --http address. A user may pass
 		// the flag just to allow remote gRPC clients, and the default HTTP port must then
 		// keep its protection against DNS rebinding.
-		LoopbackOnly: !o.authRequired() && (!o.allowRemote || !o.httpSet),
-		TLS:          o.tls.config,
-		Verifier:     verifier,
-		Cookie:       o.cookie,
-		Signer:       o.signer,
-		Retry:        o.retry,
+		LoopbackOnly:       !o.authRequired() && (!o.allowRemote || !o.httpSet),
+		TLS:                o.tls.config,
+		Verifier:           verifier,
+		Cookie:             o.cookie,
+		Signer:             o.signer,
+		Retry:              o.retry,
+		SubscriptionLogger: o.subscriptionLogger,
 	}
 	if o.maxConnectionsSet {
 		cfg.MaxConnections = o.maxConnections
@@ -142,10 +146,11 @@ func (o *serverOptions) gatewayConfig(verifier *auth.Verifier) app.GatewayConfig
 
 // runServer sets up logging, TLS, authentication and GC tuning, and then calls run.
 func (p *program) runServer(ctx context.Context, o *serverOptions, run func(*slog.Logger, *auth.Verifier) error) error {
-	logger, err := newLogger(p.stderr, o.logLevel, o.logFormat)
+	logger, flushLog, err := o.startLog(p.stderr)
 	if err != nil {
 		return err
 	}
+	defer flushLog()
 	if o.logFormat == "json" {
 		p.stdout = io.Discard // suppress the startup banner; the log has the same addresses
 	}
@@ -197,23 +202,6 @@ func (o *serverOptions) loadSigner() error {
 	signer, err := sse.NewSigner(keys...)
 	o.signer = signer
 	return err
-}
-
-func newLogger(w io.Writer, level, format string) (*slog.Logger, error) {
-	options := &slog.HandlerOptions{}
-	var threshold slog.Level
-	if err := threshold.UnmarshalText([]byte(level)); err != nil {
-		return nil, usagef("--log-level must be debug, info, warn or error, got %q", level)
-	}
-	options.Level = threshold
-	switch format {
-	case "text":
-		return slog.New(slog.NewTextHandler(w, options)), nil
-	case "json":
-		return slog.New(slog.NewJSONHandler(w, options)), nil
-	default:
-		return nil, usagef("--log-format must be text or json, got %q", format)
-	}
 }
 
 // checkAddress validates a listen address without opening it. Unless allowRemote is set,

@@ -153,7 +153,7 @@ func TestTLS_RotationKeepsStreamsAndLimits(t *testing.T) {
 		_, err := httpsGet(t, oldConfig, 1, s.url()+"/livez")
 		require.NoError(t, err)
 	}
-	require.Len(t, s.err.Lines("TLS reload failed"), 1)
+	s.await("TLS reload failed")
 
 	certs.Rotate(t)
 	s.withTLS(certs).mustRun("publish c s --data x")
@@ -168,6 +168,7 @@ func TestTLS_RotationKeepsStreamsAndLimits(t *testing.T) {
 	response, err := httpsGet(t, newConfig, 2, s.url()+"/v1/events/c/s")
 	require.NoError(t, err)
 	eventStream{t, bufio.NewScanner(response.Body)}.await("LIMIT_REACHED")
+	require.Len(t, s.err.Lines("TLS reload failed"), 1)
 }
 
 func TestTLS_EdgeReloadsServerAndClientCertificates(t *testing.T) {

@@ -1,0 +1,102 @@
+// Package subscriptionlog logs the start and end of subscriptions, in the same form for gRPC and
+// SSE. docs/operations/troubleshooting.md describes the lines.
+package subscriptionlog
+
+import (
+	"context"
+	"log/slog"
+	"time"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// Reasons that exist only in the log. All other reasons are those that the client receives.
+const (
+	// Disconnected means that the client unsubscribed, or that its connection broke.
+	Disconnected = "DISCONNECTED"
+	// Closed means that the stream was closed or sealed.
+	Closed = "CLOSED"
+	// TokenRevoked replaces TOKEN_EXPIRED, which clients receive for a revocation too.
+	TokenRevoked = "TOKEN_REVOKED"
+)
+
+// Client identifies a subscriber. It must hold no credential.
+type Client struct {
+	// Subject is empty unless the signature of the client's token or URL is valid.
+	Subject string
+	// Protocol is "grpc" or "sse".
+	Protocol string
+	// Address is that of the direct peer, which may be a proxy.
+	Address string
+}
+
+// Entry follows one subscription. A nil Entry logs nothing. It is not safe for concurrent use.
+type Entry struct {
+	logger         *slog.Logger
+	client         Client
+	stream         backlog.StreamName
+	requested      time.Time
+	started, ended bool
+	start, sent    backlog.Position
+}
+
+// New returns the entry of a subscription that has just been requested, or nil if logger is nil.
+// The logger must not block. stream is zero if the request is rejected before it is known.
+func New(logger *slog.Logger, client Client, stream backlog.StreamName) *Entry {
+	if logger == nil {
+		return nil
+	}
+	return &Entry{logger: logger, client: client, stream: stream, requested: time.Now()}
+}
+
+// Advance records the client's position after a message was sent. The first call is for the
+// acknowledgment, and logs the start of the subscription.
+func (e *Entry) Advance(position backlog.Position) {
+	if e == nil {
+		return
+	}
+	e.sent = position
+	if !e.started {
+		e.started, e.start = true, position
+		e.log("subscription started", slog.String("position", position.String()))
+	}
+}
+
+// Gap logs that the client was told to skip the durable frames up to position.
+func (e *Entry) Gap(position backlog.Position) {
+	if e == nil {
+		return
+	}
+	e.log("subscription gap", slog.String("from", e.sent.String()), slog.String("position", position.String()))
+	e.sent = position
+}
+
+// End logs the end of the subscription or, if it has not started, its rejection. err may be nil.
+// Only the first call has an effect.
+func (e *Entry) End(reason string, err error) {
+	if e == nil || e.ended {
+		return
+	}
+	e.ended = true
+	attrs := []slog.Attr{slog.String("reason", reason)}
+	if err != nil {
+		attrs = append(attrs, slog.String("error", err.Error()))
+	}
+	if !e.started {
+		e.log("subscription rejected", attrs...)
+		return
+	}
+	e.log("subscription ended", append(attrs,
+		slog.String("from", e.start.String()), slog.String("position", e.sent.String()),
+		slog.String("duration", time.Since(e.requested).Round(time.Millisecond).String()))...)
+}
+
+func (e *Entry) log(message string, details ...slog.Attr) {
+	attrs := []slog.Attr{slog.String("subject", e.client.Subject)}
+	if e.stream != (backlog.StreamName{}) {
+		attrs = append(attrs, slog.String("channel", e.stream.Channel), slog.String("scope", e.stream.Scope))
+	}
+	attrs = append(attrs, details...)
+	attrs = append(attrs, slog.String("protocol", e.client.Protocol), slog.String("peer.address", e.client.Address))
+	e.logger.LogAttrs(context.Background(), slog.LevelInfo, message, attrs...)
+}
