@@ -47,7 +47,7 @@ such as "service:". Otherwise, revoking a user of the same name stops the servic
   fanfare publish chat/messages lobby --data hello --token-file token
 
   # For the web console, or to list streams. --admin implies no other permission:
-  fanfare token --jwt-secret-file secret --admin --subscribe '*' --presence '*'
+  fanfare token --jwt-secret-file secret --admin --subscribe '*' --subscribe fanfare.feed --presence '*'
 
   # An edge (a relay for browsers) serves many users, so it needs higher quotas:
   fanfare token --jwt-secret-file secret --subject service:edge --edge --subscribe '*' --quota-subscriptions 50000`,

@@ -351,6 +351,18 @@ func TestConsole_ShowsHowToGetAToken(t *testing.T) {
 	page.Run(`[...document.querySelectorAll("header button")].find((b) => b.innerText === "Sign out").click()`)
 	signIn(command)
 	page.Wait("the list", hasText("main", "No streams yet"))
+
+	cmd := servicetest.Command(t, "token", "--jwt-secret-file", secret, "--admin", "--publish", "orders")
+	token, err := cmd.Output()
+	require.NoError(t, err)
+	address, err := s.process.AwaitReady(t.Context())
+	require.NoError(t, err)
+	for _, command := range []string{"policy set orders --feed-backlog 10", "publish orders 1 --data paid"} {
+		cmd := servicetest.Command(t, append(strings.Fields(command), "--server", address)...)
+		cmd.Env = append(cmd.Env, "FANFARE_TOKEN="+strings.TrimSpace(string(token)))
+		require.NoError(t, cmd.Run(), command)
+	}
+	page.Wait("the feed", hasText("main", "fanfare.feed"))
 }
 
 func TestTail_BuffersWhilePaused(t *testing.T) {

@@ -13,7 +13,7 @@ export function TokenCommand() {
   return (
     <Command
       label="Create a token with the server's secret file"
-      text="fanfare token --jwt-secret-file secret --admin --subscribe '*' --presence '*'"
+      text="fanfare token --jwt-secret-file secret --admin --subscribe '*' --subscribe fanfare.feed --presence '*'"
     />
   );
 }

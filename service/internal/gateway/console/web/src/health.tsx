@@ -189,8 +189,9 @@ export function HealthView() {
             <i>Published</i> covers all replicas and SQL, and also counts closes and seals. All other numbers cover only
             this replica since it started. Each browser counts as a subscriber, but an edge counts as one per stream.
             The console refreshes every 2 seconds while visible. Tables show rates averaged over 10 seconds, and charts
-            show one point per refresh. Per-stream rates exclude ephemeral frames. <i>Lag</i> is the number of durable
-            frames not yet sent to a stream’s slowest subscriber.
+            show one point per refresh. Per-stream rates exclude ephemeral frames. <i>Unsent</i> is the number of
+            durable frames not yet sent to a stream’s slowest subscriber. It excludes frames in gRPC’s, the network’s
+            and the client’s buffers, so a subscriber can be thousands of frames behind while it shows 0.
           </p>
         </details>
       </section>

@@ -24,7 +24,7 @@ export function StreamView({ name }: { name: StreamName }) {
   const [state, setState] = useState<StreamState>();
   const [action, setAction] = useState<EndAction>();
   const counter = useMemo(() => new Counter(), [name.channel, name.scope]);
-  const lagHistory = useMemo<{ at: number; value: number }[]>(() => [], [name.channel, name.scope]);
+  const unsentHistory = useMemo<{ at: number; value: number }[]>(() => [], [name.channel, name.scope]);
 
   usePoll(
     async (abortSignal) => {
@@ -33,9 +33,9 @@ export function StreamView({ name }: { name: StreamName }) {
         const stream = await getStream(name, abortSignal);
         const at = performance.now();
         counter.record(sequenceOf(stream.head), at);
-        lagHistory.push({ at, value: Number(stream.behind ?? 0) });
-        while (lagHistory[0] && lagHistory[0].at < at - chartWindow) {
-          lagHistory.shift();
+        unsentHistory.push({ at, value: Number(stream.behind ?? 0) });
+        while (unsentHistory[0] && unsentHistory[0].at < at - chartWindow) {
+          unsentHistory.shift();
         }
         nextState = { stream, error: '' };
       } catch (err) {
@@ -106,9 +106,9 @@ export function StreamView({ name }: { name: StreamName }) {
               series={[{ label: 'published', color: '--series-1', points: counter.rates() }]}
             />
             <Chart
-              title="Lag"
+              title="Unsent"
               unit="frames"
-              series={[{ label: 'slowest subscriber', color: '--series-3', points: lagHistory }]}
+              series={[{ label: 'slowest subscriber', color: '--series-3', points: unsentHistory }]}
             />
           </section>
           {/* Reserved streams have no members. */}
@@ -130,7 +130,7 @@ function StreamStats({ stream, counter }: { stream: Stream | undefined; counter:
     <dl class="stats">
       <Stat name="Frames/s">{formatRate(counter.rate())}</Stat>
       <Stat name="Subscribers">{stream ? formatCount(stream.subscribers ?? 0) : '–'}</Stat>
-      <Stat name="Lag">{stream ? formatCount(BigInt(stream.behind ?? 0)) : '–'}</Stat>
+      <Stat name="Unsent">{stream ? formatCount(BigInt(stream.behind ?? 0)) : '–'}</Stat>
       <Stat name="Backlog">{stream ? formatCount(backlogSize(stream)) : '–'}</Stat>
       <Stat name="Head" wide>
         {stream ? <code class="position">{stream.head}</code> : '–'}

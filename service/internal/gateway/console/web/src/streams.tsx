@@ -203,7 +203,7 @@ function Table({ rows, order, onSort }: { rows: Row[]; order: SortOrder; onSort:
             Subscribers
           </SortHeader>
           <SortHeader order={order} column="behind" onSort={onSort} numeric>
-            Lag
+            Unsent
           </SortHeader>
           <th scope="col" class="number">
             Updated
@@ -221,7 +221,7 @@ function Table({ rows, order, onSort }: { rows: Row[]; order: SortOrder; onSort:
 
 function StreamRow({ row, now }: { row: Row; now: number }) {
   const { stream, counter } = row;
-  const lag = Number(stream.behind ?? 0);
+  const unsent = Number(stream.behind ?? 0);
   return (
     <tr>
       <th scope="row">
@@ -244,8 +244,8 @@ function StreamRow({ row, now }: { row: Row; now: number }) {
       <td class="number" data-label="Subscribers">
         {formatCount(stream.subscribers ?? 0)}
       </td>
-      <td class={`number ${lag > 0 ? 'lagging' : ''}`} data-label="Lag">
-        {abbreviate(lag)}
+      <td class={`number ${unsent > 0 ? 'lagging' : ''}`} data-label="Unsent">
+        {abbreviate(unsent)}
       </td>
       <td class="number" data-label="Updated">
         {formatAgo(stream.updated, now)}
