@@ -83,7 +83,7 @@ func WithDialOptions(options ...grpc.DialOption) Option {
 
 const (
 	// keepaliveTime counts from the last data received, which includes the answer to the previous
-	// ping. Servers before 0.3.0 therefore never see two pings within their limit of 10 s.
+	// ping.
 	keepaliveTime    = 10 * time.Second
 	keepaliveTimeout = 5 * time.Second
 	// Fixed window sizes turn off grpc-go's dynamic flow control, which wastes server CPU.

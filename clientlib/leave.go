@@ -147,8 +147,7 @@ func (s *replicaSearches) removeLocked(search *replicaSearch) {
 }
 
 // findReplacement waits until the suspected replica is not ready while another one is stable, and
-// returns that replica's address. It returns false when ctx is done. Servers before 0.3.0 are never
-// stable, because they do not know the service name.
+// returns that replica's address. It returns false when ctx is done.
 func (c *Client) findReplacement(ctx context.Context, suspected *readyReplica) (address string, ok bool) {
 	replicas := suspected.replicas
 	for delay := firstCheckDelay; sleep(ctx, delay-rand.N(delay/3)); {

@@ -139,7 +139,7 @@ func TestFeed_CopyKeepsByPointerAndReservedHeaders(t *testing.T) {
 	t.Parallel()
 	fx := newFeedFixture(t)
 	pgtest.Exec(t, fx.conn, `select fanfare._publish('lane', null, '{c,c}', '{a,a}', '{x,y}', '{"",""}', '{"",""}',
-		array['{"fanfare.sender": "ann"}', null], p_by_pointer => '{t,f}')`)
+		array['{"fanfare.sender": "ann"}', null], p_key_hash => null, p_by_pointer => '{t,f}')`)
 	require.Equal(t, []string{"t ann", "f "}, pgtest.Query[[]string](t, fx.conn,
 		"select array_agg(format('%s %s', by_pointer, headers->>'fanfare.sender') order by id) from fanfare.outbox"))
 }

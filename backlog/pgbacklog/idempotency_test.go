@@ -74,7 +74,6 @@ func TestPublishBatch_MatchesKeysOfPreviousRelease(t *testing.T) {
 }
 
 // One group commit can hold keys that are new, stored, repeated, or both stored and repeated.
-// The test calls the signature of release 0.2.0, which hashes the keys and calls the current one.
 func TestPublish_MixedKeysInOneBatch(t *testing.T) {
 	t.Parallel()
 	conn := pgtest.Dial(t, newMigratedDatabase(t))
@@ -94,10 +93,11 @@ func TestPublish_MixedKeysInOneBatch(t *testing.T) {
 	for _, f := range frames {
 		keys, payloads, want = append(keys, f.key), append(payloads, f.payload), append(want, f.want)
 	}
+	pgtest.Exec(t, conn, "set search_path = fanfare") // for _key_hashes
 	assert.Equal(t, want, pgtest.Query[[]string](t, conn, `
 		select array(select concat_ws(' ', f.status, f.sequence) from unnest(r.status, r.sequence) f(status, sequence))
-		  from array_fill(''::text, array[$1::int]) blank,
-		       fanfare._publish('batch', 1000, array_replace(blank, '', 'c'), array_replace(blank, '', 's'),
-		         $2::text[]::bytea[], blank, blank, null, p_key => array_replace($3::text[], '', null)) r`,
+		  from array_fill(''::text, array[$1::int]) blank, array_replace(blank, '', 'c') channels, array_replace(blank, '', 's') scopes,
+		       fanfare._publish('batch', 1000, channels, scopes, $2::text[]::bytea[], blank, blank, null,
+		         fanfare._key_hashes(channels, scopes, array_replace($3::text[], '', null))) r`,
 		len(frames), payloads, keys))
 }

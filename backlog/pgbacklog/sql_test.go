@@ -292,7 +292,7 @@ func TestSQL_RequiresPrivileges(t *testing.T) {
 		"delete from fanfare.streams", "insert into fanfare.policies values ('x', false, 1)", "select * from fanfare.policies", "select fanfare.set_policy('x', false, 1)",
 		"select fanfare._set_policy('x', false, 1, null, null, null, null, null)", "select fanfare.reset_policy('x')", "select fanfare._trim('a', 'b')",
 		"select fanfare.publish_ephemeral('a', '', 'x')", "select fanfare._announce(array['D'], 1)", "select fanfare._announce_parts('D', 1, 1)", "select fanfare._close('a', 'b', null, null)",
-		"select fanfare._publish('lane', null, '{a}', '{b}', '{x}', '{t}', '{e}', null)",
+		"select fanfare._publish('lane', null, '{a}', '{b}', '{x}', '{t}', '{e}', null, null)",
 		"select fanfare._publish_one('lane', null, 'a', '', '', '', '', null)", "select * from fanfare.announcement_config",
 		"select fanfare.pending_frames()",
 	} {

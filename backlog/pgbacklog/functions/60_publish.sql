@@ -13,8 +13,7 @@
 -- for each. Each array has one element per frame.
 --
 -- p_key_hash is the _key_hash of a frame's idempotency key, or null if it has none. p_digest is
--- the _digest of such a frame, and is computed here if it is null. Pass p_key_hash by name,
--- which tells this function from the one in 65_compat.sql.
+-- the _digest of such a frame, and is computed here if it is null.
 --
 -- Ephemeral frames have no idempotency key or expected position. They create or reopen a
 -- stream and are ordered like durable frames, but are not stored and do not advance the

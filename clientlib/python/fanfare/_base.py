@@ -33,7 +33,7 @@ from .v1.fanfare_pb2_grpc import FanfareServiceStub
 from .v1.task_pb2_grpc import TaskServiceStub
 
 # Keepalives detect a dead connection within 15 s, before the default publish timeout.
-# Servers before 0.3.0 allow one ping per 10 s. Connection attempts time out after 5 s.
+# Connection attempts time out after 5 s.
 CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),

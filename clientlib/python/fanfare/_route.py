@@ -28,7 +28,7 @@ MIN_WAIT_FRACTION = 2 / 3
 CHECK_TIMEOUT_SECONDS = 2.0
 
 # grpc.health.v1 messages, encoded by hand to avoid a dependency. The service "stable" is
-# SERVING after 10 s of unbroken readiness. Servers before 0.3.0 answer NOT_FOUND.
+# SERVING after 10 s of unbroken readiness.
 STABLE_REQUEST = b"\x0a\x06stable"
 _SERVING_RESPONSE = b"\x08\x01"
 

@@ -63,8 +63,7 @@ export interface ClientOptions {
 }
 
 const channelDefaults: ChannelOptions = {
-  // Detects a dead connection within 15 s. Servers before 0.3.0 allow only one ping per 10 s,
-  // which this respects because grpc-js counts from the previous ping's response.
+  // Detects a dead connection within 15 s.
   'grpc.keepalive_time_ms': 10_000,
   'grpc.keepalive_timeout_ms': 5_000,
   'grpc.initial_reconnect_backoff_ms': 100,

@@ -42,10 +42,7 @@ export function checkHealth(client: Client, service: string, signal?: AbortSigna
   });
 }
 
-/**
- * Reports whether a replica has been ready for 10 s. Any error means false, including the
- * NOT_FOUND of servers before 0.3.0.
- */
+/** Reports whether a replica has been ready for 10 s. Any error means false. */
 export async function isStable(client: Client, signal: AbortSignal): Promise<boolean> {
   const { serving } = await checkHealth(client, 'stable', signal);
   return serving;

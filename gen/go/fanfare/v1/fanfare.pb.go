@@ -1246,8 +1246,7 @@ type SubscribeRequest_Last struct {
 
 type SubscribeRequest_ResumeToken struct {
 	// Resume from a SubscribeResponse.resume_token, or after any position in its text form,
-	// EPOCH-SEQUENCE. Works like `after`. Empty is equivalent to oldest. A 0.1.0 server
-	// ignores this field and starts with the oldest frame.
+	// EPOCH-SEQUENCE. Works like `after`. Empty is equivalent to oldest.
 	ResumeToken string `protobuf:"bytes,8,opt,name=resume_token,json=resumeToken,proto3,oneof"`
 }
 
@@ -1343,7 +1342,7 @@ type SubscribeResponse struct {
 	// and Gaps that only concern them, are not replayed.
 	//
 	// The token is a position in its text form, which HTTP also accepts as `after`. On a closed
-	// stream and after a close, it is Stream.head. A 0.1.0 server sends no tokens.
+	// stream and after a close, it is Stream.head.
 	ResumeToken   string `protobuf:"bytes,12,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2982,8 +2981,9 @@ type Stream struct {
 	Created *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=created,proto3" json:"created,omitempty"`
 	// When the stream last changed.
 	Updated *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=updated,proto3" json:"updated,omitempty"`
-	// The lag of the slowest subscriber on this replica, in durable frames. 0 if there are
-	// no subscribers.
+	// The number of durable frames that this replica has not yet sent to its slowest subscriber.
+	// 0 if there are no subscribers. Frames in gRPC's, the network's or the client's buffers count
+	// as sent, so the subscriber may be further behind.
 	Behind uint64 `protobuf:"varint,9,opt,name=behind,proto3" json:"behind,omitempty"`
 	// True if the stream is sealed. A stream is never both closed and sealed.
 	Sealed        bool `protobuf:"varint,10,opt,name=sealed,proto3" json:"sealed,omitempty"`

@@ -839,7 +839,7 @@ type WorkResponse_Heartbeat struct {
 type WorkResponse_Status struct {
 	// Delivery was interrupted or has resumed. If it is interrupted when the
 	// call starts, a Status follows WorkStarted. A worker that moves to another replica keeps
-	// its leases. Servers before 0.3.0 do not send it.
+	// its leases.
 	Status *Status `protobuf:"bytes,6,opt,name=status,proto3,oneof"`
 }
 

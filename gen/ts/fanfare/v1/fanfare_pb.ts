@@ -560,8 +560,7 @@ export type SubscribeRequest = Message<"fanfare.v1.SubscribeRequest"> & {
   } | {
     /**
      * Resume from a SubscribeResponse.resume_token, or after any position in its text form,
-     * EPOCH-SEQUENCE. Works like `after`. Empty is equivalent to oldest. A 0.1.0 server
-     * ignores this field and starts with the oldest frame.
+     * EPOCH-SEQUENCE. Works like `after`. Empty is equivalent to oldest.
      *
      * @generated from field: string resume_token = 8;
      */
@@ -705,7 +704,7 @@ export type SubscribeResponse = Message<"fanfare.v1.SubscribeResponse"> & {
    * and Gaps that only concern them, are not replayed.
    *
    * The token is a position in its text form, which HTTP also accepts as `after`. On a closed
-   * stream and after a close, it is Stream.head. A 0.1.0 server sends no tokens.
+   * stream and after a close, it is Stream.head.
    *
    * @generated from field: string resume_token = 12;
    */
@@ -1538,8 +1537,9 @@ export type Stream = Message<"fanfare.v1.Stream"> & {
   updated?: Timestamp | undefined;
 
   /**
-   * The lag of the slowest subscriber on this replica, in durable frames. 0 if there are
-   * no subscribers.
+   * The number of durable frames that this replica has not yet sent to its slowest subscriber.
+   * 0 if there are no subscribers. Frames in gRPC's, the network's or the client's buffers count
+   * as sent, so the subscriber may be further behind.
    *
    * @generated from field: uint64 behind = 9;
    */

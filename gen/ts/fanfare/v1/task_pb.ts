@@ -432,7 +432,7 @@ export type WorkResponse = Message<"fanfare.v1.WorkResponse"> & {
     /**
      * Delivery was interrupted or has resumed. If it is interrupted when the
      * call starts, a Status follows WorkStarted. A worker that moves to another replica keeps
-     * its leases. Servers before 0.3.0 do not send it.
+     * its leases.
      *
      * @generated from field: fanfare.v1.Status status = 6;
      */
