@@ -25,8 +25,9 @@ func TestComplete_RaceAcrossReplicasHasOneWinner(t *testing.T) {
 	// In each race, both replicas try to complete the same task. A replica writes
 	// concurrent completions in one batch. Run several races at once, so that the test
 	// also covers conflicts between batches of several tasks.
-	const races, concurrency = 1000, 10
-	var results [races][2]error
+	const concurrency = 10
+	races := testenv.Scale(100, 1000)
+	results := make([][2]error, races)
 	concurrently(t, concurrency, func(firstRace int) error {
 		for i := firstRace; i < races; i += concurrency {
 			enqueueResponse, err := clients[0].Enqueue(fx.ctx, &fanfarev1.EnqueueRequest{Channel: "test", Group: "race"})
