@@ -35,3 +35,14 @@ jobs:
       - if: matrix.target == 'test-e2e'
         run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
       - run: make ${{ matrix.target }}
+
+  macos:
+    name: make test-unit on macOS
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: go.mod
+      - run: make test-unit

@@ -41,3 +41,16 @@ jobs:
         with:
           name: logs-${{ matrix.postgres }}
           path: bin/nightly
+
+  vulncheck:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      # go.mod names the oldest supported Go release, whose standard library lacks later fixes.
+      - uses: actions/setup-go@v6
+        with:
+          go-version: stable
+      - run: make vulncheck

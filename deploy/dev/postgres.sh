@@ -66,9 +66,9 @@ install_from_conda() {
 
 find_or_install() {
 	find_installed || install_from_conda || fail "PostgreSQL not found; install micromamba, or PostgreSQL ${version:-15 or newer}:
-  sudo apt-get install postgresql      # Debian, Ubuntu
-  sudo dnf install postgresql-server   # Fedora
-  brew install postgresql@17           # macOS"
+  sudo apt-get install postgresql                         # Debian, Ubuntu
+  sudo dnf install postgresql-server postgresql-contrib   # Fedora
+  brew install postgresql@17                              # macOS"
 }
 
 # choose_server_user sets $server_user to the user that runs PostgreSQL, which must not be
