@@ -61,7 +61,8 @@
 //
 // To resume after a restart, save [Subscription.Position] after processing each frame.
 // This gives at-least-once processing, or exactly-once processing if the position is
-// saved in the same transaction as the frame's effects.
+// saved in the same transaction as the frame's effects. Several instances must also share
+// that position, as docs/guides/consumers.md in the repository describes.
 //
 // # Finite streams and history
 //

@@ -1,0 +1,157 @@
+//go:build compat
+
+package compat
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// guideBlock returns the first code block of a guide that contains text.
+func guideBlock(t *testing.T, guide, text string) string {
+	t.Helper()
+	content, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/guides", guide))
+	require.NoError(t, err)
+	for _, block := range regexp.MustCompile("(?s)```\\w*\n(.*?)```").FindAllStringSubmatch(string(content), -1) {
+		if strings.Contains(block[1], text) {
+			return block[1]
+		}
+	}
+	require.FailNow(t, "code block not found", "%s has none that contains %q", guide, text)
+	return ""
+}
+
+// consumerFixture runs the code of docs/guides/consumers.md through a transaction pooler.
+type consumerFixture struct {
+	t                         *testing.T
+	conn                      *pgx.Conn
+	url, pooler, dir, address string
+}
+
+func newConsumerFixture(t *testing.T) *consumerFixture {
+	t.Parallel()
+	fx := &consumerFixture{t: t, url: migrateDatabase(t, pgtest.NewDatabase(t)), dir: t.TempDir()}
+	fx.conn, fx.pooler = pgtest.Dial(t, fx.url), startPgBouncer(t, "NEW", "transaction", fx.url)
+	pgtest.Exec(t, fx.conn, fx.block("-- consumers.sql"))
+	_, fx.address = servicetest.Serve(t, "--store", fx.url)
+	require.NoError(t, os.Symlink(filepath.Join(testenv.Root(t), "proto"), filepath.Join(fx.dir, "proto")))
+	fx.write("connect.py", strings.ReplaceAll(guideBlock(t, "stubs.md", "insecure_channel"), "127.0.0.1:7420", fx.address))
+	fx.write("effects.py", fx.block("# effects.py"))
+	fx.write("consumer.py", fx.block("# consumer.py"))
+	return fx
+}
+
+func (fx *consumerFixture) block(text string) string { return guideBlock(fx.t, "consumers.md", text) }
+
+func (fx *consumerFixture) write(name, content string) {
+	require.NoError(fx.t, os.WriteFile(filepath.Join(fx.dir, name), []byte(content), 0o600))
+}
+
+func (fx *consumerFixture) startInstance() *servicetest.Process {
+	cmd := frameworkCommand(fx.t, fx.dir, `PYTHONPATH="$0/gen/python" exec "$tools/bin/python" consumer.py`)
+	cmd.Env = append(cmd.Env, "DATABASE_URL="+fx.pooler)
+	return servicetest.Launch(fx.t, cmd)
+}
+
+// send sends each state to one order, and waits until the feed has them all.
+func (fx *consumerFixture) send(states ...string) {
+	const head = "select split_part(fanfare.head('fanfare.feed', 'orders'), '-', 2)::int"
+	want := pgtest.Query[int](fx.t, fx.conn, head) + len(states)
+	pgtest.Exec(fx.t, fx.conn, "select fanfare.send_bytes('orders', '1', state::bytea) from unnest($1::text[]) state", states)
+	testenv.Eventually(fx.t, "the feed has the frames", func() bool { return pgtest.Query[int](fx.t, fx.conn, head) == want })
+}
+
+// requireHistory waits until the guide's query reports a lag, and then checks the effects.
+func (fx *consumerFixture) requireHistory(lag int, states ...string) {
+	fx.t.Helper()
+	testenv.Eventually(fx.t, fmt.Sprint("a lag of ", lag), func() bool { return pgtest.Query[int](fx.t, fx.conn, fx.block("as lag")) == lag })
+	require.Equal(fx.t, states, pgtest.Query[[]string](fx.t, fx.conn, "select array_agg(state order by id) from order_history"))
+}
+
+func TestConsumersGuide_KilledAndFrozenInstances(t *testing.T) {
+	fx := newConsumerFixture(t)
+	blocker := pgtest.Dial(t, fx.url)
+	var sent []string
+	for _, signal := range []syscall.Signal{syscall.SIGKILL, syscall.SIGSTOP} {
+		instances := []*servicetest.Process{fx.startInstance(), fx.startInstance()}
+		for i := range 200 {
+			sent = append(sent, fmt.Sprint("state ", i))
+			fx.send(sent[len(sent)-1])
+		}
+		fx.requireHistory(0, sent...)
+
+		// Signal the instances while one has updated the row and has not committed.
+		pgtest.Exec(t, blocker, "begin; lock order_history")
+		sent = append(sent, "shipped")
+		fx.send("shipped")
+		testenv.Eventually(t, "an instance waits", func() bool {
+			return pgtest.Query[bool](t, blocker, "select exists (select from pg_locks where relation = 'order_history'::regclass and not granted)")
+		})
+		for _, instance := range instances {
+			require.NoError(t, instance.Signal(signal))
+		}
+		pgtest.Exec(t, blocker, "rollback")
+		successor := fx.startInstance()
+		fx.requireHistory(0, sent...)
+
+		successor.Kill()
+		if signal == syscall.SIGSTOP {
+			for _, instance := range instances {
+				require.NoError(t, instance.Signal(syscall.SIGCONT))
+			}
+		}
+	}
+	fx.send("last")
+	fx.requireHistory(0, append(sent, "last")...)
+	require.Equal(t, 2, pgtest.Query[int](t, fx.conn, "select count(*) from fanfare.tasks"))
+}
+
+func TestConsumersGuide_SkipsFailingFrame(t *testing.T) {
+	fx := newConsumerFixture(t)
+	const handle = "def handle(db, checkpoint, response):\n"
+	fx.write("consumer.py", strings.Replace(fx.block("# consumer.py"), handle, handle+fx.block("frame.position.epoch"), 1))
+	fx.send("before", `\xff`, "after")
+	_, err := fx.startInstance().AwaitOutput(t.Context(), "UnicodeDecodeError")
+	require.NoError(t, err)
+	fx.requireHistory(2, "before")
+
+	cmd := frameworkCommand(t, fx.dir, fx.block("fanfare subscribe"))
+	cmd.Env = append(cmd.Env, "FANFARE_SERVER="+fx.address, "TOKEN="+pgtest.Query[string](t, fx.conn, "select token from consumers"))
+	position := regexp.MustCompile(`"type":"frame".*?"position":"([\d-]+)"`).FindStringSubmatch(mustRunCommand(t, cmd))
+	require.NotNil(t, position)
+	pgtest.Exec(t, fx.conn, strings.Replace(fx.block("'POSITION'"), "POSITION", position[1], 1))
+	fx.requireHistory(0, "before", "after")
+}
+
+func TestConsumersGuide_StopsOrRebuildsAtGap(t *testing.T) {
+	fx := newConsumerFixture(t)
+	instance := fx.startInstance()
+	fx.send("first")
+	fx.requireHistory(0, "first")
+	instance.Kill()
+
+	// A token from another epoch makes the server repeat the feed after a gap.
+	pgtest.Exec(t, fx.conn, "update consumers set token = '1-1'")
+	fx.send("second")
+	instance = fx.startInstance()
+	_, err := instance.AwaitOutput(t.Context(), "(?s)RuntimeError: frames are missing.*RuntimeError: frames are missing")
+	require.NoError(t, err)
+	fx.requireHistory(1, "first")
+	instance.Kill()
+
+	fx.write("effects.py", fx.block("# effects.py")+"def handle_gap(db): db.execute('delete from order_history')\n")
+	fx.startInstance()
+	fx.requireHistory(0, "first", "second")
+}
