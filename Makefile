@@ -75,9 +75,10 @@ test-browser-client:
 	cd clientlib/browser && node --test --test-reporter="$${FANFARE_TEST_REPORTER:-dot}" test/*.test.js
 
 .PHONY: test-java
-test-java: $(MAVEN) # Build examples/java and run it against a server
+test-java: build $(MAVEN) # Build examples/java, and run two instances while killing them, Fanfare and PostgreSQL
+	'$(BIN)/fanfare' migrate --print > examples/java/src/main/resources/db/migration/V1__fanfare.sql
 	'$(MAVEN)' --batch-mode --quiet --file examples/java package
-	$(GO_TEST) -tags compat -count 1 ./examples/java
+	$(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 ./examples/java
 
 .PHONY: test-metrics
 test-metrics: $(WITH_PROMETHEUS) # Test the metrics, alert rules and dashboard with Prometheus

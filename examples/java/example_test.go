@@ -4,95 +4,219 @@
 package java_test
 
 import (
+	"bufio"
 	"context"
+	"fmt"
+	"math/rand/v2"
 	"net/http"
+	"net/url"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
+	"time"
 
-	"github.com/stretchr/testify/assert"
+	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/require"
 
-	"github.com/fanfare-io/fanfare/examples/internal/launch"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// serve starts a server and returns a function that kills it with SIGKILL.
-func serve(t *testing.T, store, httpAddr, grpcAddr string) (kill func()) {
-	t.Helper()
-	server := &launch.Process{
-		Name:     "fanfare",
-		Binary:   testenv.Build(t, "cmd/fanfare"),
-		Args:     []string{"serve", "--http", httpAddr, "--grpc", grpcAddr, "--drain-delay", "0"},
-		Env:      launch.Environment(store),
-		ReadyURL: "http://" + httpAddr + "/healthz",
-		Log:      t.Output(),
+func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
+
+const orders = 20
+
+// instrumentSQL records the committed changes in the order of their row locks. It also makes the
+// commit of the state "rejected" fail, which rolls back a transaction after its send.
+const instrumentSQL = `
+	create table changes (id bigint generated always as identity, order_id text, state text);
+	create function record_change() returns trigger language plpgsql as $$
+	begin
+	  assert new.state <> 'rejected';
+	  insert into changes (order_id, state) values (new.id, new.state);
+	  return null;
+	end $$;
+	create constraint trigger record_change after insert or update on orders
+	  initially deferred for each row execute function record_change()`
+
+// deployment is PostgreSQL, a Fanfare server and two instances of the example.
+type deployment struct {
+	t             *testing.T
+	db            *pgtest.Server
+	dir, grpcAddr string
+	fanfare       *servicetest.Process
+	addresses     [2]string
+	instances     [2]*servicetest.Process
+}
+
+func newDeployment(t *testing.T) *deployment {
+	d := &deployment{t: t, db: pgtest.Start(t), dir: t.TempDir(), grpcAddr: pgtest.FreeAddress(t)}
+	require.NoError(t, os.WriteFile(filepath.Join(d.dir, "secret"), []byte(strings.Repeat("secret", 6)), 0o600))
+	d.renewToken()
+	for i := range d.instances {
+		d.addresses[i] = pgtest.FreeAddress(t)
+		d.startInstance(i)
 	}
-	var wg sync.WaitGroup
-	wg.Go(func() { t.Log("server stopped:", server.Run(t.Context())) })
-	t.Cleanup(wg.Wait)
-	require.NoError(t, server.AwaitReady(t.Context()))
-	return func() {
-		require.True(t, server.Kill())
-		wg.Wait()
+	pgtest.Exec(t, d.dial(), instrumentSQL)
+	d.startFanfare()
+	return d
+}
+
+func (d *deployment) dial() *pgx.Conn { return pgtest.Dial(d.t, d.db.URL("postgres")) }
+
+// renewToken writes a token with the README's permissions.
+func (d *deployment) renewToken() {
+	cmd := servicetest.Command(d.t, strings.Fields(`token --jwt-secret-file secret --subject service:orders
+		--subscribe orders --subscribe fanfare.feed=orders --publish emails --work orders=emails`)...)
+	cmd.Dir = d.dir
+	token, err := cmd.Output()
+	require.NoError(d.t, err)
+	require.NoError(d.t, os.WriteFile(filepath.Join(d.dir, "token"), token, 0o600))
+}
+
+func (d *deployment) startFanfare() {
+	d.fanfare, _ = servicetest.Serve(d.t, "--store", d.db.URL("postgres"), "--migrate", "off", "--grpc", d.grpcAddr,
+		"--jwt-secret-file", filepath.Join(d.dir, "secret"), "--backlog", "100000")
+}
+
+func (d *deployment) startInstance(i int) {
+	db, err := url.Parse(d.db.URL("postgres"))
+	require.NoError(d.t, err)
+	password, _ := db.User.Password()
+	_, port, _ := strings.Cut(d.addresses[i], ":")
+	process := servicetest.Launch(d.t, exec.Command("java", "-XX:TieredStopAtLevel=1", "-jar", "target/example.jar", "--server.port="+port,
+		"--spring.datasource.url=jdbc:postgresql://"+db.Host+db.Path,
+		"--spring.datasource.username="+db.User.Username(), "--spring.datasource.password="+password,
+		"--fanfare.server="+d.grpcAddr, "--fanfare.token-file="+filepath.Join(d.dir, "token")))
+	_, err = process.AwaitOutput(d.t.Context(), "Started Application")
+	require.NoError(d.t, err)
+	d.instances[i] = process
+}
+
+// write changes random orders through both instances until ctx ends. It ignores failures,
+// because the table "changes" tells which requests committed.
+func (d *deployment) write(ctx context.Context) {
+	client := http.Client{Timeout: time.Second}
+	for ctx.Err() == nil {
+		state := []string{"rejected", "shipped", fmt.Sprint(rand.Int()), fmt.Sprint(rand.Int())}[rand.N(4)]
+		// Both instances change the order at once, to compete for its row lock.
+		var requests sync.WaitGroup
+		order := rand.N(orders)
+		for i, state := range []string{state, fmt.Sprint(rand.Int())} {
+			requests.Go(func() {
+				request, _ := http.NewRequestWithContext(ctx, http.MethodPut, fmt.Sprintf("http://%s/orders/%d/state/%s", d.addresses[i], order, state), nil)
+				if response, err := client.Do(request); err == nil {
+					_ = response.Body.Close()
+				}
+			})
+		}
+		requests.Wait()
+		time.Sleep(20 * time.Millisecond)
 	}
 }
 
-func exampleCommand(t *testing.T, grpcAddr string, args ...string) *exec.Cmd {
-	ctx, cancel := context.WithTimeout(t.Context(), 3*testenv.Timeout)
-	t.Cleanup(cancel)
-	command := exec.CommandContext(ctx, "java", append([]string{"-jar", "target/example.jar"}, args...)...)
-	command.Env = append(os.Environ(), "FANFARE_SERVER="+grpcAddr)
-	return command
+// awaitProgress waits until the consumer has applied changes that were made after the call.
+func (d *deployment) awaitProgress(after string) {
+	conn := d.dial()
+	want := pgtest.Query[int](d.t, conn, "select count(*) + 20 from changes")
+	testenv.Eventually(d.t, "progress after "+after, func() bool {
+		return pgtest.Query[int](d.t, conn, "select count(*) from order_history") >= want
+	})
 }
 
-func runExample(t *testing.T, grpcAddr string, args ...string) string {
-	t.Helper()
-	command := exampleCommand(t, grpcAddr, args...)
-	command.Stderr = t.Output()
-	out, err := command.Output()
-	require.NoError(t, err)
-	return strings.TrimSpace(string(out))
+// interruptConsumers signals the instances while one has updated the consumer's row and has not
+// committed.
+func (d *deployment) interruptConsumers(signal syscall.Signal) {
+	blocker := d.dial()
+	pgtest.Exec(d.t, blocker, "begin; lock order_history")
+	testenv.Eventually(d.t, "a consumer waits", func() bool {
+		return pgtest.Query[bool](d.t, blocker, "select exists (select from pg_locks where relation = 'order_history'::regclass and not granted)")
+	})
+	for _, instance := range d.instances {
+		require.NoError(d.t, instance.Signal(signal))
+	}
+	pgtest.Exec(d.t, blocker, "rollback")
 }
 
-func TestExample_PublishesSubscribesAndResumes(t *testing.T) {
-	addresses, err := launch.FreeAddresses(3)
-	require.NoError(t, err)
-	httpAddr, grpcAddr, otherGRPCAddr := addresses[0], addresses[1], addresses[2]
-	store := "sqlite:" + filepath.Join(t.TempDir(), "fanfare.db")
-	kill := serve(t, store, httpAddr, grpcAddr)
-
-	var out testenv.Logs
-	subscriber := exampleCommand(t, grpcAddr, "subscribe", "orders", "4711")
-	subscriber.Stdout, subscriber.Stderr = &out, t.Output()
-	require.NoError(t, subscriber.Start())
-	var subscriberDone sync.WaitGroup
-	subscriberDone.Go(func() { assert.NoError(t, subscriber.Wait()) })
-	t.Cleanup(subscriberDone.Wait)
-	firstPosition := runExample(t, grpcAddr, "publish", "orders", "4711", "paid")
-	testenv.Eventually(t, "the first frame arrives", func() bool { return len(out.Lines("paid")) > 0 })
-
-	// Restart the server on another port and publish there. The subscriber cannot see that
-	// frame live, so it must resume from its position once the server is back on the
-	// original port.
-	kill()
-	kill = serve(t, store, httpAddr, otherGRPCAddr)
-	secondPosition := runExample(t, otherGRPCAddr, "publish", "orders", "4711", "shipped")
-	kill()
-	serve(t, store, httpAddr, grpcAddr)
-
-	response, err := http.Post("http://"+httpAddr+"/v1/streams/seal", "application/json", strings.NewReader(`{"channel":"orders","scope":"4711"}`))
-	require.NoError(t, err)
+// readEvents reads n frames of order 0 from an instance, and returns the last event ID.
+func (d *deployment) readEvents(instance int, lastID string, n int) (states []string, id string) {
+	ctx, cancel := context.WithTimeout(d.t.Context(), testenv.Timeout)
+	defer cancel()
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+d.addresses[instance]+"/orders/0/events", nil)
+	require.NoError(d.t, err)
+	request.Header.Set("Last-Event-ID", lastID)
+	response, err := http.DefaultClient.Do(request)
+	require.NoError(d.t, err)
 	defer response.Body.Close()
-	require.Equal(t, http.StatusOK, response.StatusCode)
-	subscriberDone.Wait()
-	assert.Equal(t, firstPosition+" paid\n"+secondPosition+" shipped\nsealed\n", out.String())
-	assert.Equal(t, secondPosition+" shipped\nsealed", runExample(t, grpcAddr, "subscribe", "orders", "4711", firstPosition))
+	for lines := bufio.NewScanner(response.Body); lines.Scan(); {
+		field, value, _ := strings.Cut(lines.Text(), ":")
+		value = strings.TrimPrefix(value, " ")
+		switch {
+		case field == "data":
+			states = append(states, value)
+		case field == "id":
+			id = value
+		case lines.Text() == "" && len(states) == n:
+			return states, id
+		}
+	}
+	require.FailNow(d.t, "event stream ended", "got %d of %d frames", len(states), n)
+	return nil, ""
+}
 
-	output, err := exampleCommand(t, grpcAddr, "publish", "orders", "4711", "late").CombinedOutput()
-	require.Error(t, err)
-	assert.Equal(t, 1, strings.Count(string(output), "FAILED_PRECONDITION"), "a permanent error must not be retried: %s", output)
+func TestExample_AppliesEachChangeOnceDespiteFailures(t *testing.T) {
+	d := newDeployment(t)
+	ctx, stopWriting := context.WithCancel(t.Context())
+	var writer sync.WaitGroup
+	writer.Go(func() { d.write(ctx) })
+	t.Cleanup(writer.Wait)
+	d.awaitProgress("the start")
+
+	// Instance 0 must take over from the frozen instance 1, or from its own killed process.
+	d.interruptConsumers(syscall.SIGSTOP)
+	d.instances[0].Kill()
+	d.startInstance(0)
+	d.awaitProgress("a freeze")
+	require.NoError(t, d.instances[1].Signal(syscall.SIGCONT))
+	d.awaitProgress("a thaw")
+
+	d.interruptConsumers(syscall.SIGKILL)
+	d.startInstance(0)
+	d.startInstance(1)
+	d.awaitProgress("killing both instances")
+
+	d.fanfare.Kill()
+	require.NoError(t, os.WriteFile(filepath.Join(d.dir, "secret"), []byte(strings.Repeat("rotated", 6)), 0o600))
+	d.startFanfare()
+	_, err := d.instances[0].AwaitOutput(t.Context(), "UNAUTHENTICATED")
+	require.NoError(t, err)
+	d.renewToken()
+	d.awaitProgress("killing Fanfare and renewing the token")
+
+	d.db.Restart("immediate")
+	d.awaitProgress("a crash of PostgreSQL")
+
+	stopWriting()
+	writer.Wait()
+	conn := d.dial()
+	testenv.Eventually(t, "the consumer and the workers catch up", func() bool {
+		return pgtest.Query[bool](t, conn, `select (select count(*) from order_history) >= (select count(*) from changes)
+			and not exists (select from fanfare.tasks where state <> 'completed')`)
+	})
+	const list = "select array_agg(order_id || ' ' || state order by order_id, id) from "
+	require.Equal(t, pgtest.Query[[]string](t, conn, list+"changes"), pgtest.Query[[]string](t, conn, list+"order_history"))
+	shipped := pgtest.Query[int](t, conn, "select count(*) from changes where state = 'shipped'")
+	require.Positive(t, shipped)
+	require.Equal(t, shipped, pgtest.Query[int](t, conn, "select split_part(fanfare.head('emails', ''), '-', 2)::int"))
+	require.Contains(t, d.instances[0].Log(), "assertion failed", "some transactions must have rolled back")
+
+	want := pgtest.Query[[]string](t, conn, "select array_agg(state order by id) from changes where order_id = '0'")
+	first, id := d.readEvents(0, "", len(want)/2)
+	rest, _ := d.readEvents(1, id, len(want)-len(first))
+	require.Equal(t, want, append(first, rest...))
 }

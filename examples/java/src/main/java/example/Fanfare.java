@@ -1,0 +1,118 @@
+package example;
+
+import com.google.gson.Gson;
+import com.google.gson.reflect.TypeToken;
+import io.fanfare.v1.FanfareServiceGrpc;
+import io.fanfare.v1.TaskServiceGrpc;
+import io.grpc.CallCredentials;
+import io.grpc.ManagedChannel;
+import io.grpc.ManagedChannelBuilder;
+import io.grpc.Metadata;
+import io.grpc.Status;
+import java.io.IOException;
+import java.nio.charset.StandardCharsets;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.util.Map;
+import java.util.concurrent.Executor;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
+import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.TimeUnit;
+import org.slf4j.Logger;
+import org.slf4j.LoggerFactory;
+import org.springframework.beans.factory.annotation.Value;
+import org.springframework.context.event.ContextClosedEvent;
+import org.springframework.context.event.EventListener;
+import org.springframework.core.io.ClassPathResource;
+import org.springframework.stereotype.Component;
+
+/** The application's one gRPC channel, its stubs, and the loops that keep calls open. */
+@Component
+class Fanfare {
+  private static final Logger log = LoggerFactory.getLogger(Fanfare.class);
+
+  final FanfareServiceGrpc.FanfareServiceBlockingV2Stub streams;
+  final FanfareServiceGrpc.FanfareServiceStub asyncStreams;
+  final TaskServiceGrpc.TaskServiceBlockingV2Stub tasks;
+
+  private final ManagedChannel channel;
+  private final ExecutorService loops = Executors.newCachedThreadPool();
+
+  Fanfare(@Value("${fanfare.server}") String server, @Value("${fanfare.token-file}") String tokenFile)
+      throws IOException {
+    channel = ManagedChannelBuilder.forTarget(server)
+        .usePlaintext()
+        .defaultServiceConfig(serviceConfig()) // Retries publishes.
+        .keepAliveTime(30, TimeUnit.SECONDS) // Detects a dead connection.
+        .maxInboundMessageSize(8 << 20) // Responses can exceed gRPC's default limit of 4 MiB.
+        .build();
+    var token = new TokenFile(Path.of(tokenFile));
+    streams = FanfareServiceGrpc.newBlockingV2Stub(channel).withCallCredentials(token);
+    asyncStreams = FanfareServiceGrpc.newStub(channel).withCallCredentials(token);
+    tasks = TaskServiceGrpc.newBlockingV2Stub(channel).withCallCredentials(token);
+  }
+
+  interface Attempt {
+    void run() throws Exception;
+  }
+
+  /**
+   * Runs attempts on a thread of their own until shutdown. It retries after every error, including
+   * CANCELLED from a proxy and UNAUTHENTICATED from an expired token.
+   */
+  void repeat(String name, Attempt attempt) {
+    loops.submit(() -> {
+      while (!channel.isShutdown()) {
+        try {
+          attempt.run();
+        } catch (Exception e) {
+          log.warn("{} interrupted: {}", name, e.toString());
+        }
+        // The delay is random, so that instances do not all reconnect at once.
+        Thread.sleep(ThreadLocalRandom.current().nextLong(1000, 3000));
+        // After a long outage, gRPC would wait up to two minutes before it connects again.
+        channel.resetConnectBackoff();
+      }
+      return null;
+    });
+  }
+
+  /** Ends all calls first, because the web server's shutdown waits for open event streams. */
+  @EventListener(ContextClosedEvent.class)
+  void close() {
+    channel.shutdownNow();
+    loops.shutdown();
+  }
+
+  /** Parses with Gson, because gRPC requires every number to be a Double. */
+  private static Map<String, Object> serviceConfig() throws IOException {
+    String json = new ClassPathResource("service_config.json").getContentAsString(StandardCharsets.UTF_8);
+    return new Gson().fromJson(json, new TypeToken<Map<String, Object>>() {});
+  }
+
+  /** Reads the token for each call, so that it can be renewed without a restart. */
+  private static final class TokenFile extends CallCredentials {
+    private static final Metadata.Key<String> AUTHORIZATION =
+        Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER);
+
+    private final Path path;
+
+    TokenFile(Path path) {
+      this.path = path;
+    }
+
+    @Override
+    public void applyRequestMetadata(RequestInfo request, Executor executor, MetadataApplier applier) {
+      executor.execute(() -> {
+        try {
+          var headers = new Metadata();
+          headers.put(AUTHORIZATION, "Bearer " + Files.readString(path).strip());
+          applier.apply(headers);
+        } catch (IOException e) {
+          applier.fail(Status.UNAUTHENTICATED.withDescription("cannot read the token: " + e));
+        }
+      });
+    }
+  }
+}
