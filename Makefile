@@ -85,8 +85,8 @@ test-metrics: $(WITH_PROMETHEUS) # Test the metrics, alert rules and dashboard w
 	$(WITH_PROMETHEUS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 ./deploy/monitoring
 
 .PHONY: test-existing-application
-test-existing-application: $(FANFARE_TEST_APPLICATION)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Follow docs/guides/existing-application.md (needs openssl)
-	$(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 -run '^TestExistingApplication$$' ./clientlib/browser/e2e
+test-existing-application: $(FANFARE_TEST_APPLICATION)/installed $(FANFARE_TEST_RAILS) $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Follow docs/guides/existing-application.md (needs openssl)
+	$(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 -run '^TestExistingApplication' ./clientlib/browser/e2e
 
 .PHONY: test-sse-clients
 test-sse-clients: $(FANFARE_TEST_SSE_CLIENTS)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Test third-party SSE clients over interrupted connections

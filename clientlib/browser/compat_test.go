@@ -81,7 +81,10 @@ func (c thirdPartyClient) check(t *testing.T, snippet string) {
 	// Subscribe with from=live to check that the client resumes from the position in its
 	// first response. A client that ignored that position would miss the frames published
 	// while it is disconnected.
-	snippet = strings.NewReplacer("http://127.0.0.1:7480", f.url, newsPath, newsPath+"?from=live").Replace(snippet)
+	// The Turbo snippet instead starts after a frame that its page has already rendered.
+	rendered := stream.send("rendered", false)
+	snippet = strings.NewReplacer("http://127.0.0.1:7480", f.url,
+		newsPath+"?after=POSITION", newsPath+"?after="+rendered.String(), newsPath, newsPath+"?from=live").Replace(snippet)
 	wantRequests := int64(len(interruptions) + 1)
 	if !c.closesItself {
 		wantRequests++ // the client reconnects once more and gets status 204
@@ -175,10 +178,11 @@ func (s *interruptedStream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func (s *interruptedStream) send(text string, seal bool) {
+func (s *interruptedStream) send(text string, seal bool) clientlib.Position {
 	frame := clientlib.FrameInput{Stream: clientlib.Stream{Channel: "news", Scope: "sport"}, Payload: fmt.Appendf(nil, s.payloadFormat, text), Seal: seal}
-	_, err := s.client.Publish(s.t.Context(), frame)
+	published, err := s.client.Publish(s.t.Context(), frame)
 	assert.NoError(s.t, err)
+	return published.Position
 }
 
 // cutWriter writes a response up to the capturing group of cutAt and then returns an error.

@@ -265,13 +265,24 @@ $(FANFARE_TEST_MIGRATION_TOOLS)/installed:
 
 # The libraries in docs/guides/existing-application.md and authentication.md. The directory name is a
 # checksum of the versions.
-APPLICATION_NPM := express@5.3.0 express-session@1.19.0 jose@6.3.1 pg@8.23.1
+APPLICATION_NPM := express@5.3.0 express-session@1.19.0 jose@6.3.1 pg@8.23.1 @hotwired/turbo@8.0.23
 APPLICATION_PYPI := pyjwt==2.15.1
 export FANFARE_TEST_APPLICATION := $(TOOLS)/application-$(firstword $(shell echo $(APPLICATION_NPM) $(APPLICATION_PYPI) | cksum))
 
 $(FANFARE_TEST_APPLICATION)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(APPLICATION_NPM)
 	deploy/dev/venv.sh '$(@D)' --no-compile $(APPLICATION_PYPI)
+
+# Ruby with Rails 6.1, from Debian 12. It starts in the same way as PgBouncer above.
+export FANFARE_TEST_RAILS := $(TOOLS)/rails-bookworm/ruby
+
+$(TOOLS)/rails-%/ruby:
+	DEBIAN_SUITE=$* deploy/dev/debian.sh '$(@D)' ruby ruby-railties ruby-activerecord ruby-pg ruby-minitest rake tzdata
+	printf '#!/bin/sh\nexport RUBYLIB="%s" GEM_PATH="%s"\nexec "$(@D)/run" "%s" "$(@D)/usr/bin/ruby" "$$@"\n' \
+		"$$(printf '%s:' '$(@D)'/usr/lib/{,*-linux-gnu/}ruby/{vendor_ruby,vendor_ruby/3.*,3.*})" \
+		"$$(printf '%s:' '$(@D)'/usr/{{share,lib/*-linux-gnu}/rubygems-integration,lib/ruby/gems}/*)" \
+		"$$(find '$(@D)' -type f -name 'ld-linux*')" >'$@'
+	chmod +x '$@'
 
 # The test frameworks in docs/guides/testing.md, and gevent. The directory name is a checksum of the versions.
 FRAMEWORKS_NPM := vitest@4.1.12

@@ -31,6 +31,7 @@ type application struct {
 	t *testing.T
 	// ownerURL and appURL connect as the roles app_owner and app, which are not superusers.
 	ownerURL, appURL string
+	adminURL         string
 	url, fanfareURL  string
 	env              []string
 }
@@ -47,7 +48,8 @@ func newApplication(t *testing.T) *application {
 
 	// Roles belong to the whole PostgreSQL server, so the guide's names need a server of their own.
 	server := pgtest.Start(t)
-	admin := pgtest.Dial(t, server.URL("postgres"))
+	a.adminURL = server.URL("postgres")
+	admin := pgtest.Dial(t, a.adminURL)
 	pgtest.Exec(t, admin, `create role app_owner login password 'x'; create role app login password 'x'`)
 	pgtest.Exec(t, admin, `create database helpdesk owner app_owner`)
 	connectAs := func(role string) string {
@@ -144,21 +146,26 @@ func awaitNotice(page *browsertest.Page, text string) {
 	page.Wait("the notice "+text, fmt.Sprintf(`document.getElementById('notice')?.textContent.includes(%q)`, text), "document.body.innerText")
 }
 
+// start follows steps 1 to 3, and starts the backend.
+func (a *application) start() {
+	t := a.t
+	// Many tools run all pending migrations in one transaction.
+	a.shell(a.example("migrate --print"))
+	pgtest.Exec(t, pgtest.Dial(t, a.ownerURL), "begin;"+a.read(t, "fanfare.sql")+";"+a.read(t, "stream_tickets.sql")+"commit")
+	a.shell(a.example("openssl rand"))
+	_, err := a.launch(a.example("fanfare serve")).AwaitReady(t.Context())
+	require.NoError(t, err)
+	_, err = a.launch("node app.js "+strings.TrimPrefix(a.url, "http://127.0.0.1:")).AwaitOutput(t.Context(), "listening")
+	require.NoError(t, err)
+}
+
 // TestExistingApplication follows the guide's steps in order.
 func TestExistingApplication(t *testing.T) {
 	a := newApplication(t)
 	owner, app := pgtest.Dial(t, a.ownerURL), pgtest.Dial(t, a.appURL)
-
-	// Steps 1 to 3. Many tools run all pending migrations in one transaction.
-	a.shell(a.example("migrate --print"))
-	pgtest.Exec(t, owner, "begin;"+a.read(t, "fanfare.sql")+";"+a.read(t, "stream_tickets.sql")+"commit")
-	a.shell(a.example("openssl rand"))
-	_, err := a.launch(a.example("fanfare serve")).AwaitReady(t.Context())
-	require.NoError(t, err)
+	a.start()
 
 	// Steps 4 and 5.
-	_, err = a.launch("node app.js "+strings.TrimPrefix(a.url, "http://127.0.0.1:")).AwaitOutput(t.Context(), "listening")
-	require.NoError(t, err)
 	laptop, firstTab := a.signIn(7, "acme")
 	awaitTickets(firstTab, "Laptop")
 	_, phone := a.signIn(7, "acme")
@@ -217,7 +224,71 @@ func TestExistingApplication(t *testing.T) {
 	claims := jwt.MapClaims{"sub": "7", "exp": time.Now().Add(time.Hour).Unix()}
 	withoutIssueTime, err := jwt.NewWithClaims(jwt.SigningMethodHS256, claims).SignedString([]byte(strings.TrimSpace(a.read(t, "secret"))))
 	require.NoError(t, err)
-	a.write(t, "tickets.html", strings.Replace(a.read(t, "tickets.html"), "{ token }", fmt.Sprintf("{ token: () => %q }", withoutIssueTime), 1))
+	a.write(t, "client.js", strings.Replace(a.read(t, "client.js"), "{ token }", fmt.Sprintf("{ token: () => %q }", withoutIssueTime), 1))
 	phone.Reload()
 	awaitNotice(phone, `token has no "iat" claim`)
+}
+
+func TestExistingApplication_Turbo(t *testing.T) {
+	a := newApplication(t)
+	owner := pgtest.Dial(t, a.ownerURL)
+	a.start()
+	_, page := a.signIn(7, "acme")
+	page.Navigate(a.url + "/turbo?visit=0")
+	page.Run(`window.firstDocument = true`)
+	for visit := 1; visit <= 10; visit++ {
+		page.Run(fmt.Sprintf(`Turbo.visit('/turbo?visit=%d')`, visit))
+		page.Wait("the visit", fmt.Sprintf(`document.body.dataset.visit === '%d'`, visit))
+		title := fmt.Sprint("Visit ", visit)
+		pgtest.Exec(t, owner, `update tickets set title = $1 where tenant_id = 'acme'`, title)
+		awaitTickets(page, title)
+	}
+	require.True(t, browsertest.Eval[bool](page, `window.firstDocument === true`), "Turbo must not reload the page")
+	(&site{t: t, fanfareURL: a.fanfareURL}).awaitMetric("fanfare_sse_connections", 1)
+
+	// The element of the SSE clients guide skips rendered items, and outlives its token.
+	appendItem := func(text string) string {
+		return pgtest.Query[string](t, owner, `select position from fanfare.publish('tickets', 'acme', $1::text)`,
+			`<turbo-stream action="append" target="news"><template><b>`+text+`</b></template></turbo-stream>`)
+	}
+	a.write(t, "source.js", example(t, "docs/guides/sse-clients.md", "fanfare-stream-source"))
+	page.Run(fmt.Sprintf(`import('/source.js').then(() => document.body.insertAdjacentHTML('beforeend', '<div id="news"></div>' +
+		'<fanfare-stream-source data-channel="tickets" data-scope="acme" data-after="%s"></fanfare-stream-source>'))`, appendItem("rendered")))
+	appendItem("first")
+	awaitTexts(t, page, "#news b", "first")
+	token := browsertest.Eval[string](page, `fetch('/api/fanfare-token').then((response) => response.text())`)
+	pgtest.Exec(t, owner, `select fanfare.revoke('7')`)
+	testenv.Eventually(t, "the token to be revoked", func() bool {
+		return a.status(token, "/v1/events?channel=tickets&scope=acme") == http.StatusUnauthorized
+	})
+	appendItem("second")
+	awaitTexts(t, page, "#news b", "first", "second")
+}
+
+func TestExistingApplication_Rails(t *testing.T) {
+	a := newApplication(t)
+	require.NoError(t, os.CopyFS(a.dir, os.DirFS("testdata/rails")))
+	a.write(t, "db/migrate/20260101000000_install_fanfare.rb", a.example("class InstallFanfare"))
+	a.write(t, "db/stream_tickets.sql", a.read(t, "stream_tickets.sql"))
+	a.shell("fanfare migrate --print > db/fanfare.sql")
+	// Rails creates its own databases, from the settings in config/database.yml.
+	pgtest.Exec(t, pgtest.Dial(t, a.adminURL), "alter role app_owner createdb")
+	rails := "env -u DATABASE_URL " + os.Getenv("FANFARE_TEST_RAILS") + " bin/rails "
+
+	a.shell(rails + "db:create db:migrate")
+	a.shell(rails + "db:test:prepare") // "rails test" would run this itself, if bin/rails were executable
+	withoutHook := a.launch(rails + "test")
+	require.Error(t, withoutHook.AwaitExit(t.Context()))
+	require.Contains(t, withoutHook.Log(), `schema "fanfare" does not exist`)
+
+	a.write(t, "config/initializers/fanfare.rb", a.example("module LoadFanfareSchema"))
+	a.shell(`psql "$OWNER_DATABASE_URL" -c 'drop database "rails_test-0"' -c 'drop database "rails_test-1"'`)
+	a.shell(rails + "db:drop")
+	a.shell(rails + "db:prepare db:test:prepare")
+	development := strings.Replace(a.ownerURL, "/helpdesk", "/rails_development", 1)
+	require.Contains(t, a.shell("fanfare doctor --store '"+development+"'"), "tickets")
+	// The second run truncates the tables instead of loading the schema.
+	for range 2 {
+		require.Contains(t, a.shell(rails+"test"), "4 assertions, 0 failures, 0 errors")
+	}
 }

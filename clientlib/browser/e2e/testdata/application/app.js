@@ -22,6 +22,22 @@ app.get('/', (request, response) => {
   response.send(readFileSync('tickets.html', 'utf8').replace('"acme"', JSON.stringify(tenant)));
 });
 
+// The same page in an application that uses Turbo.
+app.get('/turbo', (request, response) => {
+  const head = '<!doctype html><head><script src="/turbo.js"></script></head>';
+  response.send(`${head}<body data-visit="${Number(request.query.visit)}">${readFileSync('tickets.html', 'utf8')}`);
+});
+
+const scripts = {
+  'client.js': 'client.js',
+  'tickets.js': 'tickets.js',
+  'source.js': 'source.js',
+  'turbo.js': 'node_modules/@hotwired/turbo/dist/turbo.es2017-umd.js',
+};
+for (const [name, file] of Object.entries(scripts)) {
+  app.get(`/${name}`, (request, response) => response.type('js').send(readFileSync(file)));
+}
+
 app.get('/favicon.ico', (request, response) => response.sendStatus(204));
 
 app.listen(process.argv[2], '127.0.0.1', () => console.log('listening'));

@@ -1,0 +1,1 @@
+# Rails finds the application's root by this file.
