@@ -5,6 +5,9 @@ name: fanfare
 services:
   postgres:
     image: postgres:18
+    # Sized for 4,000 frames a second; see docs/benchmarks/README.md. PostgreSQL uses this
+    # memory and disk space only as the load requires.
+    command: [postgres, -c, shared_buffers=1GB, -c, max_wal_size=4GB]
     restart: unless-stopped
     environment:
       POSTGRES_USER: fanfare
