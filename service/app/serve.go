@@ -14,7 +14,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
+	"github.com/cenkalti/backoff/v7"
 	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/grpc"
 	healthgrpc "google.golang.org/grpc/health/grpc_health_v1"
@@ -295,6 +295,9 @@ func (s *server) awaitPostgreSQL(ctx context.Context, lis socket) (*replica.Stor
 			s.cfg.Logger.Warn("waiting for the database", "error", message, "retry_in", delay.Round(time.Millisecond))
 		}))
 	tempServer.stop()
+	if errors.Is(err, backoff.ErrPermanent) {
+		return nil, backoff.AsRetryError(err).LastErr // without the library's prefix
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -18,7 +18,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
+	"github.com/cenkalti/backoff/v7"
 )
 
 // ReplicaArgs returns the arguments that make the fanfare binary serve as one of three

@@ -259,7 +259,9 @@ func TestServe_DoesNotRetryConfigurationErrors(t *testing.T) {
 	badRole, badDatabase := *u, *u
 	badRole.User, badDatabase.Path = url.UserPassword("missing", "hunter2"), "/missing"
 	for _, store := range []url.URL{badRole, badDatabase} {
-		newShell(t).run(serveOnFreePorts, "--store", store.String()).expectError(exitFailed, `"missing"`)
+		result := newShell(t).run(serveOnFreePorts, "--store", store.String())
+		result.expectError(exitFailed, `"missing"`)
+		require.NotContains(t, result.stderr, "backoff")
 	}
 }
 
