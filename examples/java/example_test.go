@@ -64,6 +64,12 @@ func newDeployment(t *testing.T) *deployment {
 	}
 	pgtest.Exec(t, d.dial(), instrumentSQL)
 	d.startFanfare()
+	for range orders {
+		response, err := http.Post("http://"+d.addresses[0]+"/orders", "", nil)
+		require.NoError(t, err)
+		require.NoError(t, response.Body.Close())
+		require.Equal(t, http.StatusOK, response.StatusCode)
+	}
 	return d
 }
 
@@ -106,7 +112,7 @@ func (d *deployment) write(ctx context.Context) {
 		state := []string{"rejected", "shipped", fmt.Sprint(rand.Int()), fmt.Sprint(rand.Int())}[rand.N(4)]
 		// Both instances change the order at once, to compete for its row lock.
 		var requests sync.WaitGroup
-		order := rand.N(orders)
+		order := 1 + rand.N(orders)
 		for i, state := range []string{state, fmt.Sprint(rand.Int())} {
 			requests.Go(func() {
 				request, _ := http.NewRequestWithContext(ctx, http.MethodPut, fmt.Sprintf("http://%s/orders/%d/state/%s", d.addresses[i], order, state), nil)
@@ -143,11 +149,11 @@ func (d *deployment) interruptConsumers(signal syscall.Signal) {
 	pgtest.Exec(d.t, blocker, "rollback")
 }
 
-// readEvents reads n frames of order 0 from an instance, and returns the last event ID.
+// readEvents reads n frames of order 1 from an instance, and returns the last event ID.
 func (d *deployment) readEvents(instance int, lastID string, n int) (states []string, id string) {
 	ctx, cancel := context.WithTimeout(d.t.Context(), testenv.Timeout)
 	defer cancel()
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+d.addresses[instance]+"/orders/0/events", nil)
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+d.addresses[instance]+"/orders/1/events", nil)
 	require.NoError(d.t, err)
 	request.Header.Set("Last-Event-ID", lastID)
 	response, err := http.DefaultClient.Do(request)
@@ -215,8 +221,16 @@ func TestExample_AppliesEachChangeOnceDespiteFailures(t *testing.T) {
 	require.Equal(t, shipped, pgtest.Query[int](t, conn, "select split_part(fanfare.head('emails', ''), '-', 2)::int"))
 	require.Contains(t, d.instances[0].Log(), "assertion failed", "some transactions must have rolled back")
 
-	want := pgtest.Query[[]string](t, conn, "select array_agg(state order by id) from changes where order_id = '0'")
+	want := pgtest.Query[[]string](t, conn, "select array_agg(state order by id) from changes where order_id = '1'")
 	first, id := d.readEvents(0, "", len(want)/2)
 	rest, _ := d.readEvents(1, id, len(want)-len(first))
 	require.Equal(t, want, append(first, rest...))
+
+	// A token from another epoch causes a gap, after which the server repeats the feed.
+	pgtest.Exec(t, conn, "update consumers set token = '1-1', version = version + 1; select fanfare.send('orders', '1', 'late')")
+	for _, instance := range d.instances {
+		_, err = instance.AwaitOutput(t.Context(), "frames are missing")
+		require.NoError(t, err)
+	}
+	require.Equal(t, "1-1", pgtest.Query[string](t, conn, "select token from consumers"))
 }

@@ -1,6 +1,8 @@
 package example;
 
 import jakarta.persistence.Entity;
+import jakarta.persistence.GeneratedValue;
+import jakarta.persistence.GenerationType;
 import jakarta.persistence.Id;
 import jakarta.persistence.Table;
 import java.time.Instant;
@@ -8,15 +10,19 @@ import java.time.Instant;
 @Entity
 @Table(name = "orders")
 class Order {
-  @Id private Long id;
+  @Id
+  @GeneratedValue(strategy = GenerationType.IDENTITY)
+  private Long id;
+
   private String state;
   /** Makes every save an update. JPA does not write or lock a row that has not changed. */
   private Instant updatedAt;
 
-  protected Order() {}
+  Long getId() {
+    return id;
+  }
 
-  Order(long id, String state) {
-    this.id = id;
+  void setState(String state) {
     this.state = state;
     this.updatedAt = Instant.now();
   }
