@@ -155,3 +155,14 @@ func TestConsumersGuide_StopsOrRebuildsAtGap(t *testing.T) {
 	fx.startInstance()
 	fx.requireHistory(0, "first", "second")
 }
+
+func TestConsumersGuide_ExitsAtSeal(t *testing.T) {
+	fx := newConsumerFixture(t)
+	fx.write("consumer.py", strings.Replace(fx.block("# consumer.py"), `channel="fanfare.feed", scope="orders"`, `channel="orders", scope="1"`, 1))
+	fx.send("first")
+	pgtest.Exec(t, fx.conn, "select fanfare.send('orders', '1', 'last', seal => true)")
+	for _, instance := range []*servicetest.Process{fx.startInstance(), fx.startInstance()} {
+		require.NoError(t, instance.AwaitExit(t.Context()))
+	}
+	require.Equal(t, []string{"first", "last"}, pgtest.Query[[]string](t, fx.conn, "select array_agg(state order by id) from order_history"))
+}
