@@ -297,7 +297,8 @@ func (r *relay) backfillLocked(p *page) {
 
 // subscribePage reads a page through a temporary subscription.
 func (r *relay) subscribePage(ctx context.Context, from start, limit int) (*page, error) {
-	s := r.handler.client.Subscribe(ctx, r.stream, from.toClientStart(), clientlib.WithReadAhead(limit))
+	// Frames that are read beyond the end of the page are discarded, so the buffer stays small.
+	s := r.handler.client.Subscribe(ctx, r.stream, from.toClientStart(), clientlib.WithReadAhead(pageBytes))
 	defer func() { _ = s.Close() }()
 	builder := pageBuilder{relay: r, from: from, page: &page{}, limit: limit}
 	nextCtx := ctx
