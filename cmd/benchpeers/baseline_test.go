@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/clientlib"
 )
 
 // BenchmarkBaseline compares this build of Fanfare with the one in -baseline. The builds take
@@ -95,11 +96,13 @@ func measureMemory(b *testing.B, path string) figures {
 func measureSSEReplay(b *testing.B, path string) figures {
 	r := startFanfare(b, path)
 	replayMillis(b, r.overSSE(), "warmup", history/10, replayPayload)
-	return figures{
-		replayLarge: replayMillis(b, r.overSSE(), "replay", history, replayPayload),
-		resumeCold:  resumeCPUMillis(b, r, "cold", false),
-		resumeLive:  resumeCPUMillis(b, r, "live", true),
+	result := figures{replayLarge: replayMillis(b, r.overSSE(), "replay", history, replayPayload)}
+	const crowds = 10 // the cost of a single crowd varies by a factor of two
+	for i := range crowds {
+		result[resumeCold] += resumeCPUMillis(b, r, fmt.Sprint("cold", i), false) / crowds
+		result[resumeLive] += resumeCPUMillis(b, r, fmt.Sprint("live", i), true) / crowds
 	}
+	return result
 }
 
 // resumeCPUMillis returns the servers' CPU time for 100 SSE readers that resume at once, from 1
@@ -108,12 +111,13 @@ func resumeCPUMillis(b *testing.B, r replica, stream string, liveReader bool) fl
 	const frames, readers = 300, 100
 	ctx, cancel := context.WithTimeout(b.Context(), timeout)
 	defer cancel()
-	var urls []string
+	var batch []clientlib.FrameInput
 	for i := range frames {
-		result, err := r.client.Publish(ctx, frameInput(stream, payload(i, 1000)))
-		require.NoError(b, err)
-		urls = append(urls, fmt.Sprintf("http://%s/v1/events/bench/%s?after=%s", r.httpAddr, stream, result.Position))
+		batch = append(batch, frameInput(stream, payload(i, 1000)))
 	}
+	published, err := r.client.PublishBatch(ctx, batch)
+	require.NoError(b, err)
+	time.Sleep(50 * time.Millisecond) // lets the server become idle
 	cpuUsed := startCPUTimer(b, r.pids)
 	if liveReader {
 		_, err := r.overSSE().subscribe(ctx, stream, fromLive)
@@ -123,7 +127,8 @@ func resumeCPUMillis(b *testing.B, r replica, stream string, liveReader bool) fl
 	for i := range readers {
 		behind := 1 + i*37%readers // each distance once, in a scattered order
 		group.Go(func() error {
-			_, err := subscribeSSE(ctx, urls[frames-1-behind], fromLive, fmt.Sprint(sequencePrefix, frames-1, "x"))
+			url := fmt.Sprintf("http://%s/v1/events/bench/%s?after=%s", r.httpAddr, stream, published[frames-1-behind].Position)
+			_, err := subscribeSSE(ctx, url, fromLive, fmt.Sprint(sequencePrefix, frames-1, "x"))
 			return err
 		})
 	}
