@@ -157,7 +157,7 @@ func mergeOperations(doc, rpcDoc *openapi3.T) error {
 		}
 		for _, operation := range item.Operations() {
 			operation.Responses.Set("default", &openapi3.ResponseRef{Ref: "#/components/responses/Problem"})
-			operation.Responses.Value("200").Value.Description = openapi3.Ptr("Success.")
+			operation.Responses.Value("200").Value.Description = new("Success.")
 			mergePositionParams(operation)
 			markRequiredParams(operation, requiredParams[path])
 			for _, parameter := range operation.Parameters {
