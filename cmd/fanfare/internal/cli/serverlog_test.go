@@ -147,6 +147,22 @@ func TestLogSubscriptions_NamesSubjectOfSignedURL(t *testing.T) {
 	require.NotContains(t, log, "bob")
 }
 
+// A URL with a wrong separator puts a credential into a stream's name. If the request has another,
+// valid credential, the name is logged.
+func TestServerLog_RedactsCredentialsInStreamNames(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "--jwt-secret-file", tempFile(t, testSecret), "--log-subscriptions")
+	token := signToken(t, "--subject ann --subscribe c")
+	openEvents(t, s.url()+"/v1/events?channel=c&scope=s?token="+token, "Authorization", "Bearer "+token)
+	s.await(`"subscription started" subject=ann `)
+	httpStatus(t, s.url()+"/v1/events?channel=c%26signature=c2VjcmV0-_", "Authorization", "Bearer "+token)
+	s.await(`"subscription rejected" subject=ann `)
+	log := s.stop().stderr
+	require.NotContains(t, log, token[strings.LastIndex(token, ".")+1:])
+	require.NotContains(t, log, "c2VjcmV0")
+	require.Contains(t, log, `scope="s?token=REDACTED"`)
+}
+
 func TestServerLog_RejectionsNameSubjectByDefault(t *testing.T) {
 	t.Parallel()
 	s := startServer(t, "--jwt-secret-file", tempFile(t, testSecret))
