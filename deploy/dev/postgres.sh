@@ -7,11 +7,8 @@
 #                                    temporary server on POSTGRES_PORT (default 7432)
 #
 # POSTGRES_VERSION selects a major version. It is installed from conda-forge if necessary.
-# "run" starts COMMAND in the root of the repository.
 # The temporary server trusts all local connections and is deleted when COMMAND exits.
 set -euo pipefail
-
-repo_root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 
 fail() {
 	printf 'postgres.sh: %s\n' "$*" >&2
@@ -84,7 +81,7 @@ choose_server_user() {
 }
 
 run_with_server() {
-	local bin port=${POSTGRES_PORT:-7432} exit_code=0
+	local bin port=${POSTGRES_PORT:-7432} exit_code=0 caller_dir=$PWD
 	bin=$(find_or_install)
 	choose_server_user
 	tmp=$(mktemp -d)
@@ -101,7 +98,7 @@ run_with_server() {
 		>"$tmp/postgres.log" 2>&1 &
 	server_pid=$!
 	await_server
-	cd "$repo_root"
+	cd "$caller_dir"
 	export FANFARE_STORE="postgres://postgres@127.0.0.1:$port/postgres?sslmode=disable"
 	echo "temporary PostgreSQL: $FANFARE_STORE" >&2
 	"$@" &
