@@ -11,7 +11,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
-	"strconv"
 	"strings"
 	"testing"
 
@@ -130,12 +129,18 @@ func (p *Proxy) AwaitUp(t testing.TB, n int, backends ...string) {
 	}
 }
 
-// CountUp returns the number of replicas that take requests in a backend, according to HAProxy's log.
+// CountUp returns the number of replicas that take requests in a backend, according to the log of
+// one HAProxy process. It follows each replica's state instead of reading the last line's total,
+// because HAProxy's threads can log changes of different replicas out of order.
 func CountUp(log, backend string) int {
-	changes := regexp.MustCompile(`Server `+backend+`/.* (\d+) active and`).FindAllStringSubmatch(log, -1)
-	if len(changes) == 0 {
-		return 0
+	up := map[string]bool{}
+	for _, change := range regexp.MustCompile(`Server `+backend+`/(\S+) (.*) \d+ active and`).FindAllStringSubmatch(log, -1) {
+		replica, state := change[1], change[2]
+		if strings.HasPrefix(state, "is UP") {
+			up[replica] = true
+		} else {
+			delete(up, replica)
+		}
 	}
-	count, _ := strconv.Atoi(changes[len(changes)-1][1])
-	return count
+	return len(up)
 }
