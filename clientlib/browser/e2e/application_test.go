@@ -291,4 +291,15 @@ func TestExistingApplication_Rails(t *testing.T) {
 	for range 2 {
 		require.Contains(t, a.shell(rails+"test"), "4 assertions, 0 failures, 0 errors")
 	}
+
+	// A later migration runs fanfare.sql again, as in an upgrade, and streams another table.
+	a.write(t, "db/stream_notes.sql", strings.ReplaceAll(a.read(t, "stream_tickets.sql"), "tickets", "notes"))
+	a.write(t, "db/migrate/20260201000000_stream_notes.rb", strings.NewReplacer(
+		"InstallFanfare", "StreamNotes", "stream_tickets", "stream_notes",
+		"def up", "def up; create_table(:notes) { |t| t.text :tenant_id }").Replace(a.example("class InstallFanfare")))
+	a.write(t, "config/initializers/fanfare.rb", strings.Replace(a.example("module LoadFanfareSchema"), "stream_tickets", "stream_tickets stream_notes", 1))
+	a.write(t, "test/note_test.rb", strings.ReplaceAll(a.read(t, "test/ticket_test.rb"), "Ticket", "Note"))
+	a.shell(rails + "db:migrate db:test:prepare")
+	require.Contains(t, a.shell("fanfare doctor --store '"+development+"'"), "notes")
+	require.Contains(t, a.shell(rails+"test"), "8 assertions, 0 failures, 0 errors")
 }
