@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -154,6 +155,15 @@ func TestConsumersGuide_StopsOrRebuildsAtGap(t *testing.T) {
 	fx.write("effects.py", fx.block("# effects.py")+"def handle_gap(db): db.execute('delete from order_history')\n")
 	fx.startInstance()
 	fx.requireHistory(0, "first", "second")
+}
+
+func TestConsumersGuide_NoticesFramesTrimmedBeforeFirstStart(t *testing.T) {
+	fx := newConsumerFixture(t)
+	pgtest.Exec(t, fx.conn, "select fanfare.set_policy('orders', feed_backlog => 1)")
+	fx.send(slices.Repeat([]string{"state"}, 1000)...)
+	instance := fx.startInstance()
+	testenv.Eventually(t, "the consumer reports the gap", func() bool { return strings.Contains(instance.Log(), "RuntimeError: frames are missing") })
+	require.Zero(t, pgtest.Query[int](t, fx.conn, "select count(*) from order_history"))
 }
 
 func TestConsumersGuide_ExitsAtSeal(t *testing.T) {
