@@ -107,7 +107,8 @@ type Config struct {
 	// Logger receives errors and rejected requests. Each combination of log message and
 	// rejection reason is logged at most once every 5 s, with a count of suppressed records.
 	// Rejections are logged at WARN, or at DEBUG for expired credentials. URLs and headers
-	// are never logged, because they may hold credentials. Nil disables logging.
+	// are never logged, because they may hold credentials. For the same reason, both loggers
+	// get long mixed-case words in stream names and errors shortened. Nil disables logging.
 	Logger *slog.Logger
 	// SubscriptionLogger, if not nil, receives the start, gaps and end of each stream of every
 	// request, and every rejected request, at INFO and without sampling. Its handler runs on the

@@ -182,6 +182,22 @@ func TestHandler_LogOmitsCredentials(t *testing.T) {
 	require.NotContains(t, logs.String(), signature)
 }
 
+func TestHandler_LogRedactsCredentialsInStreamNames(t *testing.T) {
+	const signature = "p4SNNvE8ycGOliyq3u9U48e7Hv9yj3zIkHqqAMoNTiU"
+	var logs testenv.Logs
+	f, _ := newFakeFixture(t, sse.Config{
+		Logger: logs.Logger(), SubscriptionLogger: logs.Logger(),
+		Authorize: func(_ *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
+			return sse.Grant{}, &sse.Rejection{Status: 403, Subject: "ann", Message: "may not read " + streams[0].Scope}
+		},
+	})
+	require.Equal(t, 403, f.status(streamPath+"%253Fsignature%253D"+signature))
+	f.Close()
+	require.Contains(t, logs.String(), `"SSE request rejected" subject=ann`)
+	require.Contains(t, logs.String(), `"subscription rejected" subject=ann channel=`)
+	require.NotContains(t, logs.String(), signature)
+}
+
 func TestHandler_LogSampling(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var logs testenv.Logs

@@ -4,9 +4,9 @@ import (
 	"context"
 	"io"
 	"log/slog"
-	"regexp"
 	"time"
 
+	"github.com/fanfare-io/fanfare/backlog/subscriptionlog"
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/logqueue"
 )
 
@@ -46,21 +46,10 @@ func (o *serverOptions) startLog(w io.Writer) (logger *slog.Logger, flush func()
 }
 
 func (o *serverOptions) newLogger(w io.Writer, level slog.Level) *slog.Logger {
-	options := &slog.HandlerOptions{Level: level, ReplaceAttr: redactCredentials}
+	redact := func(_ []string, attr slog.Attr) slog.Attr { return subscriptionlog.Redact(attr) }
+	options := &slog.HandlerOptions{Level: level, ReplaceAttr: redact}
 	if o.logFormat == "json" {
 		return slog.New(slog.NewJSONHandler(w, options))
 	}
 	return slog.New(slog.NewTextHandler(w, options))
-}
-
-// credentialPattern matches a JWT, or the signature parameter of a signed URL.
-var credentialPattern = regexp.MustCompile(`eyJ[\w-]+\.[\w-]+\.[\w-]+|signature=[\w-]+`)
-
-// redactCredentials removes credentials that a malformed URL has put into a stream's name, and
-// so into any error that quotes the name.
-func redactCredentials(_ []string, attr slog.Attr) slog.Attr {
-	if _, isError := attr.Value.Any().(error); !isError && attr.Value.Kind() != slog.KindString {
-		return attr
-	}
-	return slog.String(attr.Key, credentialPattern.ReplaceAllString(attr.Value.String(), "REDACTED"))
 }

@@ -155,12 +155,12 @@ func TestServerLog_RedactsCredentialsInStreamNames(t *testing.T) {
 	token := signToken(t, "--subject ann --subscribe c")
 	openEvents(t, s.url()+"/v1/events?channel=c&scope=s?token="+token, "Authorization", "Bearer "+token)
 	s.await(`"subscription started" subject=ann `)
-	httpStatus(t, s.url()+"/v1/events?channel=c%26signature=c2VjcmV0-_", "Authorization", "Bearer "+token)
+	signature := token[strings.LastIndex(token, ".")+1:]
+	httpStatus(t, s.url()+"/v1/events?channel=c%2526signature%253D"+signature, "Authorization", "Bearer "+token)
 	s.await(`"subscription rejected" subject=ann `)
-	log := s.stop().stderr
-	require.NotContains(t, log, token[strings.LastIndex(token, ".")+1:])
-	require.NotContains(t, log, "c2VjcmV0")
-	require.Contains(t, log, `scope="s?token=REDACTED"`)
+	s.withToken(token).run("publish other " + signature + " --data x").expect(exitFailed)
+	s.await(`grpc.method=Publish subject=ann `)
+	require.NotContains(t, s.stop().stderr, signature)
 }
 
 func TestServerLog_RejectionsNameSubjectByDefault(t *testing.T) {

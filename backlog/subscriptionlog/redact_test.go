@@ -1,0 +1,42 @@
+package subscriptionlog
+
+import (
+	"errors"
+	"log/slog"
+	"net/url"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+)
+
+const signature = "p4SNNvE8ycGOliyq3u9U48e7Hv9yj3zI-HqqAMoNTiU"
+
+func TestRedact_HidesSignatures(t *testing.T) {
+	const token = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJhbm4ifQ." + signature
+	query := "s?signature=" + signature + "&subject=ann"
+	for _, name := range []string{
+		signature, signature[:40], strings.ReplaceAll(signature, "-", "%2D"),
+		query, url.QueryEscape(query), url.QueryEscape(url.QueryEscape(query)),
+		token, token[10:], strings.ReplaceAll(token, ".", "%2E"),
+	} {
+		for _, attr := range []slog.Attr{slog.String("scope", name), slog.Any("error", errors.New("denied: "+name))} {
+			assert.NotContains(t, Redact(attr).String(), signature[12:16], attr)
+			assert.NotContains(t, Redact(attr).String(), signature[28:32], attr)
+		}
+	}
+	assert.Equal(t, "scope=s?p4SNNvE8ycGO...qAMoNTiU", Redact(slog.String("scope", "s?"+signature)).String())
+}
+
+func TestRedact_KeepsNames(t *testing.T) {
+	const uuid = "123e4567-e89b-12d3-a456-426614174000"
+	for _, attr := range []slog.Attr{
+		slog.String("subject", signature),
+		slog.String("scope", "surveyJobs.eu.42"),
+		slog.String("scope", "order-"+uuid),
+		slog.String("scope", "Order:"+strings.ToUpper(uuid)),
+		slog.Int("count", 1),
+	} {
+		assert.True(t, attr.Equal(Redact(attr)), attr)
+	}
+}
