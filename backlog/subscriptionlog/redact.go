@@ -3,28 +3,37 @@ package subscriptionlog
 import (
 	"log/slog"
 	"regexp"
-	"strings"
 )
 
-// longWord matches a signature however the text around it was mangled: the shortest one that
-// Fanfare accepts has 43 characters of base64url. A shorter piece lacks more than 40 bits.
-var longWord = regexp.MustCompile(`[\w%-]{36,}`)
+var (
+	// longWord matches a signature however the text around it was mangled: the shortest one that
+	// Fanfare accepts has 43 characters of base64url. A shorter piece lacks more than 40 bits.
+	longWord = regexp.MustCompile(`[\w%-]{36,}`)
+	// randomCase matches two changes from lowercase to uppercase. All but about one signature in a
+	// million have them, and UUIDs, hashes in hexadecimal and most other names do not.
+	randomCase = regexp.MustCompile(`[a-z].*[A-Z].*[a-z].*[A-Z]`)
+	// tokenEnd matches the claims and the signature of a JWT.
+	tokenEnd = regexp.MustCompile(`\.[\w-]{15,}\.[\w-]{43,}`)
+)
 
 // Redact shortens anything in a string or an error that could be the signature of a token or URL.
 // A malformed URL can put one into a stream's name, and so into any error that quotes the name.
-// Verified subjects stay intact, because operators search for them.
+// Operators search for subjects, so those stay intact unless a token was passed as one.
 func Redact(attr slog.Attr) slog.Attr {
-	_, isError := attr.Value.Any().(error)
-	if attr.Key == "subject" || attr.Key == "identity" || !isError && attr.Value.Kind() != slog.KindString {
+	if _, isError := attr.Value.Any().(error); !isError && attr.Value.Kind() != slog.KindString {
 		return attr
 	}
-	return slog.String(attr.Key, longWord.ReplaceAllStringFunc(attr.Value.String(), shorten))
+	text := attr.Value.String()
+	if (attr.Key == "subject" || attr.Key == "identity") && !tokenEnd.MatchString(text) {
+		return attr
+	}
+	return slog.String(attr.Key, longWord.ReplaceAllStringFunc(text, shorten))
 }
 
-// shorten keeps enough of a word to tell names apart, and too little to guess a signature.
+// shorten keeps enough of a word to recognize a name, and too little to guess a signature.
 func shorten(word string) string {
-	if word == strings.ToLower(word) || word == strings.ToUpper(word) {
-		return word // such as a UUID or a hash in hexadecimal
+	if !randomCase.MatchString(word) {
+		return word
 	}
 	return word[:12] + "..." + word[len(word)-8:]
 }

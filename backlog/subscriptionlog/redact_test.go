@@ -25,6 +25,7 @@ func TestRedact_HidesSignatures(t *testing.T) {
 			assert.NotContains(t, Redact(attr).String(), signature[28:32], attr)
 		}
 	}
+	assert.NotContains(t, Redact(slog.String("subject", token)).String(), signature)
 	assert.Equal(t, "scope=s?p4SNNvE8ycGO...qAMoNTiU", Redact(slog.String("scope", "s?"+signature)).String())
 }
 
@@ -35,6 +36,8 @@ func TestRedact_KeepsNames(t *testing.T) {
 		slog.String("scope", "surveyJobs.eu.42"),
 		slog.String("scope", "order-"+uuid),
 		slog.String("scope", "Order:"+strings.ToUpper(uuid)),
+		slog.String("scope", "organization_4711_userNotifications_unread"),
+		slog.String("scope", "user_01ARZ3NDEKTSV4RRFFQ69G5FAV_notifications"),
 		slog.Int("count", 1),
 	} {
 		assert.True(t, attr.Equal(Redact(attr)), attr)

@@ -108,7 +108,7 @@ type Config struct {
 	// rejection reason is logged at most once every 5 s, with a count of suppressed records.
 	// Rejections are logged at WARN, or at DEBUG for expired credentials. URLs and headers
 	// are never logged, because they may hold credentials. For the same reason, both loggers
-	// get long mixed-case words in stream names and errors shortened. Nil disables logging.
+	// get long, random words in stream names and errors shortened. Nil disables logging.
 	Logger *slog.Logger
 	// SubscriptionLogger, if not nil, receives the start, gaps and end of each stream of every
 	// request, and every rejected request, at INFO and without sampling. Its handler runs on the
