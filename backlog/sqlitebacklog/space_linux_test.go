@@ -259,6 +259,12 @@ func TestFullVolume_CompletesEmptyTasks(t *testing.T) {
 	completed := untilFull(t, complete)
 	require.Greater(t, completed, tasks/2)
 	v.time.advance(25 * time.Hour)
+	// The last task may have been claimed but not completed. The step of the clock counts as an
+	// outage, so its lease expires only after the grace period.
+	for range 5 {
+		v.time.advance(5 * time.Second)
+		v.leaseExpiry.Observe(v.time.now())
+	}
 	v.sweep(t)
 	for range tasks - completed {
 		require.NoError(t, complete())
