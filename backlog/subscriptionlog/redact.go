@@ -12,19 +12,19 @@ var (
 	// randomCase matches two changes from lowercase to uppercase. All but about one signature in a
 	// million have them, and UUIDs, hashes in hexadecimal and most other names do not.
 	randomCase = regexp.MustCompile(`[a-z].*[A-Z].*[a-z].*[A-Z]`)
-	// tokenEnd matches the claims and the signature of a JWT.
-	tokenEnd = regexp.MustCompile(`\.[\w-]{15,}\.[\w-]{43,}`)
+	// credential matches the claims and the signature of a JWT, or the signature of a URL.
+	credential = regexp.MustCompile(`(\.[\w-]{15,}\.|signature[=%])[\w-]{43,}`)
 )
 
 // Redact shortens anything in a string or an error that could be the signature of a token or URL.
 // A malformed URL can put one into a stream's name, and so into any error that quotes the name.
-// Operators search for subjects, so those stay intact unless a token was passed as one.
+// Operators search for subjects, so those stay intact unless a token or URL was passed as one.
 func Redact(attr slog.Attr) slog.Attr {
 	if _, isError := attr.Value.Any().(error); !isError && attr.Value.Kind() != slog.KindString {
 		return attr
 	}
 	text := attr.Value.String()
-	if (attr.Key == "subject" || attr.Key == "identity") && !tokenEnd.MatchString(text) {
+	if (attr.Key == "subject" || attr.Key == "identity") && !credential.MatchString(text) {
 		return attr
 	}
 	return slog.String(attr.Key, longWord.ReplaceAllStringFunc(text, shorten))

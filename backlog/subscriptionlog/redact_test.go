@@ -25,7 +25,9 @@ func TestRedact_HidesSignatures(t *testing.T) {
 			assert.NotContains(t, Redact(attr).String(), signature[28:32], attr)
 		}
 	}
-	assert.NotContains(t, Redact(slog.String("subject", token)).String(), signature)
+	for _, subject := range []string{token, query, url.QueryEscape(query)} {
+		assert.NotContains(t, Redact(slog.String("subject", subject)).String(), signature)
+	}
 	assert.Equal(t, "scope=s?p4SNNvE8ycGO...qAMoNTiU", Redact(slog.String("scope", "s?"+signature)).String())
 }
 
