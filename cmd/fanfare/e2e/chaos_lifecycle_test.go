@@ -3,9 +3,12 @@
 package e2e
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -52,6 +55,13 @@ type lifecycle struct {
 	followerGroup errgroup.Group
 	// away is write-locked to keep the followers from starting new calls.
 	away sync.RWMutex
+	// steps has the closes and expiries, which the recorder does not see.
+	steps []timelineEntry
+}
+
+type timelineEntry struct {
+	at   time.Duration
+	text string
 }
 
 // withLifecycle runs script on a new stream, and then waits until its followers are complete.
@@ -63,6 +73,9 @@ func (p *chaosPublisher) withLifecycle(script func(*lifecycle) error) error {
 		err = l.deliverMarker()
 	}
 	cancel()
+	p.chaosRun.mu.Lock()
+	p.chaosRun.lifecycleSteps[l.stream] = l.steps
+	p.chaosRun.mu.Unlock()
 	return errors.Join(err, l.followerGroup.Wait())
 }
 
@@ -194,6 +207,7 @@ func (l *lifecycle) publishBySQL(ephemeral bool) error {
 
 // closeStream uses SQL, because an RPC that has timed out could still close a later epoch.
 func (l *lifecycle) closeStream() error {
+	l.recordStep("close")
 	return l.retrySQL("a close", func() error {
 		_, err := l.conn.Exec(l.ctx, "select fanfare.close_stream($1, $2)", l.stream.Channel, l.stream.Scope)
 		return err
@@ -213,6 +227,7 @@ update fanfare.channel_frames set created = created - interval '1 year' where st
 
 // expire ages the stream and runs the janitor's cleanup. It fails unless that removes the stream.
 func (l *lifecycle) expire() error {
+	l.recordStep("expire")
 	err := l.retrySQL("an expiry", func() error {
 		var batch pgx.Batch
 		batch.Queue("begin")
@@ -262,4 +277,65 @@ func (c *chaosRun) lifecycleTally(run servicetest.Run) (rows tally) {
 	count("resumes after a close, without a Gap", func(e servicetest.Event) bool { return isResumeAfterClose(e) && e.Resumed })
 	count("resumes after a close, with a Gap", func(e servicetest.Event) bool { return isResumeAfterClose(e) && !e.Resumed })
 	return rows
+}
+
+func (l *lifecycle) recordStep(text string) {
+	l.steps = append(l.steps, timelineEntry{l.Recorder.Elapsed(), text})
+}
+
+// printFailedLifecycles logs the history of each lifecycle that a violation names, because the
+// seed does not reproduce its steps or their timing.
+func (c *chaosRun) printFailedLifecycles(run servicetest.Run, results []servicetest.CheckResult) {
+	var violations []string
+	for _, result := range results {
+		violations = append(violations, result.Violations...)
+	}
+	for stream, steps := range c.lifecycleSteps {
+		if slices.ContainsFunc(violations, func(v string) bool { return strings.Contains(v, fmt.Sprint(stream)) }) {
+			c.t.Logf("history of %s:%s", stream, formatTimeline(run, stream, steps))
+		}
+	}
+}
+
+// formatTimeline merges entries with the publishes and deliveries of a stream.
+func formatTimeline(run servicetest.Run, stream backlog.StreamName, entries []timelineEntry) string {
+	frames := map[servicetest.Content]servicetest.Tick{}
+	for _, p := range run.Publishes {
+		if p.Stream == stream {
+			frames[p.Content] = p.Started
+			entries = append(entries, timelineEntry{p.StartedAt, fmt.Sprintf("publish at tick %d: ephemeral %t, confirmed %t",
+				p.Started, p.Ephemeral, p.Result == servicetest.Confirmed)})
+		}
+	}
+	for _, s := range run.Subscribers {
+		if s.Stream != stream {
+			continue
+		}
+		for _, e := range s.Events {
+			entries = append(entries, timelineEntry{e.At, fmt.Sprintf("  %s at %s: %s", s.Name, e.Position, describeEvent(e, frames))})
+		}
+	}
+	slices.SortStableFunc(entries, func(a, b timelineEntry) int { return cmp.Compare(a.at, b.at) })
+	var text strings.Builder
+	for _, e := range entries {
+		fmt.Fprintf(&text, "\n%8.3f s: %s", e.at.Seconds(), e.text)
+	}
+	return text.String()
+}
+
+func describeEvent(e servicetest.Event, frames map[servicetest.Content]servicetest.Tick) string {
+	switch e.Kind {
+	case servicetest.EventSubscribed:
+		return "Subscribed"
+	case servicetest.EventGap:
+		return e.Reason.String()
+	case servicetest.EventCaughtUp:
+		return "CaughtUp"
+	case servicetest.EventClosed:
+		return "Closed"
+	case servicetest.EventEnd:
+		return "ended, " + e.EndReason
+	default:
+		return fmt.Sprint("frame of tick ", frames[e.Content])
+	}
 }

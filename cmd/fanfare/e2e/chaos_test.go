@@ -60,6 +60,7 @@ func TestStreamChaos(t *testing.T) {
 	results := servicetest.Validate(run, gapless, c.gapsCoverOnlyDeletedRows(), c.finishPresence(presence))
 	c.printReport(run, results)
 	servicetest.Report(t, results)
+	c.printFailedLifecycles(run, results)
 	c.checkCoverage(run)
 	c.checkFeeds(run)
 }
@@ -121,6 +122,8 @@ type chaosRun struct {
 	mu      sync.Mutex
 	faults  map[string]int                  // number injected, by kind
 	deleted map[backlog.StreamName][]uint64 // the sequences of deleted rows
+	// lifecycleSteps has lifecycle.steps of each finished lifecycle.
+	lifecycleSteps map[backlog.StreamName][]timelineEntry
 }
 
 // chaosTimeout bounds waits that faults can prolong. Several faults in a row may keep a
@@ -148,12 +151,13 @@ func newChaosRun(t *testing.T, seed uint64, length time.Duration, db servicetest
 	t.Cleanup(cancel)
 	c := &chaosRun{
 		t: t, ctx: ctx, seed: seed, length: length,
-		db:            db,
-		maxPause:      50 * time.Millisecond,
-		recorder:      servicetest.NewRecorder(),
-		resourceLocks: map[string]*sync.Mutex{},
-		faults:        map[string]int{},
-		deleted:       map[backlog.StreamName][]uint64{},
+		db:             db,
+		maxPause:       50 * time.Millisecond,
+		recorder:       servicetest.NewRecorder(),
+		resourceLocks:  map[string]*sync.Mutex{},
+		faults:         map[string]int{},
+		deleted:        map[backlog.StreamName][]uint64{},
+		lifecycleSteps: map[backlog.StreamName][]timelineEntry{},
 	}
 	c.trafficCtx, c.stopTraffic = context.WithCancel(ctx)
 	c.followCtx, c.stopFollowing = context.WithCancel(ctx)
