@@ -38,6 +38,7 @@ func TestLifecycle_Regressions(t *testing.T) {
 		"late announcements of earlier epochs":           "(PCPC+P)",
 		"expired stream recreated by an ephemeral frame": "P+XE+",
 		"closed stream reopened while away":              "PC+<P>",
+		"gap skips an epoch with an ephemeral frame":     "PC+{XECE}",
 	} {
 		t.Run(name, func(t *testing.T) {
 			parallel(t)
@@ -261,8 +262,10 @@ func (c *lifecycleOracle) maySkip(i, received int) bool {
 	switch step := c.steps[i]; {
 	case step == 'X':
 		return true
-	case step == 'E' && (i < c.subscription.index || c.ephemeralGap || c.gaps > 0):
+	case step == 'E' && (i < c.subscription.index || c.ephemeralGap):
 		return true
+	case step == 'E' && !c.mayExpireUnread(i):
+		return false // a durable gap does not stand for an ephemeral one
 	case (step == 'E' || c.steps[received] == 'E') && c.mayExpireUnread(i) && slices.Contains(c.later, observation{kind: sawGap}):
 		// The gap for an expired epoch follows all the frames of it that the hub holds.
 		return true
@@ -293,6 +296,7 @@ func TestLifecycleOracle(t *testing.T) {
 		{"PPXPS", "0G34", nil},
 		{"PPS", "02", errLoss},
 		{"PES", "02", errLoss},
+		{"PXECS", "0G4", errLoss},
 		{"PCPS", "023", errLoss},
 		{"PXPS", "23", errLoss},
 		{"PXPPS", "0G34", errLoss},

@@ -27,7 +27,7 @@ var Checks = []Guarantee{
 	{"Once", "No durable frame is stored twice or delivered twice to the same subscriber.", checkOnce},
 	{"Resumable", "A subscription resumes at the requested position or reports a Gap, and delivers every confirmed frame after that position that no Gap covers.", checkResumable},
 	{"Explicit", "A Gap precedes every jump in position, Closed follows the last frame, and every call ends with a reason.", checkExplicit},
-	{"Kept", "An active subscription receives each confirmed ephemeral frame once and in the publisher's order, unless it receives a Gap.", checkKept},
+	{"Kept", "An active subscription receives each confirmed ephemeral frame once and in the publisher's order, unless it receives an ephemeral Gap.", checkKept},
 	{"Sent", "Every frame from a committed fanfare.send call is delivered. It arrives after the frames sent earlier in the same transaction, and after the frames of any send that committed before the call began.", checkSent},
 	{"Sealed", "A sealed stream accepts no more frames. Each subscription receives the last frame, then ends with a notice that the stream is sealed.", checkSealed},
 	{"Isolated", "While other streams are locked and other subscribers are stalled, publishes complete within 5 s and reach caught-up subscribers within 5 s.", checkIsolated},
@@ -562,7 +562,7 @@ func (c *ephemeralChecker) check(events []Event) {
 func (c *ephemeralChecker) checkNoneLost(since Tick) {
 	for content, f := range c.publishedFrames {
 		if f.order > 0 && f.Ephemeral && f.Started > since && f.Ended < c.latestEphemeralStart && c.receiveCounts[content] == 0 {
-			c.add("%s on %s, without a Gap since tick %d, missed the ephemeral frame that %s published at tick %d", c.Name, c.Stream, since, f.Publisher, f.Started)
+			c.add("%s on %s, without an ephemeral Gap since tick %d, missed the ephemeral frame that %s published at tick %d", c.Name, c.Stream, since, f.Publisher, f.Started)
 		}
 	}
 }

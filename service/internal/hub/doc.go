@@ -86,6 +86,8 @@
 // a call to [Hub.OnMissed]. The refresh that follows an outage shows whether the stream has
 // ever carried an ephemeral frame. If so, a marker for the outage is queued among the
 // ephemeral frames and delivered as a Gap with the reason [GapEphemeralMaybeMissed].
+// On such a stream, that Gap also precedes every Gap that moves a subscription to another
+// tail, because the move can skip whole epochs.
 //
 // A read can return a durable frame before the announcement of an earlier ephemeral frame
 // has arrived. To preserve commit order, the hub withholds the durable frame from

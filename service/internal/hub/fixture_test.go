@@ -370,18 +370,6 @@ func (s *subscriber) readEphemerals(n int) []string {
 	return s.ephemeral
 }
 
-// readUntilGap reads until the latest notice is a Gap.
-func (s *subscriber) readUntilGap() (g Gap, ok bool) {
-	s.t.Helper()
-	s.readUntil("a gap", func() bool {
-		if n := len(s.notices); n > 0 {
-			g, ok = s.notices[n-1].(Gap)
-		}
-		return ok
-	})
-	return g, ok
-}
-
 // readNthGap reads up to the nth Gap.
 func (s *subscriber) readNthGap(n int) (g Gap) {
 	s.t.Helper()

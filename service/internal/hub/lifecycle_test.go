@@ -68,6 +68,10 @@ func TestLifecycle_KnownCases(t *testing.T) {
 		"end of a replay lost after a Gap":             "PjPFPF",
 		"subscribed while a close is withheld":         "jlPECk",
 		"expired while a start is deferred":            "jlEPjXr",
+		"Gap skips an epoch with an ephemeral frame":   "PCjXbECE",
+		"Gap leads to a closed epoch":                  "PCjXbEC",
+		"Gap skips a trimmed epoch":                    "jlECET",
+		"slow subscriber skips an ephemeral frame":     "PjPCEXr",
 	} {
 		t.Run(name, func(t *testing.T) {
 			runScript(t, Config{}, script)

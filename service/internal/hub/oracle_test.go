@@ -171,9 +171,14 @@ type oracle struct {
 	caughtUp       bool
 	lastEphemeral  int
 	awaitsGap      bool // an ephemeral frame was skipped
+	// awaitsDurableGap is true after a GapEphemeralMaybeMissed that no outage explains.
+	awaitsDurableGap bool
 	// excusedUpTo is the newest event at the time of Subscribed or the last Gap. The subscriber
-	// must receive the ephemeral frames after it.
+	// must receive the ephemeral frames after it in order with the durable frames.
 	excusedUpTo int
+	// reportedUpTo is like excusedUpTo, but counts only GapEphemeralMaybeMissed. No other Gap
+	// excuses the loss of an ephemeral frame.
+	reportedUpTo int
 }
 
 // allowCurrentStart adds the cursor of a subscription that starts now, until Subscribed arrives.
@@ -214,7 +219,8 @@ func (o *oracle) accept(d Delivery) error {
 	o.received = append(o.received, d)
 	switch n := d.Notice.(type) {
 	case Subscribed:
-		o.acknowledgedAt, o.excusedUpTo = len(o.events)-1, len(o.events)-1
+		o.acknowledgedAt = len(o.events) - 1
+		o.excusedUpTo, o.reportedUpTo = o.acknowledgedAt, o.acknowledgedAt
 		return o.move(d.Resume, "XOPC", o.isSamePlace)
 	case CaughtUp:
 		if o.caughtUp || n.Position != previous.Last {
@@ -231,10 +237,14 @@ func (o *oracle) accept(d Delivery) error {
 		if n.Last.Sequence != previous.Last.Sequence {
 			return errors.New("the stream did not end at the subscriber's position")
 		}
+		kind := "C"
 		if n.Sealed {
-			return o.move(d.Resume, "S", o.isNext)
+			kind = "S"
 		}
-		return o.move(d.Resume, "C", o.isNext)
+		if err := o.move(d.Resume, kind, o.isNext); err != nil {
+			return err
+		}
+		return o.checkKept(o.cursors[0])
 	default:
 		return o.acceptFrame(string(d.Frames[0]), d.Resume)
 	}
@@ -246,14 +256,16 @@ func (o *oracle) acceptGap(gap Gap, token backlog.Position) error {
 		return errors.New("the Gap's head is not a position of the stream")
 	}
 	if gap.Reason != GapEphemeralMaybeMissed {
-		o.caughtUp = false
+		o.caughtUp, o.awaitsDurableGap = false, false
 		return o.move(token, "XOPC", o.justifiesGap)
+	}
+	if !o.contains(0, "E") {
+		return errors.New("no ephemeral frame can have been missed")
 	}
 	// If a stream expires and is reopened before the next read, the hub waits in vain for a close.
 	reopenedAfterExpiry := o.contains(0, "X") && o.contains(0, "C")
-	if !o.contains(0, "E") || !o.hadOutage && !reopenedAfterExpiry {
-		return errors.New("no ephemeral frame can have been missed")
-	}
+	o.awaitsDurableGap = !o.hadOutage && !reopenedAfterExpiry
+	o.reportedUpTo = o.excusedUpTo
 	return o.move(token, "XOPC", o.isSamePlace)
 }
 
@@ -267,8 +279,22 @@ func (o *oracle) acceptFrame(frame string, token backlog.Position) error {
 	if index <= o.lastEphemeral || index > o.excusedUpTo && !slices.ContainsFunc(o.cursors, isDue) && !o.hasLostData(o.cursors[0]) {
 		return errors.New("ephemeral frame is repeated or out of order")
 	}
+	if err := o.checkKept(index); err != nil {
+		return err
+	}
 	o.lastEphemeral = index
 	return o.move(token, "XOPC", o.isSamePlace)
+}
+
+// checkKept returns an error if an ephemeral frame before the given event was neither delivered
+// nor reported as missed.
+func (o *oracle) checkKept(before int) error {
+	for i := max(o.reportedUpTo, o.lastEphemeral) + 1; i < before; i++ {
+		if e := o.events[i]; e.kind == 'E' && !e.lost && (e.readable || e.expiredAt == 0) {
+			return fmt.Errorf("ephemeral frame %d was lost without GapEphemeralMaybeMissed", i)
+		}
+	}
+	return nil
 }
 
 // acceptDurable lets a frame precede the Gap for an ephemeral frame only if reads were slow,
@@ -304,7 +330,7 @@ func (o *oracle) isSamePlace(from, to int) bool {
 
 // isNext reports whether event "to" may be delivered to a subscriber at event "from".
 func (o *oracle) isNext(from, to int) bool {
-	return from < to && !o.awaitsGap && o.skipsNothing(from, to, "PCSE")
+	return from < to && !o.awaitsGap && !o.awaitsDurableGap && o.skipsNothing(from, to, "PCSE")
 }
 
 // skipsNothing reports whether the subscriber can do without the events of the given kinds
@@ -358,5 +384,5 @@ func (o *oracle) checkCurrent() error {
 	if !o.caughtUp || !slices.ContainsFunc(o.cursors, func(from int) bool { return o.isNext(from, len(o.events)) }) {
 		return fmt.Errorf("delivery stopped after event %v", o.cursors)
 	}
-	return nil
+	return o.checkKept(len(o.events))
 }

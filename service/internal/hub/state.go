@@ -79,6 +79,10 @@ func (s *stream) transitionLocked(t *tail, to tailState, hooks *wakeHooks) {
 	case tailDraining:
 		s.queueDrainPageLocked(t)
 	case tailClosed, tailDiverged:
+		if to == tailDiverged && s.expectsEphemeralsLocked(t) {
+			// The Gap may skip whole epochs, and the next tail did not wait for frames in transit.
+			s.reportOutageLocked(t, hooks)
+		}
 		s.endedEpochs.add(t.streamEpoch)
 		s.freeIfUnusedLocked(t)
 	}

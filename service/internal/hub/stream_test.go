@@ -511,6 +511,7 @@ func TestStream_RemovedBeforeFirstAnnouncedFrameIsRead(t *testing.T) {
 		a := fx.store.publish(ordersStream, "0")
 		fx.store.remove(ordersStream)
 		fx.bus.injectAnnouncement(toPointerAnnouncement(a))
+		s.expectGap(GapEphemeralMaybeMissed)
 		s.expectGap(GapEpochChanged)
 	})
 }

@@ -469,8 +469,8 @@ type pendingGap struct {
 	// atStart is true if the Gap concerns the position that the subscriber asked to start after.
 	atStart bool
 	// needsEphemeralGap is true if a GapEphemeralMaybeMissed must be delivered first, because
-	// a hub that only polls the store (Config.PollOnly) cannot deliver the stream's ephemeral
-	// frames.
+	// the move may skip epochs with ephemeral frames, or because a hub that only polls the store
+	// (Config.PollOnly) cannot deliver such frames.
 	needsEphemeralGap bool
 }
 
@@ -492,14 +492,14 @@ func (s *Subscription) queueDivergenceGapLocked() {
 // leads to another tail, the current tail's remaining ephemeral frames are delivered first.
 func (s *Subscription) deliverGapLocked(maxBytes int) (Delivery, stepResult) {
 	pending := s.pendingGap
-	if pending.needsEphemeralGap {
-		pending.needsEphemeralGap = false
-		return s.outageGapLocked(), stepDelivered
-	}
 	if pending.tail != s.tail && s.ephemeralID < s.tail.ephemerals.lastID {
 		if d, result := s.deliverWithEphemeralsLocked(maxBytes); result != stepContinue {
 			return d, result
 		}
+	}
+	if pending.needsEphemeralGap {
+		pending.needsEphemeralGap = false
+		return s.outageGapLocked(), stepDelivered
 	}
 	s.pendingGap = nil
 	s.enterTailLocked(pending.tail, pending.after)
@@ -542,6 +542,7 @@ func (s *Subscription) finishRepositionLocked(target placement) {
 	}
 	s.pendingGap = target.pendingGap()
 	s.pendingGap.gap.Requested = s.cursor
+	s.pendingGap.needsEphemeralGap = target.tail != s.tail && s.stream.expectsEphemeralsLocked(s.tail)
 }
 
 func (p placement) pendingGap() *pendingGap {

@@ -220,7 +220,8 @@ const (
 	// The position is ahead of the stream's head: the store lost commits.
 	GapReason_GAP_REASON_AHEAD GapReason = 3
 	// Ephemeral frames may have been missed because the server temporarily stopped
-	// receiving announcements. No durable frame was lost and the position is unchanged.
+	// receiving announcements, or because the next Gap leaves the subscription's epoch.
+	// This Gap covers no durable frame and leaves the position unchanged.
 	// Sent only on streams that have carried ephemeral frames.
 	GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED GapReason = 4
 )
@@ -472,7 +473,8 @@ type FrameInput struct {
 	//
 	// After a successful publish, each existing subscription receives the frame once,
 	// receives a Gap with reason EPHEMERAL_MAYBE_MISSED, or ends with an error status. This
-	// applies to subscriptions that received Subscribed before the publish was sent.
+	// applies to subscriptions that received Subscribed before the publish was sent, unless
+	// the stream expires, or a failover loses the publish, before their server learns of it.
 	//
 	// Cannot be combined with idempotency_key, expected_sequence, expected_epoch or seal. A
 	// retry may deliver the frame twice.

@@ -204,7 +204,8 @@ export type FrameInput = Message<"fanfare.v1.FrameInput"> & {
    *
    * After a successful publish, each existing subscription receives the frame once,
    * receives a Gap with reason EPHEMERAL_MAYBE_MISSED, or ends with an error status. This
-   * applies to subscriptions that received Subscribed before the publish was sent.
+   * applies to subscriptions that received Subscribed before the publish was sent, unless
+   * the stream expires, or a failover loses the publish, before their server learns of it.
    *
    * Cannot be combined with idempotency_key, expected_sequence, expected_epoch or seal. A
    * retry may deliver the frame twice.
@@ -2675,7 +2676,8 @@ export enum GapReason {
 
   /**
    * Ephemeral frames may have been missed because the server temporarily stopped
-   * receiving announcements. No durable frame was lost and the position is unchanged.
+   * receiving announcements, or because the next Gap leaves the subscription's epoch.
+   * This Gap covers no durable frame and leaves the position unchanged.
    * Sent only on streams that have carried ephemeral frames.
    *
    * @generated from enum value: GAP_REASON_EPHEMERAL_MAYBE_MISSED = 4;
