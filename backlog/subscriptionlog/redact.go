@@ -24,11 +24,17 @@ func Redact(attr slog.Attr) slog.Attr {
 		return attr
 	}
 	text := attr.Value.String()
-	if (attr.Key == "subject" || attr.Key == "identity") && !credential.MatchString(text) {
+	if (attr.Key == "subject" || attr.Key == "identity") && !IsCredential(text) {
 		return attr
 	}
-	return slog.String(attr.Key, longWord.ReplaceAllStringFunc(text, shorten))
+	return slog.String(attr.Key, RedactText(text))
 }
+
+// RedactText shortens every word of text that could be a signature.
+func RedactText(text string) string { return longWord.ReplaceAllStringFunc(text, shorten) }
+
+// IsCredential reports whether text looks like a JWT or a signed URL. It verifies nothing.
+func IsCredential(text string) bool { return credential.MatchString(text) }
 
 // shorten keeps enough of a word to recognize a name, and too little to guess a signature.
 func shorten(word string) string {

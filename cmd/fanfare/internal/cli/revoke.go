@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
+	"github.com/fanfare-io/fanfare/backlog/subscriptionlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
@@ -34,6 +35,10 @@ admin permission.`,
 			return nil
 		},
 		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
+			// Refusing would let a user escape revocation by choosing such a name.
+			if subscriptionlog.IsCredential(args[0]) {
+				p.warn(cmd, `warning: SUBJECT looks like a token or a signed URL, which this does not revoke; pass its "sub" claim or subject parameter`)
+			}
 			var response *fanfarev1.RevokeResponse
 			err := c.call(cmd.Context(), func(ctx context.Context, conn *grpc.ClientConn) (err error) {
 				response, err = fanfarev1.NewFanfareServiceClient(conn).Revoke(ctx, &fanfarev1.RevokeRequest{Subject: args[0]})

@@ -163,6 +163,20 @@ func TestServerLog_RedactsCredentialsInStreamNames(t *testing.T) {
 	require.NotContains(t, s.stop().stderr, signature)
 }
 
+func TestRevoke_CredentialAsSubject(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "--jwt-secret-file", tempFile(t, testSecret))
+	token := signToken(t, "--subject ann --admin")
+	parts := strings.Split(token, ".")
+	admin := s.withToken(token)
+	require.Empty(t, admin.run("revoke bob").stderr)
+	admin.mustRun("revoke " + parts[1] + "." + parts[2])
+	admin.mustRun("revoke -- " + parts[2])
+	warning := admin.run("revoke " + token).stderr
+	require.NotContains(t, s.stop().stderr+warning, parts[2])
+	require.Contains(t, warning, `"sub" claim`)
+}
+
 func TestServerLog_RejectionsNameSubjectByDefault(t *testing.T) {
 	t.Parallel()
 	s := startServer(t, "--jwt-secret-file", tempFile(t, testSecret))
