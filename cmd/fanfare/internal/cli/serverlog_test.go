@@ -158,7 +158,7 @@ func TestServerLog_RedactsCredentialsInStreamNames(t *testing.T) {
 	signature := token[strings.LastIndex(token, ".")+1:]
 	httpStatus(t, s.url()+"/v1/events?channel=c%2526signature%253D"+signature, "Authorization", "Bearer "+token)
 	s.await(`"subscription rejected" subject=ann `)
-	s.withToken(token).run("publish other " + signature + " --data x").expect(exitFailed)
+	s.withToken(token).run("publish --data x -- other " + signature).expect(exitFailed)
 	s.await(`grpc.method=Publish subject=ann `)
 	require.NotContains(t, s.stop().stderr, signature)
 }
