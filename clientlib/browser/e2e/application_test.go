@@ -302,4 +302,18 @@ func TestExistingApplication_Rails(t *testing.T) {
 	a.shell(rails + "db:migrate db:test:prepare")
 	require.Contains(t, a.shell("fanfare doctor --store '"+development+"'"), "notes")
 	require.Contains(t, a.shell(rails+"test"), "8 assertions, 0 failures, 0 errors")
+
+	// Tests that do not connect as the owner need the grant of step 7.
+	testAsApp := func() string {
+		a.shell(rails + "db:test:prepare")
+		a.shell("psql '" + strings.Replace(a.ownerURL, "/helpdesk", "/rails_test", 1) + "'" +
+			" -c 'grant all on all tables in schema public to app; grant all on all sequences in schema public to app'")
+		run := a.launch(`env OWNER_DATABASE_URL="$DATABASE_URL" PARALLEL_WORKERS=1 ` + rails + "test")
+		_ = run.AwaitExit(t.Context()) // the output has the result
+		return run.Log()
+	}
+	require.Contains(t, testAsApp(), "permission denied for function pending_frames")
+	a.write(t, "config/initializers/fanfare.rb", strings.Replace(a.read(t, "config/initializers/fanfare.rb"),
+		"    end\n", "    end\n"+a.example("db_config.env_name")+"\n", 1))
+	require.Contains(t, testAsApp(), "8 assertions, 0 failures, 0 errors")
 }
