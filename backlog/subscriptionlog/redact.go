@@ -1,6 +1,7 @@
 package subscriptionlog
 
 import (
+	"context"
 	"log/slog"
 	"regexp"
 )
@@ -16,10 +17,48 @@ var (
 	credential = regexp.MustCompile(`(\.[\w-]{15,}\.|signature[=%])[\w-]{43,}`)
 )
 
-// Redact shortens anything in a string or an error that could be the signature of a token or URL.
+// Redacting returns a logger that writes to logger, and shortens anything in a message, a string or
+// an error that could be the signature of a token or URL.
+func Redacting(logger *slog.Logger) *slog.Logger {
+	if _, ok := logger.Handler().(redactingHandler); ok {
+		return logger
+	}
+	return slog.New(redactingHandler{logger.Handler()})
+}
+
+type redactingHandler struct{ slog.Handler }
+
+func (h redactingHandler) Handle(ctx context.Context, record slog.Record) error {
+	redacted := slog.NewRecord(record.Time, record.Level, RedactText(record.Message), record.PC)
+	for attr := range record.Attrs {
+		redacted.AddAttrs(redact(attr))
+	}
+	return h.Handler.Handle(ctx, redacted)
+}
+
+func (h redactingHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
+	return redactingHandler{h.Handler.WithAttrs(redactAll(attrs))}
+}
+
+func (h redactingHandler) WithGroup(name string) slog.Handler {
+	return redactingHandler{h.Handler.WithGroup(name)}
+}
+
+func redactAll(attrs []slog.Attr) (redacted []slog.Attr) {
+	for _, attr := range attrs {
+		redacted = append(redacted, redact(attr))
+	}
+	return redacted
+}
+
+// redact shortens anything in a string or an error that could be the signature of a token or URL.
 // A malformed URL can put one into a stream's name, and so into any error that quotes the name.
 // Operators search for subjects, so those stay intact unless a token or URL was passed as one.
-func Redact(attr slog.Attr) slog.Attr {
+func redact(attr slog.Attr) slog.Attr {
+	attr.Value = attr.Value.Resolve()
+	if attr.Value.Kind() == slog.KindGroup {
+		return slog.GroupAttrs(attr.Key, redactAll(attr.Value.Group())...)
+	}
 	if _, isError := attr.Value.Any().(error); !isError && attr.Value.Kind() != slog.KindString {
 		return attr
 	}
@@ -27,7 +66,10 @@ func Redact(attr slog.Attr) slog.Attr {
 	if (attr.Key == "subject" || attr.Key == "identity") && !IsCredential(text) {
 		return attr
 	}
-	return slog.String(attr.Key, RedactText(text))
+	if redacted := RedactText(text); redacted != text {
+		return slog.String(attr.Key, redacted)
+	}
+	return attr // an error keeps its type for the application's handler
 }
 
 // RedactText shortens every word of text that could be a signature.

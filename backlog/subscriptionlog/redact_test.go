@@ -21,14 +21,14 @@ func TestRedact_HidesSignatures(t *testing.T) {
 		token, token[10:], strings.ReplaceAll(token, ".", "%2E"),
 	} {
 		for _, attr := range []slog.Attr{slog.String("scope", name), slog.Any("error", errors.New("denied: "+name))} {
-			assert.NotContains(t, Redact(attr).String(), signature[12:16], attr)
-			assert.NotContains(t, Redact(attr).String(), signature[28:32], attr)
+			assert.NotContains(t, redact(attr).String(), signature[12:16], attr)
+			assert.NotContains(t, redact(attr).String(), signature[28:32], attr)
 		}
 	}
 	for _, subject := range []string{token, query, url.QueryEscape(query)} {
-		assert.NotContains(t, Redact(slog.String("subject", subject)).String(), signature)
+		assert.NotContains(t, redact(slog.String("subject", subject)).String(), signature)
 	}
-	assert.Equal(t, "scope=s?p4SNNvE8ycGO...qAMoNTiU", Redact(slog.String("scope", "s?"+signature)).String())
+	assert.Equal(t, "scope=s?p4SNNvE8ycGO...qAMoNTiU", redact(slog.String("scope", "s?"+signature)).String())
 }
 
 func TestRedact_KeepsNames(t *testing.T) {
@@ -41,7 +41,16 @@ func TestRedact_KeepsNames(t *testing.T) {
 		slog.String("scope", "organization_4711_userNotifications_unread"),
 		slog.String("scope", "user_01ARZ3NDEKTSV4RRFFQ69G5FAV_notifications"),
 		slog.Int("count", 1),
+		slog.Any("error", errors.ErrUnsupported),
 	} {
-		assert.True(t, attr.Equal(Redact(attr)), attr)
+		assert.True(t, attr.Equal(redact(attr)), attr)
 	}
+}
+
+func TestRedacting_CoversWholeRecord(t *testing.T) {
+	var output strings.Builder
+	logger := Redacting(slog.New(slog.NewTextHandler(&output, nil)))
+	logger.With("a", signature).WithGroup("g").Info(signature, "b", signature, slog.Group("h", "c", signature))
+	assert.Contains(t, output.String(), strings.ReplaceAll("msg=* a=* g.b=* g.h.c=*", "*", "p4SNNvE8ycGO...qAMoNTiU"))
+	assert.Same(t, logger, Redacting(logger))
 }

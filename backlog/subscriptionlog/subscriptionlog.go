@@ -98,8 +98,5 @@ func (e *Entry) log(message string, details ...slog.Attr) {
 	}
 	attrs = append(attrs, details...)
 	attrs = append(attrs, slog.String("protocol", e.client.Protocol), slog.String("peer.address", e.client.Address))
-	for i, attr := range attrs {
-		attrs[i] = Redact(attr)
-	}
-	e.logger.LogAttrs(context.Background(), slog.LevelInfo, message, attrs...)
+	Redacting(e.logger).LogAttrs(context.Background(), slog.LevelInfo, message, attrs...)
 }

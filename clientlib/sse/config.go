@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/subscriptionlog"
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
@@ -217,6 +218,7 @@ func (c Config) withDefaults() Config {
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
+	c.Logger = subscriptionlog.Redacting(c.Logger)
 	return c
 }
 

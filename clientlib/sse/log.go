@@ -7,8 +7,6 @@ import (
 	"time"
 
 	"golang.org/x/time/rate"
-
-	"github.com/fanfare-io/fanfare/backlog/subscriptionlog"
 )
 
 const logInterval = 5 * time.Second
@@ -32,9 +30,5 @@ func (h *Handler) log(ctx context.Context, level slog.Level, key, msg string, ar
 	if n := sampler.suppressed.Swap(0); n > 0 {
 		args = append(args, "suppressed", n)
 	}
-	attrs := slog.Group("", args...).Value.Group()
-	for i, attr := range attrs {
-		attrs[i] = subscriptionlog.Redact(attr)
-	}
-	h.config.Logger.LogAttrs(ctx, level, msg, attrs...)
+	h.config.Logger.Log(ctx, level, msg, args...)
 }

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
+	"github.com/fanfare-io/fanfare/backlog/subscriptionlog"
 )
 
 // HubEnv names the environment variable that provides the default for [Config.Hub].
@@ -88,7 +89,7 @@ func (c Config) withDefaults() Config {
 	c.AckTimeout = cmp.Or(c.AckTimeout, 30*time.Second)
 	c.RestartWait = max(0, cmp.Or(c.RestartWait, 5*time.Second))
 	c.MaxMessageBytes = cmp.Or(c.MaxMessageBytes, 16<<20)
-	c.Logger = cmp.Or(c.Logger, slog.Default())
+	c.Logger = subscriptionlog.Redacting(cmp.Or(c.Logger, slog.Default()))
 	if c.Instance == "" {
 		c.Instance = defaultInstance()
 	}

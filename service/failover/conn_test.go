@@ -24,6 +24,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
@@ -595,4 +596,15 @@ func TestConn_CloseInterruptsStartOnUnresponsiveDatabase(t *testing.T) {
 	closeResult := make(chan error, 1)
 	go func() { closeResult <- w.Close() }()
 	testenv.Eventually(t, "Close to return", func() bool { return len(closeResult) > 0 })
+}
+
+func TestConn_LocalServerLogsNoSignature(t *testing.T) {
+	const signature = "p4SNNvE8ycGOliyq3u9U48e7Hv9yj3zI-HqqAMoNTiU"
+	logs := &testenv.Logs{}
+	w := newFixture(t).newWorker(failover.Config{Hub: failover.NoHub, Logger: logs.Logger()})
+	// The error for a disabled feed quotes the scope.
+	_, err := w.ReadFrames(w.ctx, &fanfarev1.ReadFramesRequest{Channel: backlog.FeedChannel, Scope: signature})
+	require.ErrorContains(t, err, signature)
+	require.Len(t, logs.Lines("grpc.method=ReadFrames", signature[:12]), 1)
+	require.NotContains(t, logs.String(), signature)
 }

@@ -169,7 +169,7 @@ func (fx *fixture) newWorker(cfg failover.Config) *worker {
 	fx.t.Helper()
 	w := &worker{t: fx.t, ctx: fx.ctx, failovers: make(chan failover.Reason, 100)}
 	cfg.Hub, cfg.Database = cmp.Or(cfg.Hub, "unix://"+fx.socket), cmp.Or(cfg.Database, fx.database)
-	cfg.Logger = slog.New(slog.DiscardHandler)
+	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
 	cfg.OnFailover = func(reason failover.Reason, _ error) { w.failovers <- reason }
 	conn, err := failover.New(cfg)
 	require.NoError(fx.t, err)

@@ -19,6 +19,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 	"github.com/fanfare-io/fanfare/backlog/sqlitebacklog"
+	"github.com/fanfare-io/fanfare/backlog/subscriptionlog"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/service/app"
 )
@@ -40,7 +41,7 @@ type Server struct {
 // each other. It returns when the server is ready, and calls t.Fatal if startup fails.
 func Start(t testing.TB) *Server {
 	t.Helper()
-	logger := slog.New(slog.NewTextHandler(t.Output(), nil))
+	logger := newLogger(t)
 	return start(t, app.ServeConfig{SQLite: &sqlitebacklog.Config{Path: sqlitebacklog.MemoryPath, Logger: logger}, Logger: logger})
 }
 
@@ -50,7 +51,7 @@ func Start(t testing.TB) *Server {
 // is unreachable.
 func StartPostgreSQL(t testing.TB, url string) *Server {
 	t.Helper()
-	logger := slog.New(slog.NewTextHandler(t.Output(), nil))
+	logger := newLogger(t)
 	// Migrate here, because the server would retry a wrong URL instead of reporting it.
 	ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
 	defer cancel()
@@ -58,6 +59,10 @@ func StartPostgreSQL(t testing.TB, url string) *Server {
 		t.Fatalf("fanfaretest: migrate: %v", err)
 	}
 	return start(t, app.ServeConfig{PostgreSQL: app.PostgreSQLConfig{Store: pgbacklog.Config{URL: url, Logger: logger}}, Logger: logger})
+}
+
+func newLogger(t testing.TB) *slog.Logger {
+	return subscriptionlog.Redacting(slog.New(slog.NewTextHandler(t.Output(), nil)))
 }
 
 func start(t testing.TB, cfg app.ServeConfig) *Server {

@@ -46,10 +46,9 @@ func (o *serverOptions) startLog(w io.Writer) (logger *slog.Logger, flush func()
 }
 
 func (o *serverOptions) newLogger(w io.Writer, level slog.Level) *slog.Logger {
-	redact := func(_ []string, attr slog.Attr) slog.Attr { return subscriptionlog.Redact(attr) }
-	options := &slog.HandlerOptions{Level: level, ReplaceAttr: redact}
+	options := &slog.HandlerOptions{Level: level}
 	if o.logFormat == "json" {
-		return slog.New(slog.NewJSONHandler(w, options))
+		return subscriptionlog.Redacting(slog.New(slog.NewJSONHandler(w, options)))
 	}
-	return slog.New(slog.NewTextHandler(w, options))
+	return subscriptionlog.Redacting(slog.New(slog.NewTextHandler(w, options)))
 }
