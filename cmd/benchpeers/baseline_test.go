@@ -19,6 +19,9 @@ import (
 
 // BenchmarkBaseline compares this build of Fanfare with the one in -baseline. The builds take
 // turns to go first. Both are called through this build's Go client.
+//
+// A machine's speed can drift severalfold within a round. For measurements that take milliseconds,
+// both builds therefore run side by side, and take turns for every sample.
 func BenchmarkBaseline(b *testing.B) {
 	if *baseline == "" {
 		b.Skip("needs -baseline")
@@ -35,8 +38,21 @@ func BenchmarkBaseline(b *testing.B) {
 			slices.Reverse(builds)
 		}
 	}
+	sideBySide := func(name string, measure func(*testing.B, [2]replica) [2]figures) {
+		builds := []row{current, previous}
+		for range *rounds {
+			require.True(b, b.Run("both/"+name, func(b *testing.B) {
+				replicas := [2]replica{startFanfare(b, paths[builds[0].name]), startFanfare(b, paths[builds[1].name])}
+				for i, result := range measure(b, replicas) {
+					builds[i].record(b, builds[i].name+"-", result)
+				}
+			}))
+			slices.Reverse(builds)
+		}
+	}
+	sideBySide("latency", compareLatency)
+	sideBySide("replay", compareSSEReplay)
 	alternate("fresh", measureFresh)
-	alternate("replay", measureSSEReplay)
 	alternate("memory", measureMemory)
 	alternate("replicas", measureThreeReplicas)
 	alternate("sustained", measureSustained)
@@ -46,7 +62,7 @@ func BenchmarkBaseline(b *testing.B) {
 func measureFresh(b *testing.B, path string) figures {
 	r := startFanfare(b, path)
 	unary, shared := r.overGRPC(), r.withSharedPublisher(b)
-	result := measureLatency(b, unary)
+	result := figures{}
 	warmUp(b, unary.publish)
 	result[oneCaller] = publishRate(b, unary.publish, singleCaller, *duration)
 	result[manyCallers] = publishRate(b, unary.publish, smallMessages, *duration)
@@ -93,16 +109,46 @@ func measureMemory(b *testing.B, path string) figures {
 	}
 }
 
-func measureSSEReplay(b *testing.B, path string) figures {
-	r := startFanfare(b, path)
-	replayMillis(b, r.overSSE(), "warmup", history/10, replayPayload)
-	result := figures{replayLarge: replayMillis(b, r.overSSE(), "replay", history, replayPayload)}
-	const crowds = 10 // the cost of a single crowd varies by a factor of two
-	for i := range crowds {
-		result[resumeCold] += resumeCPUMillis(b, r, fmt.Sprint("cold", i), false) / crowds
-		result[resumeLive] += resumeCPUMillis(b, r, fmt.Sprint("live", i), true) / crowds
+// takeTurns returns n samples of each of two builds, which take turns to go first.
+func takeTurns(n int, sample func(build, i int) float64) (samples [2][]float64) {
+	for i := range n {
+		for _, build := range []int{i % 2, 1 - i%2} {
+			samples[build] = append(samples[build], sample(build, i))
+		}
 	}
-	return result
+	return samples
+}
+
+func compareLatency(b *testing.B, replicas [2]replica) (results [2]figures) {
+	var audiences [2]*audience
+	for build, r := range replicas {
+		audiences[build] = newAudience(b, r.overGRPC(), streamName(0))
+		audiences[build].grow(1)
+	}
+	for build, latencies := range takeTurns(500, func(build, _ int) float64 { return audiences[build].idleLatencyMillis() }) {
+		results[build] = latencyFigures(latencies)
+	}
+	return results
+}
+
+func compareSSEReplay(b *testing.B, replicas [2]replica) (results [2]figures) {
+	for _, r := range replicas {
+		replayMillis(b, r.overSSE(), "warmup", history/10, replayPayload)
+	}
+	replays := takeTurns(3, func(build, i int) float64 {
+		return replayMillis(b, replicas[build].overSSE(), fmt.Sprint("replay", i), history, replayPayload)
+	})
+	const crowds = 10 // the cost of a single crowd varies by a factor of two
+	cold := takeTurns(crowds, func(build, i int) float64 {
+		return resumeCPUMillis(b, replicas[build], fmt.Sprint("cold", i), false)
+	})
+	live := takeTurns(crowds, func(build, i int) float64 {
+		return resumeCPUMillis(b, replicas[build], fmt.Sprint("live", i), true)
+	})
+	for build := range results {
+		results[build] = figures{replayLarge: mean(replays[build]), resumeCold: mean(cold[build]), resumeLive: mean(live[build])}
+	}
+	return results
 }
 
 // resumeCPUMillis returns the servers' CPU time for 100 SSE readers that resume at once, from 1

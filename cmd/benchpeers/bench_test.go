@@ -87,16 +87,18 @@ type figures map[metric]float64
 
 // run calls measure in a sub-benchmark, and adds the figures to r.
 func (r row) run(b *testing.B, name string, measure func(*testing.B) figures) {
-	ok := b.Run(r.name+"/"+name, func(b *testing.B) {
-		for m, value := range measure(b) {
-			r.samples[m] = append(r.samples[m], value)
-			b.ReportMetric(value, metrics[m].unit)
-		}
-		b.ReportMetric(0, "ns/op")
-	})
-	if !ok {
+	if !b.Run(r.name+"/"+name, func(b *testing.B) { r.record(b, "", measure(b)) }) {
 		b.FailNow()
 	}
+}
+
+// record adds one round's figures to r, and reports them as the result of b.
+func (r row) record(b *testing.B, unitPrefix string, result figures) {
+	for m, value := range result {
+		r.samples[m] = append(r.samples[m], value)
+		b.ReportMetric(value, unitPrefix+metrics[m].unit)
+	}
+	b.ReportMetric(0, "ns/op")
 }
 
 func measurePublishers(b *testing.B, s server) figures {
@@ -175,9 +177,12 @@ func measureLatency(b *testing.B, s server) figures {
 	single.grow(1)
 	var latencies []float64
 	for start := time.Now(); time.Since(start) < *duration*2; {
-		time.Sleep(2 * time.Millisecond) // lets the server become idle
-		latencies = append(latencies, single.broadcast().Seconds()*1000)
+		latencies = append(latencies, single.idleLatencyMillis())
 	}
+	return latencyFigures(latencies)
+}
+
+func latencyFigures(latencies []float64) figures {
 	return figures{latencyP50: quantile(latencies, 0.5), latencyP99: quantile(latencies, 0.99)}
 }
 
@@ -304,6 +309,11 @@ func (a *audience) broadcast() time.Duration {
 	}
 	a.sequence++
 	return last.Sub(start)
+}
+
+func (a *audience) idleLatencyMillis() float64 {
+	time.Sleep(2 * time.Millisecond) // lets the server become idle
+	return a.broadcast().Seconds() * 1000
 }
 
 const sequencePrefix = `"seq=`

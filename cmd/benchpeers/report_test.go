@@ -117,6 +117,13 @@ func quantile(values []float64, q float64) float64 {
 	return slices.Sorted(slices.Values(values))[int(math.Ceil(q*float64(len(values))))-1]
 }
 
+func mean(values []float64) (result float64) {
+	for _, value := range values {
+		result += value / float64(len(values))
+	}
+	return result
+}
+
 func withCommas(n int) string {
 	if n < 1000 {
 		return strconv.Itoa(n)
