@@ -63,7 +63,8 @@
 //	page     fetches frames older than the window
 //
 // One load runs at a time. Subscriptions that arrive during a load share the next one,
-// which begins as soon as that load ends.
+// which begins as soon as that load ends. A load can overlap with a refresh of the same stream,
+// and the one that finishes second does not change the stream.
 //
 // A page can be reused for five seconds after its read, by any subscription whose cursor is
 // inside it. A replay that consists of many short subscriptions, as over SSE, therefore reads

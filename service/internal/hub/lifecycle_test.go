@@ -3,6 +3,7 @@ package hub
 import (
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -72,6 +73,9 @@ func TestLifecycle_KnownCases(t *testing.T) {
 		"Gap leads to a closed epoch":                  "PCjXbEC",
 		"Gap skips a trimmed epoch":                    "jlECET",
 		"slow subscriber skips an ephemeral frame":     "PjPCEXr",
+		"older read finishes after a newer one":        "PjsPjFPPT",
+		"seal lost, then expired unobserved":           "ESjFdPX",
+		"predecessor of an ephemeral frame lost":       "jmPsPEFFP",
 	} {
 		t.Run(name, func(t *testing.T) {
 			runScript(t, Config{}, script)
@@ -125,6 +129,42 @@ func TestLifecycle_TwoFaults(t *testing.T) {
 			}
 		})
 	}
+}
+
+// TestLifecycle_RandomScripts runs scripts that are too long to enumerate.
+func TestLifecycle_RandomScripts(t *testing.T) {
+	t.Parallel()
+	for seed := range uint64(4) {
+		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
+			t.Parallel()
+			random := rand.New(rand.NewPCG(seed, 0))
+			for range testenv.Scale(250, 10_000) {
+				script := randomScript(random, 15+random.IntN(20))
+				for _, cfg := range []Config{{}, smallWindow} {
+					cfg.ListenTimeout = time.Hour // the oracle expects every subscription to start
+					runScript(t, cfg, script)
+				}
+			}
+		})
+	}
+}
+
+// randomScript returns a script in which each change has an effect.
+func randomScript(random *rand.Rand, length int) string {
+	const steps = allChanges + "PPPEC" + allConditions + "jjjkrw" // repeated steps are more likely
+	h := newHistory(newFakeStore())
+	var script []rune
+	for len(script) < length {
+		step := rune(steps[random.IntN(len(steps))])
+		if strings.ContainsRune(allChanges, step) {
+			if !h.allows(step) {
+				continue
+			}
+			h.apply(step)
+		}
+		script = append(script, step)
+	}
+	return string(script)
 }
 
 // histories returns every series of 1 to length changes in which each change has an effect.

@@ -303,21 +303,25 @@ func (t *tail) recordExhaustedLoad(request backlog.LoadRequest, loaded backlog.L
 // finishLoad applies a load and sets the cursors of the subscriptions waiting for it. It
 // retries the load instead if the listen session ended or the stream epoch changed during
 // the read.
+//
+// A load and a refresh of one stream can overlap, and the hub cannot tell which of them saw the
+// newer state. A read is therefore applied only if no other read was applied since it began.
 func (s *stream) finishLoad(load *streamLoad, session backlog.ListenSession, loaded backlog.Loaded, hooks *wakeHooks) {
 	newEntries := s.hub.newEntries(load.snapshot.newFrames(loaded))
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.removed {
+	switch snap := load.snapshot; {
+	case s.removed:
 		return
-	}
-	if session.ID == 0 || s.hub.sessionID.Load() > session.ID {
+	case session.ID == 0, s.hub.sessionID.Load() > session.ID, s.current != snap.tail:
 		s.retryLoadLocked(load)
 		return
-	}
-	if !s.applyLoadLocked(load.snapshot, loaded, newEntries, session.ID, hooks) {
-		s.retryLoadLocked(load)
+	case s.appliedReads != snap.appliedReads:
+		s.discardOvertakenLoadLocked(load, session.ID, loaded, hooks)
 		return
 	}
+	s.appliedReads++
+	s.applyLoadLocked(load.snapshot, loaded, newEntries, session.ID, hooks)
 	if t := s.current; s.lastReadSessionID != 0 && s.lastReadSessionID != session.ID {
 		// Commits announced in the previous session may have been lost in a failover, so forget
 		// the sequences that were announced.
@@ -335,31 +339,33 @@ func (s *stream) finishLoad(load *streamLoad, session backlog.ListenSession, loa
 	if len(s.pending) > 0 {
 		s.queueLoadLocked()
 	}
-	s.refreshIfStaleLocked(load.snapshot.readID)
-}
-
-// refreshIfStaleLocked queues a refresh in two cases. Either a refresh was requested during
-// the stream's first load, when it could not be queued, or this read finished after a newer
-// read. In the second case, this read may have replaced the stream's retention limits with
-// outdated values.
-func (s *stream) refreshIfStaleLocked(readID uint64) {
-	if readID < s.appliedReadID {
-		s.refreshForced = true
-	}
-	s.appliedReadID = max(s.appliedReadID, readID)
-	if s.refreshForced {
+	if s.refreshForced { // a refresh cannot be queued during the first load
 		s.queueRefreshLocked()
 	}
 }
 
+// discardOvertakenLoadLocked arranges for another read. On a busy stream, refreshes could overtake
+// every load, so the load's subscriptions start at once if it shows the tail's epoch still open.
+func (s *stream) discardOvertakenLoadLocked(load *streamLoad, sessionID uint64, loaded backlog.Loaded, hooks *wakeHooks) {
+	t, state := s.current, loaded.State
+	stillOpen := t.state == tailActive && t.streamEpoch == state.StreamEpoch && !state.Closed && !state.Sealed
+	if stillOpen && (s.hasEphemerals || !state.Ephemeral) {
+		s.resolveStartsLocked(load.starts, loaded, sessionID, hooks)
+		load.starts = nil
+	}
+	s.retryLoadLocked(load)
+}
+
+// retryLoadLocked repeats a read: as a load if it has subscriptions, and otherwise as a refresh.
 func (s *stream) retryLoadLocked(load *streamLoad) {
+	s.pending = append(load.starts, s.pending...)
 	if len(load.starts) == 0 {
 		s.refreshForced = true
 		s.queueRefreshLocked()
-		return
 	}
-	s.pending = append(load.starts, s.pending...)
-	s.queueLoadLocked()
+	if len(s.pending) > 0 {
+		s.queueLoadLocked()
+	}
 }
 
 // newFrames returns the loaded frames that were not in the tail when the read started, so

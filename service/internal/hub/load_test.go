@@ -4,6 +4,7 @@ import (
 	"context"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -254,6 +255,25 @@ func TestLoad_FindsUnannouncedReopen(t *testing.T) {
 			}
 		})
 	}
+}
+
+// Every load is slow enough for a refresh to overtake it.
+func TestLoad_OvertakenLoadStartsSubscription(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 1)
+		fx.subscribe(ordersStream, Live())
+		var inLoad atomic.Bool
+		fx.store.afterRead = func(string) {
+			if inLoad.CompareAndSwap(false, true) {
+				fx.hub.refreshAll()
+				time.Sleep(time.Second)
+				inLoad.Store(false)
+			}
+		}
+		s := fx.subscribe(ordersStream, Oldest())
+		fx.publishDurables(ordersStream, 1, 1)
+		s.readDurables(2)
+	})
 }
 
 func TestRefresh_RetriesUntilStoreRecovers(t *testing.T) {

@@ -275,8 +275,10 @@ func (o *oracle) acceptFrame(frame string, token backlog.Position) error {
 		return o.acceptDurable(index, token)
 	}
 	isDue := func(from int) bool { return o.isNext(from, index) }
-	// After a trim, expiry or failover, the frame can precede the Gap for its predecessor.
-	if index <= o.lastEphemeral || index > o.excusedUpTo && !slices.ContainsFunc(o.cursors, isDue) && !o.hasLostData(o.cursors[0]) {
+	// After a trim, expiry or failover, the frame can precede the Gap for its predecessor. If a
+	// failover has lost the predecessor, the frame can follow the one that reuses its sequence.
+	unordered := o.hasLostData(o.cursors[0]) || o.events[index].lost && o.events[index].token.Sequence == token.Sequence
+	if index <= o.lastEphemeral || index > o.excusedUpTo && !slices.ContainsFunc(o.cursors, isDue) && !unordered {
 		return errors.New("ephemeral frame is repeated or out of order")
 	}
 	if err := o.checkKept(index); err != nil {
@@ -357,7 +359,8 @@ func (o *oracle) isException(cursor, e event) bool {
 	expiredUnobserved := e.expiredAt != 0 && (!e.readable || e.expiredAt <= o.acknowledgedAt)
 	closedAgain := cursor.lost && e.streamEpoch == cursor.streamEpoch &&
 		slices.ContainsFunc(o.events, func(c event) bool { return c.token == cursor.token && !c.lost })
-	return cursor.token.PrecedesOpen() && (expiredUnobserved || closedAgain)
+	// A subscriber is also waiting at EPOCH-0 if a failover has lost the commit that opened the epoch.
+	return cursor.token.PrecedesOpen() && (expiredUnobserved || closedAgain) || cursor.kind == 'O' && cursor.lost && expiredUnobserved
 }
 
 // hasLostData reports whether expiry, trimming or a failover affects a subscriber at event i.

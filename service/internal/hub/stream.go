@@ -50,12 +50,10 @@ type stream struct {
 	// handledOutages counts the outages (possible losses of announcements) that this stream
 	// has handled. It is less than Hub.outages while any are unhandled.
 	handledOutages uint64
-	// lastReadID identifies the most recently started read.
-	lastReadID uint64
-	// appliedReadID is the highest ID among the reads applied so far.
-	appliedReadID uint64
-	held          heldQueue // announcements that cannot be applied until the next read
-	endedEpochs   recentEpochs
+	// appliedReads counts the loads and refreshes that have been applied.
+	appliedReads uint64
+	held         heldQueue // announcements that cannot be applied until the next read
+	endedEpochs  recentEpochs
 	// pending holds the subscriptions that are waiting for a load.
 	pending []*pendingStart
 	// deferred holds the subscriptions whose load returned frames that are not in the tail
@@ -396,24 +394,20 @@ func (s *stream) refreshDueLocked() bool {
 // committed after the query ran, and their absence from the result would look like data
 // loss.
 type readSnapshot struct {
-	tail          *tail
-	streamEpoch   uint64
-	previousEpoch uint64
-	base, head    backlog.Position
-	readID        uint64 // orders the stream's reads by start time
-	lastHeldID    uint64 // ID of the newest held announcement
-	ephemeralID   uint64 // ID of the tail's newest ephemeral item
-	outages       uint64 // Hub.outages
-	announcedSeq  uint64 // highest announced sequence
-	endKnown      bool   // the tail was sealed, or a read had found a close or seal
-	startedAt     time.Time
+	tail         *tail
+	base, head   backlog.Position
+	appliedReads uint64 // stream.appliedReads
+	lastHeldID   uint64 // ID of the newest held announcement
+	ephemeralID  uint64 // ID of the tail's newest ephemeral item
+	outages      uint64 // Hub.outages
+	announcedSeq uint64 // highest announced sequence
+	endKnown     bool   // the tail was sealed, or a read had found a close or seal
+	startedAt    time.Time
 }
 
 func (s *stream) snapshotLocked() readSnapshot {
-	s.lastReadID++
-	snap := readSnapshot{tail: s.current, lastHeldID: s.held.lastID, readID: s.lastReadID, outages: s.hub.outages.Load(), startedAt: time.Now()}
+	snap := readSnapshot{tail: s.current, lastHeldID: s.held.lastID, appliedReads: s.appliedReads, outages: s.hub.outages.Load(), startedAt: time.Now()}
 	if t := s.current; t != nil {
-		snap.streamEpoch, snap.previousEpoch = t.streamEpoch, t.previousEpoch
 		snap.base = t.base
 		snap.head = t.head
 		snap.ephemeralID = t.ephemerals.lastID
@@ -424,19 +418,13 @@ func (s *stream) snapshotLocked() readSnapshot {
 }
 
 // applyLoadLocked updates the stream from a load. newEntries holds the loaded frames
-// that the tail did not have when snap was taken. It returns false and changes nothing
-// if the current tail or its epochs changed during the read.
+// that the tail did not have when snap was taken. Since then, only announcements may have
+// changed the stream, and its current tail must be the same.
 //
 // Here and in the functions it calls, outageReported means that subscriptions have just
 // been notified of an outage, so there is no need to wait for ephemeral frames in transit.
-func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEntries []*entry, sessionID uint64, hooks *wakeHooks) bool {
+func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEntries []*entry, sessionID uint64, hooks *wakeHooks) {
 	t := s.current
-	if t != snap.tail || t != nil && (t.streamEpoch != snap.streamEpoch || t.previousEpoch != snap.previousEpoch) {
-		return false
-	}
-	if snap.readID < s.appliedReadID && t.state == tailWaiting && (loaded.State.Head != s.state.Head || loaded.State.Closed != s.state.Closed) {
-		return false // this read may predate the close or expiry that a later read has found
-	}
 	s.markHasEphemeralsLocked(loaded.State.Ephemeral, hooks)
 	if t == nil {
 		// Use the outage count from the start of the read, so that an outage during the read
@@ -445,7 +433,7 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 		s.createTailsLocked(loaded, newEntries, hooks)
 		s.setStateLocked(loaded)
 		s.applySealLocked(snap, loaded.State, false, hooks)
-		return true
+		return
 	}
 	removed := !loaded.State.Exists || loaded.State.StreamEpoch != t.streamEpoch && loaded.State.PreviousStreamEpoch == 0
 	if removed && t.state == tailActive && s.state.NeverStored() && t.maxAnnouncedSequence() == 0 {
@@ -467,7 +455,6 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 	s.setStateLocked(l)
 	s.startGracePeriodLocked(loaded)
 	s.applySealLocked(snap, loaded.State, outageReported, hooks)
-	return true
 }
 
 // setStateLocked caches the loaded state. For a closed stream, that state describes the
