@@ -12,11 +12,6 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// extraLoadFrames is the number of extra older frames that a load fetches, so that
-// subscribers resuming slightly earlier can be served from the tail, the stream's
-// in-memory window of recent frames.
-const extraLoadFrames = 64
-
 // A streamLoad is the read of one stream from the store. Loads are grouped into batches,
 // and each batch is a single query.
 type streamLoad struct {
@@ -232,23 +227,20 @@ func (s *stream) loadRequestLocked(starts []*pendingStart, maxBytes int) backlog
 	return r
 }
 
-// initialRange returns LoadRequest.After and MaxFrames for a stream's first load.
+// initialRange returns LoadRequest.After and MaxFrames for a stream's first load, which reads
+// only the frames that its subscriptions replay.
 func initialRange(starts []*pendingStart, tailFrames int) (after uint64, frames int) {
 	after = backlog.MaxPositionValue
 	for _, p := range starts {
-		n := tailFrames
-		from := uint64(0)
+		n := uint64(tailFrames)
 		switch p.start.kind {
 		case startLive:
-			n = extraLoadFrames
+			continue
 		case startLast:
-			n = int(min(p.start.countOrSequence+extraLoadFrames, uint64(tailFrames)))
-		case startAfter, startAfterSequence:
-			sequence, _ := p.start.lookupSequence()
-			from = saturatingSub(sequence, extraLoadFrames)
+			n = min(n, p.start.countOrSequence)
 		}
-		after = min(after, from)
-		frames = max(frames, min(n, tailFrames))
+		from, _ := p.start.lookupSequence()
+		after, frames = min(after, from), max(frames, int(n))
 	}
 	return after, frames
 }
@@ -274,19 +266,17 @@ func (s *stream) loadStartSequenceLocked(starts []*pendingStart, maxBytes int) u
 	freeSlots := uint64(max(0, s.hub.cfg.TailFrames-len(t.entries)))
 	replayBase := t.replayBase(s.state.Backlog, time.Time{})
 	for _, p := range starts {
-		requiredAfter, minAfter := replayBase, replayBase
+		requiredAfter := replayBase
 		switch p.start.kind {
 		case startLive:
 			continue
 		case startAfter, startAfterSequence:
 			requiredAfter, _ = p.start.lookupSequence()
-			minAfter = 0
 		case startLast:
 			requiredAfter = max(replayBase, saturatingSub(t.head.Sequence, p.start.countOrSequence))
 		}
-		prefetchAfter := max(minAfter, saturatingSub(requiredAfter, extraLoadFrames))
-		if requiredAfter < t.base.Sequence && t.base.Sequence-prefetchAfter <= freeSlots {
-			after = min(after, prefetchAfter)
+		if requiredAfter < t.base.Sequence && t.base.Sequence-requiredAfter <= freeSlots {
+			after = min(after, requiredAfter)
 		}
 	}
 	return after
