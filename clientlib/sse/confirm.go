@@ -210,11 +210,13 @@ func (r *relay) hasReached(state *clientlib.Subscribed) bool {
 	}
 }
 
-// replayStartLocked returns the position after which replay begins for a from=oldest or
-// last=N request, according to the confirmed state. It assumes that the position has the
-// same epoch as the head, so the result is valid only if the relay's event cache contains
-// that position.
+// replayStartLocked returns the position after which replay begins. For a from=oldest or last=N
+// request, it uses the confirmed state and assumes that the position has the same epoch as the
+// head, so the result is valid only if the relay's event cache contains that position.
 func (r *relay) replayStartLocked(from start) clientlib.Position {
+	if from.kind == fromAfter {
+		return from.position
+	}
 	state := r.confirmedState
 	if state.Closed || state.Head.IsZero() {
 		return state.ResumeAfter // the stream is not open; delivery begins when it opens

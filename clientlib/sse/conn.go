@@ -247,7 +247,7 @@ func (c *conn) begin(ctx context.Context) bool {
 
 func (c *conn) isReady(cursor *cursor) bool {
 	joined, _ := c.joinStatus(cursor.index)
-	return joined && cursor.started
+	return joined && cursor.started()
 }
 
 // attach creates a cursor on each requested stream's relay (its shared upstream
@@ -332,7 +332,7 @@ func (c *conn) endStream(i int, err error) bool {
 // endFinishedStreams calls endStream for each finished cursor, and reports whether any ended.
 func (c *conn) endFinishedStreams() (ended bool) {
 	for _, cursor := range c.cursors {
-		if cursor.done && c.endStream(cursor.index, cursor.err) {
+		if cursor.done() && c.endStream(cursor.index, cursor.err) {
 			ended = true
 		}
 	}
@@ -523,7 +523,7 @@ func (c *conn) collect(b *batch) (done bool, err error) {
 	for i := range c.cursors {
 		cursor := c.cursors[(i+c.rotation)%len(c.cursors)]
 		cursor.advance(b)
-		done = done && cursor.done
+		done = done && cursor.done()
 		if cursor.err != nil {
 			err = cursor.err
 		}
@@ -563,7 +563,7 @@ func (c *conn) armTimer(paused bool) {
 		next = c.closeAt
 	}
 	for _, cursor := range c.cursors {
-		if cursor.awaitingRelay && cursor.awaitDeadline.Before(next) {
+		if cursor.state == cursorAwaitingRelay && cursor.awaitDeadline.Before(next) {
 			next = cursor.awaitDeadline
 		}
 	}

@@ -2,6 +2,8 @@ package sse
 
 import (
 	"errors"
+	"fmt"
+	"slices"
 	"time"
 
 	"github.com/fanfare-io/fanfare/clientlib"
@@ -16,6 +18,43 @@ var (
 	errTooManyRelays    = errors.New("upstream subscription limit reached")
 	errSubscribeTimeout = errors.New("timed out waiting for the subscription or join")
 )
+
+// cursorState is the stage of a cursor's life. The cursor has not started in the first two.
+type cursorState uint8
+
+const (
+	// cursorStarting means that the cursor waits until its relay is ready and up to date.
+	cursorStarting cursorState = iota
+	// cursorReadingStart means that the ring lacks the start, so pendingRead resolves it.
+	cursorReadingStart
+	// cursorReading means that the cursor waits for pendingRead.
+	cursorReading
+	// cursorReplaying means that the cursor delivers page.
+	cursorReplaying
+	// cursorSeeking means that the cursor must look for its position in the ring.
+	cursorSeeking
+	// cursorAwaitingRelay is like cursorSeeking, but replay has passed the end of the ring. The
+	// cursor reads no further page until the ring grows or awaitDeadline passes.
+	cursorAwaitingRelay
+	// cursorSwitching means that the cursor has moved to a new relay, which is not ready yet.
+	cursorSwitching
+	// cursorOnRing means that the cursor delivers the ring's entries.
+	cursorOnRing
+	// cursorDone means that the stream has ended, or that the cursor has failed with err.
+	cursorDone
+)
+
+// cursorTransitions lists the states that can follow each state, besides cursorDone.
+var cursorTransitions = [cursorDone + 1][]cursorState{
+	cursorStarting:      {cursorOnRing, cursorReadingStart},
+	cursorReadingStart:  {cursorReplaying},
+	cursorReading:       {cursorReplaying},
+	cursorReplaying:     {cursorSeeking, cursorAwaitingRelay},
+	cursorSeeking:       {cursorOnRing, cursorReading, cursorSwitching},
+	cursorAwaitingRelay: {cursorOnRing, cursorReading, cursorSwitching},
+	cursorSwitching:     {cursorSeeking, cursorSwitching}, // the new relay may end too
+	cursorOnRing:        {cursorSeeking},                  // the ring evicted the next entry
+}
 
 // cursor tracks one connection's position in one stream. All cursors of a stream share
 // one upstream subscription (the relay), which caches recent events in a ring buffer (the
@@ -42,14 +81,9 @@ type cursor struct {
 	// after it had started.
 	resuming bool
 
-	// attached is true once the cursor has found the relay ready. From then on, every new
-	// frame reaches this cursor.
-	attached bool
+	state cursorState
 	// ephemeralFrom is the first ring index from which ephemeral entries are delivered.
 	ephemeralFrom uint64
-	// started is true once c.start (such as "live" or "oldest") has been resolved to a
-	// position.
-	started bool
 	// trimmed is true if the stream's first frames were no longer retained when the cursor
 	// started.
 	trimmed bool
@@ -59,8 +93,6 @@ type cursor struct {
 	// page. The cursor joins the ring at that frame.
 	nextFrame clientlib.Position
 
-	// onRing is true while the cursor reads from the ring rather than from replay pages.
-	onRing bool
 	// nextIndex is the next ring index to read.
 	nextIndex uint64
 	// replayableFrom is the first ring index from which replayable entries (durable
@@ -71,105 +103,89 @@ type cursor struct {
 	// caughtUp is true once fanfare.caught_up has been sent.
 	caughtUp bool
 
-	page        *page     // replay page being delivered, or nil
-	pageIndex   int       // next entry of the page to deliver
-	pendingRead *pageRead // page read in progress, or nil
-	// awaitingRelay is true when replay has passed the end of the ring. The cursor reads
-	// no further page until the ring grows or the wait times out.
-	awaitingRelay bool
-	ringEndAtWait uint64    // ring.end when the wait began
-	awaitDeadline time.Time // when the wait times out
+	page          *page     // replay page being delivered, or nil
+	pageIndex     int       // next entry of the page to deliver
+	pendingRead   *pageRead // page read in progress, or nil
+	ringEndAtWait uint64    // ring.end when cursorAwaitingRelay began
+	awaitDeadline time.Time // when cursorAwaitingRelay times out
 
 	// ephemeralGapDue is true if an EPHEMERAL_MAYBE_MISSED gap must be sent next.
 	ephemeralGapDue bool
 	// ephemeralGapChecked is true once checkEphemeralGapLocked has decided whether a gap is due.
 	ephemeralGapChecked bool
-	// resubscribesAtAttach is how many times the relay had resubscribed when the cursor attached.
-	resubscribesAtAttach int
 	// pauseReported is true between the two status events for Grant.Paused.
 	pauseReported bool
-	// done is true after the last event.
-	done bool
 	// err is the error that ended the cursor, or nil if the stream was closed.
 	err error
 }
+
+// transition is the only function that changes a cursor's state.
+func (c *cursor) transition(to cursorState) {
+	if to != cursorDone && !slices.Contains(cursorTransitions[c.state], to) {
+		panic(fmt.Sprintf("sse: invalid cursor transition from state %d to %d", c.state, to))
+	}
+	c.state = to
+}
+
+// started reports whether c.start (such as "live" or "oldest") has been resolved to a position.
+func (c *cursor) started() bool { return c.state > cursorReadingStart }
+
+func (c *cursor) done() bool { return c.state == cursorDone }
 
 // resolveStart resolves the cursor's start to a position without blocking. It returns
 // true once the position is known and all frames committed from now on will be
 // delivered.
 func (c *cursor) resolveStart() (bool, error) {
-	switch {
-	case c.started:
-		return true, nil
-	case c.pendingRead != nil:
-		return c.finishRead(), c.err
+	switch c.state {
+	case cursorStarting:
+		if c.switchRelayIfClosed() || !c.relay.confirmUpToDate(c) {
+			break
+		}
+		if needsPage := c.attachAndSeekStart(); needsPage {
+			c.readPage(c.start, cursorReadingStart)
+		}
+	case cursorReadingStart:
+		c.finishRead()
 	}
-	if found, ready := c.resolveStartInRing(); found || !ready {
-		return found, c.err
-	}
-	c.readPage(c.start)
-	return false, c.err
+	return c.started() && c.err == nil, c.err
 }
 
-// resolveStartInRing tries to start the cursor from the ring. ready is false if the
-// cursor must wait for the relay or has failed. If ready is true but found is false, the
-// ring does not contain the start, and the caller must read a page.
-func (c *cursor) resolveStartInRing() (found, ready bool) {
+// attachAndSeekStart starts the cursor from the ring, unless it must wait for the relay or the
+// relay has failed. It returns true if the ring does not contain the start.
+func (c *cursor) attachAndSeekStart() (needsPage bool) {
 	r := c.relay
-	if c.switchRelayIfClosed() || !r.confirmUpToDate(c) {
-		return false, false
-	}
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	if c.err = r.err; c.err != nil || !c.attachLocked() {
-		return false, false
-	}
-	index, position := r.ring.end, r.position
+	live := c.start.kind == fromLive || c.start.kind == fromLast && c.start.last == 0
 	switch {
-	case c.start.kind == fromLive, c.start.kind == fromLast && c.start.last == 0:
-		if !r.caughtUp {
-			return false, false // the ring has not reached the stream's head
-		}
-	case c.start.kind == fromAfter:
-		position = c.start.position
-		index, found = r.ring.find(position)
-		if !found {
-			return false, true
-		}
-	default:
-		position = r.replayStartLocked(c.start)
-		index, found = r.ring.find(position)
-		if !found {
-			return false, true
-		}
-	}
-	c.position = position
-	c.started = true
-	c.trimmed = r.confirmedState.Trimmed
-	c.seekLocked(index)
-	return true, true
-}
-
-// attachLocked attaches the cursor if the relay is ready, and reports whether it is
-// attached.
-func (c *cursor) attachLocked() bool {
-	r := c.relay
-	if c.attached {
-		return true
-	}
-	if !r.readyLocked() {
+	case r.err != nil:
+		c.fail(r.err)
+		return false
+	case !r.readyLocked(), live && !r.caughtUp:
 		return false
 	}
-	c.attached = true
-	c.ephemeralFrom = r.ring.end
+	c.attachLocked()
+	index, position, found := r.ring.end, r.position, true
+	if !live {
+		position = r.replayStartLocked(c.start)
+		index, found = r.ring.find(position)
+	}
+	if found {
+		c.position, c.trimmed = position, r.confirmedState.Trimmed
+		c.seekLocked(index)
+	}
+	return !found
+}
+
+// attachLocked makes the cursor responsible for every entry that its ready relay adds from now on.
+func (c *cursor) attachLocked() {
+	c.ephemeralFrom = c.relay.ring.end
 	c.ephemeralGapChecked = false
-	c.resubscribesAtAttach = r.resubscribes
 	c.checkEphemeralGapLocked()
-	return true
 }
 
 // checkEphemeralGapLocked decides whether ephemeral frames may have been missed because
-// the client or the relay reconnected. It does nothing until the relay has learned that
+// the client reconnected or the cursor switched relays. It does nothing until the relay has learned that
 // the stream carries ephemeral frames.
 func (c *cursor) checkEphemeralGapLocked() {
 	r := c.relay
@@ -177,7 +193,7 @@ func (c *cursor) checkEphemeralGapLocked() {
 		return
 	}
 	c.ephemeralGapChecked = true
-	c.ephemeralGapDue = c.ephemeralGapDue || c.resuming || c.resubscribesAtAttach != r.resubscribes
+	c.ephemeralGapDue = c.ephemeralGapDue || c.resuming
 }
 
 // switchRelayIfClosed moves a cursor that is not reading from the ring to a new relay, if
@@ -187,7 +203,7 @@ func (c *cursor) switchRelayIfClosed() bool {
 	r := c.relay
 	r.mu.RLock()
 	streamClosed := r.ended && r.err == nil
-	c.ephemeralGapDue = c.ephemeralGapDue || streamClosed && c.started && r.ephemeral
+	c.ephemeralGapDue = c.ephemeralGapDue || streamClosed && c.started() && r.ephemeral
 	r.mu.RUnlock()
 	if !streamClosed {
 		return false
@@ -198,8 +214,11 @@ func (c *cursor) switchRelayIfClosed() bool {
 		return true
 	}
 	c.close()
-	c.relay, c.attached, c.onRing = next, false, false
-	c.resuming = c.resuming || c.started
+	c.relay = next
+	if c.started() {
+		c.resuming = true
+		c.transition(cursorSwitching)
+	}
 	next.enableFormat(c.format)
 	next.watch(c)
 	c.wake() // the relay may have become ready before watch
@@ -216,38 +235,45 @@ func (c *cursor) close() {
 		c.budget.release(c.page)
 		c.page = nil
 	}
-	if !c.started {
-		c.relay.abandonConfirmation(c)
-	}
+	c.relay.abandonConfirmation(c)
 	c.relay.unwatch(c)
 	c.relay.handler.release(c.relay)
 }
 
-func (c *cursor) fail(err error) { c.done, c.err = true, err }
+func (c *cursor) fail(err error) {
+	c.err = err
+	c.transition(cursorDone)
+}
 
 // advance adds events to b until it is full or none are available.
 func (c *cursor) advance(b *batch) {
-	for b.hasSpace() && !c.done {
+	for b.hasSpace() && !c.done() {
 		switch {
 		case b.paused != c.pauseReported && (b.paused || !c.relay.isInterrupted()):
 			c.pauseReported = b.paused
 			b.add(c, outNotice, encodeStatus(c.relay.stream, !b.paused))
-		case c.ephemeralGapDue && c.attached:
+		case c.ephemeralGapDue && c.state != cursorSwitching: // the gap must cover the whole switch
 			c.ephemeralGapDue = false
 			b.add(c, outEphemeralGap, c.encodeEphemeralGap())
-		case c.page != nil && b.paused:
+		case !c.step(b):
 			return
-		case c.page != nil:
-			c.emitPage(b)
-		case c.pendingRead != nil:
-			if !c.finishRead() {
-				return
-			}
-		default:
-			if !c.emitRing(b) {
-				return
-			}
 		}
+	}
+}
+
+// step does the work of a started cursor's state. It returns true if advance should continue.
+func (c *cursor) step(b *batch) bool {
+	switch c.state {
+	case cursorOnRing:
+		return c.emitRing(b)
+	case cursorReplaying:
+		return !b.paused && c.emitPage(b)
+	case cursorReading:
+		return c.finishRead()
+	case cursorSwitching:
+		return c.attachIfReady() || c.leaveEndedRelay()
+	default:
+		return c.joinRing() || c.leaveEndedRelay() || c.readNextPage()
 	}
 }
 
@@ -266,27 +292,31 @@ func (c *cursor) encodeEphemeralGapLocked() []byte {
 	})
 }
 
-// emitPage adds the page's entries to b. After the last entry, b becomes responsible for
-// releasing the page.
-func (c *cursor) emitPage(b *batch) {
-	for ; c.pageIndex < len(c.page.entries); c.pageIndex++ {
+// emitPage adds the page's entries to b, and reports whether they all fit. After the last entry,
+// b becomes responsible for releasing the page.
+func (c *cursor) emitPage(b *batch) bool {
+	p := c.page
+	for ; c.pageIndex < len(p.entries); c.pageIndex++ {
 		if !b.hasSpace() {
-			return
+			return false
 		}
-		c.emit(b, c.page.entries[c.pageIndex])
-		if c.done {
-			return
+		if c.emit(b, p.entries[c.pageIndex]); c.done() {
+			return false
 		}
 	}
-	c.nextFrame = c.page.nextFrame
-	c.awaitingRelay = c.page.caughtUp || c.page.aheadOfRelay
-	c.awaitDeadline = time.Time{}
-	if c.page.caughtUp && !c.caughtUp {
+	if p.caughtUp && !c.caughtUp {
 		c.caughtUp = true
 		b.add(c, outNotice, encodeCaughtUp(c.relay.stream, c.position))
 	}
-	b.hold(c.budget, c.page)
-	c.page = nil
+	b.hold(c.budget, p)
+	c.page, c.nextFrame = nil, p.nextFrame
+	if p.caughtUp || p.aheadOfRelay {
+		c.ringEndAtWait, c.awaitDeadline = c.relay.ringEnd(), time.Now().Add(relayLagTimeout)
+		c.transition(cursorAwaitingRelay)
+	} else {
+		c.transition(cursorSeeking)
+	}
+	return true
 }
 
 // emit adds e to b. For ring entries the caller holds the relay's mutex.
@@ -299,11 +329,13 @@ func (c *cursor) emit(b *batch, e *entry) {
 		c.position, c.caughtUp = e.position, false
 		b.add(c, outGap, e.encoded[c.format])
 	case kindSealed:
-		c.position, c.done = e.position, true
+		c.position = e.position
 		b.add(c, outSealed, e.encoded[c.format])
+		c.transition(cursorDone)
 	case kindClosed:
-		c.position, c.done = e.position, true
+		c.position = e.position
 		b.add(c, outClosed, e.encoded[c.format])
+		c.transition(cursorDone)
 	case kindEphemeral:
 		b.add(c, outEphemeral, e.encoded[c.format])
 	case kindEphemeralGap:
@@ -319,15 +351,11 @@ func (c *cursor) emit(b *batch, e *entry) {
 func (c *cursor) emitRing(b *batch) bool {
 	r := c.relay
 	r.mu.RLock()
-	if c.onRing && c.nextIndex < r.ring.base {
-		c.fallBackToReplayLocked()
-	}
-	if !c.onRing && !c.joinRingLocked() {
-		relayEnded, ringEnd := r.ended, r.ring.end
-		r.mu.RUnlock()
-		return c.catchUp(relayEnded, ringEnd)
-	}
 	defer r.mu.RUnlock()
+	if c.nextIndex < r.ring.base {
+		c.fallBackToReplayLocked()
+		return true
+	}
 	c.checkEphemeralGapLocked()
 	if c.ephemeralGapDue {
 		return true
@@ -367,18 +395,30 @@ func (c *cursor) emitRing(b *batch) bool {
 	if c.nextIndex < r.ring.end || streamOpen || !b.hasSpace() {
 		return false
 	}
-	c.fail(r.err)
-	if r.err == nil {
+	if r.err != nil {
+		c.fail(r.err)
+	} else {
 		c.emit(b, r.closedEvent)
 	}
 	return false
 }
 
-// joinRingLocked moves the cursor onto the ring if the ring contains its position.
-func (c *cursor) joinRingLocked() bool {
-	if !c.attachLocked() {
+// attachIfReady completes a switch once the new relay is ready.
+func (c *cursor) attachIfReady() bool {
+	c.relay.mu.RLock()
+	defer c.relay.mu.RUnlock()
+	if !c.relay.readyLocked() {
 		return false
 	}
+	c.attachLocked()
+	c.transition(cursorSeeking)
+	return true
+}
+
+// joinRing moves the cursor onto the ring if the ring contains its position.
+func (c *cursor) joinRing() bool {
+	c.relay.mu.RLock()
+	defer c.relay.mu.RUnlock()
 	index, ok := c.relay.ring.find(c.position)
 	if !ok && !c.nextFrame.IsZero() {
 		index, ok = c.relay.ring.findFrame(c.nextFrame)
@@ -396,17 +436,16 @@ func (c *cursor) joinRingLocked() bool {
 func (c *cursor) seekLocked(index uint64) {
 	ring := &c.relay.ring
 	c.skipLostEphemeralLocked(c.ephemeralFrom)
-	c.onRing = true
+	c.transition(cursorOnRing)
 	c.replayableFrom = index
 	c.caughtUpIndex = ring.end
-	c.awaitingRelay = false
 	c.nextIndex = min(index, c.ephemeralFrom)
 }
 
 // fallBackToReplayLocked returns to replay after the ring evicted the cursor's next entry.
 func (c *cursor) fallBackToReplayLocked() {
 	c.relay.handler.fellBehind.Add(1)
-	c.onRing = false
+	c.transition(cursorSeeking)
 	c.skipLostEphemeralLocked(max(c.nextIndex, c.ephemeralFrom))
 }
 
@@ -423,37 +462,36 @@ func (c *cursor) skipLostEphemeralLocked(fromIndex uint64) {
 	c.ephemeralFrom = max(c.ephemeralFrom, first)
 }
 
-// catchUp requests a page, or waits for a lagging relay, when the cursor's position is
-// not in the ring. It returns true if advance should continue.
-func (c *cursor) catchUp(relayEnded bool, ringEnd uint64) bool {
-	if relayEnded {
-		if c.switchRelayIfClosed() {
-			return !c.done && c.attached
-		}
-		c.fail(c.relay.err)
-		return false
+// leaveEndedRelay fails the cursor or switches relays if its relay has ended, and then returns true.
+func (c *cursor) leaveEndedRelay() bool {
+	c.relay.mu.RLock()
+	err := c.relay.err
+	c.relay.mu.RUnlock()
+	if err != nil {
+		c.fail(err)
+		return true
 	}
-	switch now := time.Now(); {
-	case !c.awaitingRelay:
-	case c.awaitDeadline.IsZero():
-		c.ringEndAtWait = ringEnd
-		c.awaitDeadline = now.Add(relayLagTimeout)
-		return false
-	case c.ringEndAtWait == ringEnd && now.Before(c.awaitDeadline):
-		return false
-	}
-	c.awaitingRelay = false
-	c.readPage(startAfter(c.position))
-	return false
+	return c.switchRelayIfClosed()
 }
 
-func (c *cursor) readPage(from start) {
+// readNextPage requests the page after the cursor's position, unless the cursor must keep waiting
+// for a lagging relay. It reports whether the state has changed.
+func (c *cursor) readNextPage() bool {
+	if c.state == cursorAwaitingRelay && c.ringEndAtWait == c.relay.ringEnd() && time.Now().Before(c.awaitDeadline) {
+		return false
+	}
+	c.readPage(startAfter(c.position), cursorReading)
+	return true
+}
+
+func (c *cursor) readPage(from start, next cursorState) {
 	read, ok := c.relay.readPage(c, from)
 	if !ok {
 		c.fail(errHandlerClosed)
 		return
 	}
 	c.pendingRead = read
+	c.transition(next)
 }
 
 // finishRead stores the pending read's page or error in the cursor, and reports whether a
@@ -461,24 +499,25 @@ func (c *cursor) readPage(from start) {
 func (c *cursor) finishRead() bool {
 	r := c.relay
 	r.mu.RLock()
-	done, result, err := c.pendingRead.done, c.pendingRead.page, c.pendingRead.err
-	r.mu.RUnlock()
-	if !done {
+	defer r.mu.RUnlock()
+	read := c.pendingRead
+	if !read.done {
 		return false
 	}
 	c.pendingRead = nil
-	if err != nil {
-		c.fail(err)
+	if read.err != nil {
+		c.fail(read.err)
 		return false
 	}
-	if !c.started {
-		c.started, c.trimmed = true, result.trimmed
-	}
+	c.page, c.pageIndex, c.trimmed = read.page, 0, read.page.trimmed
 	// This may change the epoch of a position with sequence 0, if the stream has opened since
 	// the position was issued. The ring knows only the new epoch.
-	c.position = result.resumeAfter
-	c.page = result
-	c.pageIndex = 0
+	c.position = c.page.resumeAfter
+	// The page must not overtake the gap for the ephemeral frames that precede its entries.
+	c.ephemeralGapDue = c.ephemeralGapDue || c.page.skipsEphemerals && (c.started() || c.resuming)
+	c.checkEphemeralGapLocked()
+	c.skipLostEphemeralLocked(c.ephemeralFrom)
+	c.transition(cursorReplaying)
 	return true
 }
 

@@ -2,6 +2,7 @@ package sse_test
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -10,196 +11,203 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// modelBrowser simulates a browser. It reads one stream across reconnects and validates
-// every event.
-type modelBrowser struct {
-	t        *testing.T
-	name     string
-	fixture  *fixture
+// modelOracle checks one browser's events, across reconnects, against the upstream's history.
+type modelOracle struct {
 	upstream *upstream
-	query    string
-
-	mu sync.Mutex // guards the fields below
-	// position is derived from the events, and must agree with lastEventID.
-	position    clientlib.Position
-	lastEventID string
-	eventLog    []string
-	// lastEphemeral is the number of the last ephemeral frame. The next ephemeral frame
-	// must have the number lastEphemeral+1 unless sawGap is true.
+	// id is the last event ID.
+	id string
+	// position is like id, but ignores the changes that need no event, such as from 0-0 to EPOCH-0.
+	position string
+	// accountedFor is the number of the newest ephemeral frame that the browser received, that
+	// precedes its first connection, or that precedes an EPHEMERAL_MAYBE_MISSED gap. No other gap
+	// excuses the loss of an ephemeral frame.
+	accountedFor int
+	// lastEphemeral is the newest ephemeral frame of the current response.
 	lastEphemeral int
-	sawGap        bool
-	disconnect    context.CancelFunc
+}
+
+// accept returns an error if e breaks a guarantee.
+func (o *modelOracle) accept(e event) error {
+	previousID := o.id
+	o.id = e.id
+	switch {
+	case e.kind == "fanfare.subscribed":
+		return o.acceptSubscribed(previousID)
+	case e.kind == "fanfare.gap":
+		return o.acceptGap(e, previousID)
+	case e.kind == "fanfare.closed":
+		return o.acceptNext("closed " + e.id)
+	case e.kind == "message" && !strings.Contains(e.data, " after "):
+		if e.id != strings.TrimRight(e.data, "x") {
+			return errors.New("the id is not the frame's position")
+		}
+		return o.acceptNext(e.id)
+	case e.id != previousID:
+		return fmt.Errorf("the id changed to %q", e.id)
+	case e.kind == "message":
+		return o.acceptEphemeral(e.data)
+	default:
+		return nil
+	}
+}
+
+func (o *modelOracle) acceptSubscribed(previousID string) error {
+	o.lastEphemeral = 0
+	switch {
+	case previousID == "":
+		o.position, o.accountedFor = o.id, o.upstream.numEphemeralFrames()
+	case o.id != previousID && (!strings.HasSuffix(o.id, "-0") || !strings.HasSuffix(previousID, "-0")):
+		return fmt.Errorf("the response starts at %q", o.id)
+	}
+	return nil
+}
+
+func (o *modelOracle) acceptGap(e event, previousID string) error {
+	var gap eventData
+	if err := json.Unmarshal([]byte(e.data), &gap); err != nil {
+		return err
+	}
+	if gap.Reason == "EPHEMERAL_MAYBE_MISSED" {
+		o.accountedFor = o.upstream.numEphemeralFrames()
+		if o.accountedFor == 0 || e.id != previousID {
+			return errors.New("the gap has no cause, or moves the position")
+		}
+		return nil
+	}
+	previous, err := clientlib.ParsePosition(previousID)
+	if err != nil || o.upstream.canResume(previous) || e.id != gap.ResumeAfter {
+		return fmt.Errorf("the gap after %s has no cause, or the wrong id %q", previousID, e.id)
+	}
+	o.position = e.id
+	return nil
+}
+
+// acceptNext accepts a durable frame or a close, given its key in upstream.history.
+func (o *modelOracle) acceptNext(key string) error {
+	e := o.upstream.event(key)
+	if !slices.Contains(e.after, o.position) {
+		return fmt.Errorf("%s follows %s, not %s", key, e.after, o.position)
+	}
+	o.position = o.id
+	return o.checkKept(e.ephemeralCount)
+}
+
+func (o *modelOracle) acceptEphemeral(payload string) error {
+	var number int
+	var predecessor string
+	if _, err := fmt.Sscanf(payload, "%d after %s", &number, &predecessor); err != nil {
+		return err
+	}
+	after, _ := clientlib.ParsePosition(predecessor)
+	at, _ := clientlib.ParsePosition(o.id)
+	if number <= o.lastEphemeral || after.Epoch == at.Epoch && at.Sequence < after.Sequence {
+		return errors.New("the ephemeral frame is repeated or out of order")
+	}
+	err := o.checkKept(number - 1)
+	o.lastEphemeral, o.accountedFor = number, max(o.accountedFor, number)
+	return err
+}
+
+// checkKept returns an error unless the first n ephemeral frames are accounted for.
+func (o *modelOracle) checkKept(n int) error {
+	if n > o.accountedFor {
+		return fmt.Errorf("ephemeral frame %d was lost without EPHEMERAL_MAYBE_MISSED", o.accountedFor+1)
+	}
+	return nil
+}
+
+// modelBrowser reads one stream across reconnects.
+type modelBrowser struct {
+	*fixture
+	query string
+
+	mu           sync.Mutex // guards the fields below
+	oracle       modelOracle
+	log          []string
+	stalledUntil time.Time
+	disconnect   context.CancelFunc
 }
 
 func (b *modelBrowser) run(ctx context.Context) {
 	for ctx.Err() == nil {
-		b.connect(ctx)
+		if err := b.connect(ctx); err != nil {
+			b.t.Errorf("browser with query %q: %v; recent events:\n%s", b.query, err, strings.Join(b.log[max(0, len(b.log)-20):], "\n"))
+			return
+		}
+		time.Sleep(5 * time.Millisecond)
 	}
 }
 
-func (b *modelBrowser) logf(format string, args ...any) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.eventLog = append(b.eventLog, fmt.Sprintf(format, args...))
-}
-
-func (b *modelBrowser) errorf(format string, args ...any) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.t.Errorf("%s: %s; recent events: %q", b.name, fmt.Sprintf(format, args...), b.eventLog[max(0, len(b.eventLog)-15):])
-}
-
-func (b *modelBrowser) connect(ctx context.Context) {
+// connect reads one response. It returns an error only if a guarantee is broken.
+func (b *modelBrowser) connect(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	b.mu.Lock()
 	b.disconnect = cancel
-	id := b.lastEventID
 	b.mu.Unlock()
-	ephemeralCount := b.upstream.numEphemeralFrames()
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+b.fixture.addr+streamPath+b.query, nil)
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+b.addr+streamPath+b.query, nil)
 	if err != nil {
-		b.t.Error(err)
-		return
+		return err
 	}
-	if id != "" {
-		request.Header.Set("Last-Event-ID", id)
-	}
-	response, err := b.fixture.http.Do(request)
+	request.Header.Set("Last-Event-ID", b.lastEventID())
+	response, err := b.http.Do(request)
 	if err != nil {
-		return
+		return nil //nolint:nilerr // the test has disconnected the browser
 	}
 	defer response.Body.Close()
-	b.logf("%s for Last-Event-ID %q after %d ephemeral frames", response.Status, id, ephemeralCount)
 	switch response.StatusCode {
 	case http.StatusOK:
+		return b.read(newParser(response.Body))
 	case http.StatusNoContent: // keep polling, because the stream may reopen
-		time.Sleep(5 * time.Millisecond)
-		return
+		time.Sleep(100 * time.Millisecond)
+		return nil
 	default:
-		b.errorf("unexpected status %s", response.Status)
-		return
+		return errors.New(response.Status)
 	}
-	b.read(newParser(response.Body), id)
 }
 
-func (b *modelBrowser) read(p *parser, id string) {
-	e, err := p.next()
-	switch {
-	case err != nil:
-		return
-	case e.kind != "fanfare.subscribed":
-		if e.kind != "fanfare.reconnect" {
-			b.errorf("response started with event %s", e)
-		}
-		if e.id != id {
-			b.errorf("reconnect event has id %q, want %q", e.id, id)
-		}
-		return
-	case strings.HasSuffix(id, "-0") && strings.HasSuffix(p.lastEventID, "-0"): // the stream may have opened
-	case id != "" && p.lastEventID != id:
-		b.errorf("initial id is %q, want %q", p.lastEventID, id)
-	}
-	start, err := clientlib.ParsePosition(p.lastEventID)
-	if err != nil {
-		b.errorf("%v", err)
-	}
-	b.mu.Lock()
-	b.position, b.lastEventID = start, p.lastEventID
-	// Ephemeral frames published from now on must arrive. Earlier ones are optional.
-	b.lastEphemeral, b.sawGap = b.upstream.numEphemeralFrames(), false
-	b.mu.Unlock()
-	ephemeralsBeforeConnect, awaitingFirstEphemeral := b.lastEphemeral, true
+func (b *modelBrowser) read(p *parser) error {
 	for {
 		e, err := p.next()
-		if err != nil {
-			if errors.Is(err, errMalformed) {
-				b.errorf("%v", err)
-			}
-			return
+		if errors.Is(err, errMalformed) {
+			return err
+		} else if err != nil {
+			return nil //nolint:nilerr // the response has ended
 		}
-		b.logf("%s", e)
-		b.check(e, ephemeralsBeforeConnect, &awaitingFirstEphemeral)
 		b.mu.Lock()
-		b.lastEventID = p.lastEventID
+		b.log = append(b.log, fmt.Sprintf("%.200s (id %s)", strings.TrimRight(e.String(), "x"), e.id))
+		err = b.oracle.accept(e)
+		stall := time.Until(b.stalledUntil)
 		b.mu.Unlock()
-		if got := p.lastEventID; got != b.position.String() {
-			b.errorf("id is %s, want %s", got, b.position)
-		}
-	}
-}
-
-// check validates an event. ephemeralsBeforeConnect is the number of ephemeral frames
-// published before the response started. *awaitingFirstEphemeral is true until the
-// connection's first ephemeral frame arrives.
-func (b *modelBrowser) check(e event, ephemeralsBeforeConnect int, awaitingFirstEphemeral *bool) {
-	switch {
-	case e.kind == "fanfare.gap":
-		_, text, _ := strings.Cut(e.data, `"resume_after":"`)
-		text, _, _ = strings.Cut(text, `"`)
-		p, err := clientlib.ParsePosition(text)
 		if err != nil {
-			b.errorf("%v", err)
+			return err
 		}
-		if strings.Contains(e.data, "EPHEMERAL") && p != b.position {
-			b.errorf("ephemeral gap moved the position from %s to %s", b.position, p)
-		}
-		b.position, b.sawGap = p, true
-	case e.kind == "fanfare.closed" && b.position.Sequence == 0 && strings.HasSuffix(e.id, "-0"):
-		b.position, _ = clientlib.ParsePosition(e.id) // the closed epoch has no durable frames
-	case e.kind == "fanfare.closed", e.kind == "fanfare.caught_up", e.kind == "fanfare.status", e.kind == "fanfare.reconnect":
-	case strings.Contains(e.data, " after "): // an ephemeral payload is "NUMBER after POSITION"
-		b.checkEphemeral(e, ephemeralsBeforeConnect, awaitingFirstEphemeral)
-	default:
-		p, err := clientlib.ParsePosition(e.data)
-		if err != nil || e.id != e.data {
-			b.errorf("frame %q has the id %q: %v", e.data, e.id, err)
-		}
-		if p.Sequence != b.position.Sequence+1 {
-			b.errorf("frame %s came after %s", p, b.position)
-		}
-		b.position = p
+		time.Sleep(stall)
 	}
 }
 
-func (b *modelBrowser) checkEphemeral(e event, ephemeralsBeforeConnect int, awaitingFirstEphemeral *bool) {
-	var number int
-	var after string
-	if _, err := fmt.Sscanf(e.data, "%d after %s", &number, &after); err != nil {
-		b.errorf("%q: %v", e.data, err)
-		return
-	}
-	headAtPublish, err := clientlib.ParsePosition(after)
-	if err != nil {
-		b.errorf("%v", err)
-	}
-	switch {
-	case headAtPublish.Epoch == b.position.Epoch && b.position.Sequence < headAtPublish.Sequence:
-		b.errorf("ephemeral frame %q arrived too early, at %s", e.data, b.position)
-	case *awaitingFirstEphemeral && number > ephemeralsBeforeConnect+1 && !b.sawGap:
-		b.errorf("first ephemeral frame is %d, but only %d were published before connecting", number, ephemeralsBeforeConnect)
-	case !*awaitingFirstEphemeral && number <= b.lastEphemeral:
-		b.errorf("ephemeral frame %d came after %d", number, b.lastEphemeral)
-	case !*awaitingFirstEphemeral && number > b.lastEphemeral+1 && !b.sawGap:
-		b.errorf("ephemeral frame %d came after %d without a gap notice", number, b.lastEphemeral)
-	}
-	b.lastEphemeral, b.sawGap, *awaitingFirstEphemeral = number, false, false
-}
-
-func (b *modelBrowser) resumePosition() clientlib.Position {
+func (b *modelBrowser) lastEventID() string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	p, _ := clientlib.ParsePosition(b.lastEventID)
-	return p
+	return b.oracle.id
+}
+
+// stall stops reading for d, after the next event.
+func (b *modelBrowser) stall(d time.Duration) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.stalledUntil = time.Now().Add(d)
 }
 
 func (b *modelBrowser) forceReconnect() {
@@ -210,26 +218,21 @@ func (b *modelBrowser) forceReconnect() {
 	}
 }
 
-// Under random operations, each browser must get every frame once and in order unless a
-// gap reports the loss, and must finally reach the head. An ephemeral frame must not
-// overtake a durable one. The handler's event cache is tiny, so connections often switch
-// between the cache and replay from the server.
+// Under random operations, each browser must get every frame once and in order unless a gap
+// reports the loss, and must finally reach the head. The handler's event cache is tiny, so
+// connections often switch between the cache and replay from the server.
 func TestHandler_Model(t *testing.T) {
 	t.Parallel()
-	rounds, operations := testenv.Scale(6, 200), testenv.Scale(150, 400)
 	var total sse.Stats
-	// The test needs a connection to lag so far that its next event has left the cache.
-	// That depends on scheduling, so run extra rounds until it has happened.
-	for i := 0; i < rounds || total.FellBehind == 0 && i < 20*rounds; i++ {
-		seed := testenv.Scale(uint64(i), rand.Uint64())
-		if !t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			s := runModel(t, rand.New(rand.NewPCG(seed, 0)), operations)
-			total.FellBehind += s.FellBehind
-			total.Pages += s.Pages
-			total.Gaps += s.Gaps
-		}) {
-			return
-		}
+	for seed := range uint64(testenv.Scale(100, 5000)) {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				s := runModel(t, rand.New(rand.NewPCG(seed, 0)))
+				total.FellBehind += s.FellBehind
+				total.Pages += s.Pages
+				total.Gaps += s.Gaps
+			})
+		})
 	}
 	// Check that the random operations actually caused cache misses, replays and gaps.
 	require.Positive(t, total.FellBehind)
@@ -237,63 +240,61 @@ func TestHandler_Model(t *testing.T) {
 	require.Positive(t, total.Gaps)
 }
 
-func runModel(t *testing.T, random *rand.Rand, operations int) sse.Stats {
-	f, u := newFakeFixture(t, sse.Config{
-		RelayBytes: 256 * (2 + random.IntN(20)),
-		Retry:      time.Millisecond,
-		MaxReplays: 2,
-	})
+func runModel(t *testing.T, random *rand.Rand) sse.Stats {
+	f, u := newFakeFixture(t, sse.Config{RelayBytes: 256 * (2 + random.IntN(20)), MaxReplays: 2})
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer cancel()
 	var browsers []*modelBrowser
 	addBrowser := func() {
-		b := &modelBrowser{t: t, name: fmt.Sprint("browser ", len(browsers)), fixture: f, upstream: u, query: []string{"", "?from=live", "?last=3"}[random.IntN(3)]}
-		browsers = append(browsers, b)
-		wg.Go(func() { b.run(ctx) })
-	}
-	addBrowser()
-	for range operations {
-		switch n := random.IntN(100); {
-		case n < 30:
-			u.publish(1)
-		case n < 40:
-			u.publish(1 + random.IntN(30))
-		case n < 60:
-			u.publishEphemeral()
-		case n < 80:
-			browsers[random.IntN(len(browsers))].forceReconnect()
-		case n < 84 && len(browsers) < 8:
-			addBrowser()
-		case n < 87:
-			u.simulateDatabaseRestart()
-		case n < 90:
-			u.trim(uint64(random.IntN(40)))
-		case n < 92:
-			u.interrupt()
-		case n < 94:
-			u.closeStream()
-		case n < 96:
-			u.loseCommits(1 + random.IntN(3))
-		case n < 98:
-			u.setListening(false)
-			u.setListening(true)
-		default:
-			previous := browsers[random.IntN(len(browsers))].resumePosition()
-			testenv.Eventually(t, "a browser to advance", func() bool { // gives the browsers time to catch up
-				u.publish(1)
-				return browsers[0].resumePosition() != previous || t.Failed()
-			})
+		if len(browsers) < 6 {
+			b := &modelBrowser{fixture: f, oracle: modelOracle{upstream: u}, query: []string{"", "?from=live", "?last=3"}[random.IntN(3)]}
+			browsers = append(browsers, b)
+			wg.Go(func() { b.run(ctx) })
 		}
 	}
-	u.publish(1)
-	u.mu.Lock()
-	head := u.frames[len(u.frames)-1].GetPosition()
-	u.mu.Unlock()
-	last := clientlib.Position{Epoch: head.GetEpoch(), Sequence: head.GetSequence()}
-	testenv.Eventually(t, "all browsers to reach the head", func() bool {
-		return t.Failed() || !slices.ContainsFunc(browsers, func(b *modelBrowser) bool { return b.resumePosition() != last })
+	anyBrowser := func() *modelBrowser { return browsers[random.IntN(len(browsers))] }
+	anyDelay := func() time.Duration { return time.Duration(1+random.IntN(300)) * time.Millisecond }
+	var operations []func()
+	add := func(weight int, operation func()) {
+		operations = append(operations, slices.Repeat([]func(){operation}, weight)...)
+	}
+	add(12, func() { u.publish(1) })
+	add(4, func() { u.publish(1 + random.IntN(30)) })
+	add(1, func() { u.publishPadded(10, 20_000) }) // more than a page
+	add(10, u.publishEphemeral)
+	add(3, u.closeStream)
+	add(1, u.simulateDatabaseRestart)
+	add(1, func() { u.loseCommits(1 + random.IntN(3)) })
+	add(1, func() { u.trim(uint64(random.IntN(40))) })
+	add(1, u.trimNextReplay)
+	add(1, u.interrupt)
+	add(1, func() { u.setListening(false); u.setListening(true) })
+	add(2, func() { u.setDeliveryPaused(random.IntN(3) == 0) })
+	add(2, func() {
+		hold := random.IntN(3) == 0
+		u.holdSubscribesMatching(func(r *fanfarev1.SubscribeRequest) bool { return hold && isPageRead(r) })
 	})
+	add(2, addBrowser)
+	add(4, func() { anyBrowser().forceReconnect() })
+	add(4, func() { anyBrowser().stall(anyDelay()) })
+	add(8, func() { time.Sleep(anyDelay()) })
+	add(12, synctest.Wait)
+
+	addBrowser()
+	for range 150 {
+		operations[random.IntN(len(operations))]()
+	}
+	u.holdSubscribes(false)
+	u.setDeliveryPaused(false)
+	u.publish(1)
+	time.Sleep(5 * time.Second)
+	u.mu.Lock()
+	head := positionText(u.positionAt(u.head()))
+	u.mu.Unlock()
+	for _, b := range browsers {
+		require.Equal(t, head, b.lastEventID(), "browser with query %q", b.query)
+	}
 	return f.Stats()
 }

@@ -40,6 +40,9 @@ type page struct {
 	caughtUp bool
 	// aheadOfRelay is true if the page stopped at a frame that the relay has not received yet.
 	aheadOfRelay bool
+	// skipsEphemerals is true if the stream has ephemeral frames and the page may lead into an
+	// epoch that the relay has not reached, so that the ring cannot supply them in order.
+	skipsEphemerals bool
 
 	// bytes is the size of entries. It counts against the budget of each cursor that has the page.
 	bytes int
@@ -94,7 +97,7 @@ func (k readKey) resumes() bool { return k.first && k.from.kind == fromAfter }
 func (r *relay) readPage(c *cursor, from start) (*pageRead, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	key := readKey{from: from, first: !c.started}
+	key := readKey{from: from, first: !c.started()}
 	hasShare := c.budget.parent != nil
 	if hasShare && !c.budget.tryBeginRead() {
 		key.throttled = c.budget
@@ -346,7 +349,9 @@ func (p *pageBuilder) handle(event clientlib.Event) (complete bool) {
 		}
 		return p.handleFrame(e)
 	case *clientlib.Gap:
-		if e.Reason != clientlib.EphemeralMaybeMissed {
+		if e.Reason == clientlib.EphemeralMaybeMissed {
+			p.page.skipsEphemerals = true
+		} else {
 			p.expectsClosedEvent = !awaitsReopen(e.ResumeAfter, e.Head, e.Oldest) && r.closedAt(e.Head)
 			p.add(newControlEntry(kindGap, e.ResumeAfter, encodeGap(r.stream, e)))
 		}
@@ -383,8 +388,11 @@ func (p *pageBuilder) handleSubscribed(e *clientlib.Subscribed) (complete bool) 
 	p.page.resumeAfter, p.page.trimmed = e.ResumeAfter, e.Trimmed
 	startsWithoutGap := p.from.kind != fromAfter || e.Resumed
 	p.expectsClosedEvent = p.from.kind == fromAfter && e.Resumed && !awaitsReopen(e.ResumeAfter, e.Head, e.Oldest) && p.relay.closedAt(e.Head)
-	// No frames need to be replayed if the client can continue from the ring.
-	return startsWithoutGap && !p.expectsClosedEvent && p.relay.contains(e.ResumeAfter)
+	if startsWithoutGap && !p.expectsClosedEvent && p.relay.contains(e.ResumeAfter) {
+		return true // the client can continue from the ring
+	}
+	p.page.skipsEphemerals = e.Ephemeral && e.Head.Epoch != p.relay.epoch() && !p.relay.closedAt(e.Head)
+	return false
 }
 
 func (p *pageBuilder) add(e *entry) {

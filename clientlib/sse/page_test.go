@@ -18,7 +18,7 @@ func TestReadPage_DoesNotJoinCanceledRead(t *testing.T) {
 	r.runCurrentRead(t.Context(), readKey{}, queue) // cancels the read, because no subscriber is waiting for it
 	require.ErrorIs(t, queue.current.err, context.Canceled)
 
-	read, ok := r.readPage(&cursor{budget: h.budget, started: true}, start{})
+	read, ok := r.readPage(&cursor{budget: h.budget, state: cursorSeeking}, start{})
 	require.True(t, ok)
 	require.Same(t, queue.next, read)
 }

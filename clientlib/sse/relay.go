@@ -57,10 +57,6 @@ type relay struct {
 	previousHead clientlib.Position
 	// ephemeral is true once the stream is known to carry ephemeral frames.
 	ephemeral bool
-	// resubscribes counts the reconnects before the stream was known to carry ephemeral
-	// frames. During those reconnects, the relay may have missed ephemeral frames
-	// without clientlib reporting a Gap.
-	resubscribes int
 	// ended is true once run has finished.
 	ended bool
 	// closedEvent is the fanfare.closed event, if the stream was closed or sealed.
@@ -282,13 +278,10 @@ func (r *relay) handleFrameLocked(f *clientlib.Frame) {
 
 func (r *relay) handleSubscribedLocked(e *clientlib.Subscribed) {
 	r.ephemeral = r.ephemeral || e.Ephemeral
-	switch {
-	case !r.started:
+	if !r.started {
 		r.started = true
 		r.confirmedState = e
 		r.startSegmentLocked(e.ResumeAfter, e.Head, e.Oldest)
-	case !r.ephemeral:
-		r.resubscribes++
 	}
 	r.subscribed = true
 	r.oldest = e.Oldest
@@ -393,6 +386,12 @@ func (r *relay) isInterrupted() bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	return !r.listening
+}
+
+func (r *relay) ringEnd() uint64 {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return r.ring.end
 }
 
 // contains reports whether p is in the ring.

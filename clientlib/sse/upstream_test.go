@@ -2,6 +2,7 @@ package sse_test
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -48,6 +49,19 @@ type upstream struct {
 	holdChanged chan struct{}
 	// lastEpoch is the most recently allocated epoch.
 	lastEpoch uint64
+	// trimsNextReplay makes the next replay of several frames lose its second frame to retention.
+	trimsNextReplay bool
+	// history has an element for the position of each durable frame, including lost ones, and for
+	// each close, whose key is "closed " and the last position.
+	history map[string]upstreamEvent
+}
+
+// upstreamEvent describes what precedes a durable frame or a close.
+type upstreamEvent struct {
+	// after lists the positions that the event directly follows.
+	after []string
+	// ephemeralCount is the number of earlier ephemeral frames.
+	ephemeralCount int
 }
 
 // upstreamCall is one Subscribe RPC.
@@ -81,7 +95,7 @@ func (c *upstreamCall) signal() {
 // startUpstream runs a fake server until the test ends. It returns the server and a client
 // that is connected to it in memory.
 func startUpstream(t testing.TB) (*upstream, *clientlib.Client) {
-	u := &upstream{calls: map[*upstreamCall]bool{}, holdChanged: make(chan struct{})}
+	u := &upstream{calls: map[*upstreamCall]bool{}, holdChanged: make(chan struct{}), history: map[string]upstreamEvent{}}
 	listener := bufconn.Listen(256 << 10)
 	server := grpc.NewServer()
 	fanfarev1.RegisterFanfareServiceServer(server, u)
@@ -129,6 +143,7 @@ func (u *upstream) Subscribe(r *fanfarev1.SubscribeRequest, s fanfarev1.FanfareS
 	c := &upstreamCall{wakeup: make(chan struct{}, 1)}
 	u.calls[c] = true
 	u.startCallLocked(c, r)
+	u.trimReplayLocked(c)
 	u.mu.Unlock()
 	defer func() {
 		u.mu.Lock()
@@ -247,6 +262,53 @@ func (u *upstream) startCallLocked(c *upstreamCall, r *fanfarev1.SubscribeReques
 	}
 }
 
+// trimReplayLocked replaces the second frame that c replays with a Gap, if trimsNextReplay is set.
+func (u *upstream) trimReplayLocked(c *upstreamCall) {
+	i := slices.IndexFunc(c.pending, func(r *fanfarev1.SubscribeResponse) bool { return len(r.GetFrames()) > 0 })
+	if !u.trimsNextReplay || i < 0 || len(c.pending[i+1].GetFrames()) == 0 {
+		return
+	}
+	first, second := c.pending[i].GetFrames()[0].GetPosition(), c.pending[i+1].GetFrames()[0].GetPosition()
+	u.trimsNextReplay, u.trimmedThrough = false, second.GetSequence()
+	c.pending[i+1] = &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: &fanfarev1.Gap{
+		Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED, Requested: first, Oldest: u.trimmedThrough + 1, Head: u.positionAt(u.head()), ResumeAfter: second,
+	}}}
+}
+
+func (u *upstream) trimNextReplay() {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.trimsNextReplay = true
+}
+
+// canResume reports whether a subscription after p would start without a Gap.
+func (u *upstream) canResume(p clientlib.Position) bool {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	var c upstreamCall
+	u.startCallLocked(&c, &fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Epoch: p.Epoch, Sequence: p.Sequence}}})
+	return c.pending[0].GetSubscribed().GetResumed()
+}
+
+// recordLocked adds an event that follows the head to the history.
+func (u *upstream) recordLocked(key string) {
+	after := []string{positionText(u.positionAt(u.head()))}
+	if u.head() == 0 {
+		beforeOpen := "0-0"
+		if u.previousEpoch != 0 {
+			beforeOpen = reopenToken(u.previousEpoch)
+		}
+		after = []string{fmt.Sprint(u.firstEpoch, "-0"), beforeOpen}
+	}
+	u.history[key] = upstreamEvent{after, u.ephemeralCount}
+}
+
+func (u *upstream) event(key string) upstreamEvent {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return u.history[key]
+}
+
 // reopenToken returns the position that follows the close of an epoch.
 func reopenToken(firstEpoch uint64) string { return fmt.Sprint(1000+firstEpoch, "-0") }
 
@@ -283,6 +345,7 @@ func (u *upstream) publishPadded(n, padding int) {
 		u.reopenLocked()
 		p := &fanfarev1.Position{Epoch: u.epoch, Sequence: u.head() + 1}
 		f := &fanfarev1.Frame{Position: p, Payload: []byte(positionText(p) + strings.Repeat("x", padding))}
+		u.recordLocked(positionText(p))
 		u.frames, u.stored = append(u.frames, f), true
 		u.broadcastLocked(&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}})
 	}
@@ -313,6 +376,7 @@ func (u *upstream) closeStream() {
 		return
 	}
 	u.closed, u.everClosed = true, true
+	u.recordLocked("closed " + positionText(u.positionAt(u.head())))
 	for c := range u.calls {
 		if c.done {
 			continue // an interrupted call has missed frames
