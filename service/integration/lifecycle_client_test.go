@@ -58,6 +58,8 @@ type scriptedSubscriber struct {
 // transport is a way to subscribe.
 type transport struct {
 	name string
+	// reportsResumes is true if a resumed subscription gets a gap for missed ephemeral frames.
+	reportsResumes bool
 	// follow records the events of one subscription until sub has ended. It calls caughtUp after
 	// the replay, and returns early if the result is false.
 	follow func(ctx context.Context, sub *scriptedSubscriber, caughtUp func() bool) error
@@ -113,7 +115,7 @@ func kindIf(condition bool, then, otherwise byte) byte {
 }
 
 func grpcTransport(name string, client fanfarev1.FanfareServiceClient) transport {
-	return transport{name, func(ctx context.Context, sub *scriptedSubscriber, caughtUp func() bool) error {
+	return transport{name, false, func(ctx context.Context, sub *scriptedSubscriber, caughtUp func() bool) error {
 		request := sub.request
 		if sub.token != "" {
 			request = fromToken(sub.stream.name, sub.token)
@@ -149,7 +151,7 @@ func (sub *scriptedSubscriber) recordResponse(r *fanfarev1.SubscribeResponse) {
 
 func sseTransport(name, addr string) transport {
 	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
-	return transport{name, func(ctx context.Context, sub *scriptedSubscriber, caughtUp func() bool) error {
+	return transport{name, true, func(ctx context.Context, sub *scriptedSubscriber, caughtUp func() bool) error {
 		url := fmt.Sprintf("http://%s/v1/events?format=json&channel=%s&%s", addr, sub.stream.name.Channel, sub.start)
 		request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 		if err != nil {

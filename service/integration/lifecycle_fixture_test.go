@@ -115,7 +115,7 @@ func (fx *lifecycleFixture) run(scripts []string, allTransports bool) {
 	eachSubscriber(streams, (*scriptedSubscriber).readToEnd)
 	for _, s := range streams {
 		for _, sub := range s.subscribers {
-			if err := cmp.Or(s.check(sub.first, sub.observations), sub.err); err != nil {
+			if err := cmp.Or(s.check(sub.first, sub.transport.reportsResumes, sub.observations), sub.err); err != nil {
 				fx.t.Errorf("%s via %s from %s: %v: observed %v of %s", s.script, sub.transport.name, sub.start, err, sub.observations, s.steps)
 			}
 		}

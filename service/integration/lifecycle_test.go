@@ -137,6 +137,9 @@ type observation struct {
 	position backlog.Position
 }
 
+// isStep reports whether o is the delivery of a step.
+func (o observation) isStep() bool { return strings.IndexByte("PECS", o.kind) >= 0 }
+
 func (o observation) String() string {
 	if o.kind == 'P' || o.kind == 'E' {
 		return fmt.Sprintf("%c%d", o.kind, o.index)
@@ -157,15 +160,16 @@ type lifecycleOracle struct {
 	subscription  observation // the latest sawStart or sawResume
 	gaps          int         // durable gaps since the last received step
 	nextEphemeral int         // the step after the last received ephemeral frame
-	// ephemeralGap tells whether an ephemeral gap arrives at any time. It can follow later durable
-	// frames, because only a read tells the hub whether the stream has ephemeral frames.
-	ephemeralGap bool
-	later        []observation // the observations after the current one
+	// reportedUpTo is the step after the last one that an ephemeral gap has covered.
+	reportedUpTo int
+	// reportsResumes is true if the transport sends an ephemeral gap for a subscriber's absence.
+	reportsResumes bool
+	later          []observation // the observations after the current one
 }
 
 // check validates the observations of a subscriber whose delivery should begin at step first.
-func (h *streamHistory) check(first int, observations []observation) error {
-	oracle := lifecycleOracle{streamHistory: h, next: first, ephemeralGap: slices.Contains(observations, observation{kind: sawEphemeralGap})}
+func (h *streamHistory) check(first int, reportsResumes bool, observations []observation) error {
+	oracle := lifecycleOracle{streamHistory: h, next: first, reportsResumes: reportsResumes}
 	for i, o := range observations {
 		oracle.later = observations[i+1:]
 		if err := oracle.observe(o); err != nil {
@@ -179,6 +183,9 @@ func (c *lifecycleOracle) observe(o observation) error {
 	switch o.kind {
 	case sawStart, sawResume:
 		c.subscription = o
+		if len(c.later) > 0 && c.later[0].kind == sawNoContent { // this response cannot carry a gap
+			c.reportedUpTo = o.index
+		}
 	case sawGap:
 		c.gaps++
 	case sawEphemeralGap:
@@ -186,6 +193,7 @@ func (c *lifecycleOracle) observe(o observation) error {
 		if !disrupted || !strings.Contains(c.steps, "E") {
 			return errFalseGap
 		}
+		c.reportedUpTo = c.endOfDisruption()
 	case 'E':
 		late := c.isLateEphemeral(o.index)
 		if c.nextEphemeral = o.index + 1; !late {
@@ -195,6 +203,27 @@ func (c *lifecycleOracle) observe(o observation) error {
 		return c.receive(o)
 	}
 	return nil
+}
+
+// endOfDisruption returns the step after the last one whose loss an ephemeral gap can report now.
+// That is the end of the next fault, or of the epochs that the next durable gap skips.
+func (c *lifecycleOracle) endOfDisruption() int {
+	end := max(c.next, c.subscription.index)
+	if i := slices.IndexFunc(c.later, observation.isStep); i >= 0 && slices.Contains(c.later[:i], observation{kind: sawGap}) {
+		end = max(end, c.epochStart(c.find(c.later[i])))
+	}
+	for end < len(c.steps) && c.faults[end] != "" {
+		end++
+	}
+	return end
+}
+
+// isReported reports whether an ephemeral gap covers step i. The gap can follow later durable
+// frames only if reads were slow, because it takes a read to learn that a stream has ephemeral frames.
+func (c *lifecycleOracle) isReported(i int) bool {
+	next := slices.IndexFunc(c.later, func(o observation) bool { return o.kind != 'P' })
+	gapFollows := next >= 0 && c.later[next].kind == sawEphemeralGap
+	return i < c.reportedUpTo || gapFollows && strings.Contains(c.faults[i], "[") && strings.Contains(strings.Join(c.faults, ""), "{")
 }
 
 // isLateEphemeral reports whether step i is an ephemeral frame of the current epoch that may
@@ -208,17 +237,25 @@ func (c *lifecycleOracle) isLateEphemeral(i int) bool {
 		return true
 	default:
 		// The hub stopped waiting for the announcement, and reported that.
-		return c.ephemeralGap && strings.Contains(c.faults[i], "(")
+		return i < c.reportedUpTo && strings.Contains(c.faults[i], "(")
 	}
 }
 
 func (c *lifecycleOracle) receive(o observation) error {
-	for i := c.next; i < len(c.steps); i++ {
-		if c.matches(i, o) {
-			return c.advanceTo(i)
-		}
+	i := c.find(o)
+	if i == len(c.steps) {
+		return errOutOfOrder
 	}
-	return errOutOfOrder
+	return c.advanceTo(i)
+}
+
+// find returns the next step that matches o, or the length of the history.
+func (c *lifecycleOracle) find(o observation) int {
+	i := c.next
+	for i < len(c.steps) && !c.matches(i, o) {
+		i++
+	}
+	return i
 }
 
 func (c *lifecycleOracle) matches(i int, o observation) bool {
@@ -262,7 +299,10 @@ func (c *lifecycleOracle) maySkip(i, received int) bool {
 	switch step := c.steps[i]; {
 	case step == 'X':
 		return true
-	case step == 'E' && (i < c.subscription.index || c.ephemeralGap):
+	case step == 'E' && i < c.subscription.index:
+		missedWhileAway := c.reportsResumes && strings.Contains(c.faults[i], "<")
+		return !missedWhileAway || c.isReported(i) || c.mayExpireUnread(i)
+	case step == 'E' && c.isReported(i):
 		return true
 	case step == 'E' && !c.mayExpireUnread(i):
 		return false // a durable gap does not stand for an ephemeral one
@@ -306,6 +346,9 @@ func TestLifecycleOracle(t *testing.T) {
 		{"PCPS", "0G23", errFalseGap},
 		{"PXPS", "0GG23", errFalseGap},
 		{"ES", "g1", errFalseGap},
+		{"PXECPS", "0gG45", nil},
+		{"PXPES", "0gG24", errLoss},
+		{"PXECPS", "0G4g5", errLoss},
 	}
 	for _, tt := range tests {
 		h := streamHistory{tt.steps, make([]backlog.Position, len(tt.steps)), make([]string, len(tt.steps))}
@@ -315,6 +358,6 @@ func TestLifecycleOracle(t *testing.T) {
 			}
 			return observation{kind: tt.observed[i]}
 		})
-		require.ErrorIs(t, h.check(0, observations), tt.want, "%+v", tt)
+		require.ErrorIs(t, h.check(0, false, observations), tt.want, "%+v", tt)
 	}
 }
