@@ -75,6 +75,9 @@ func newConfig(options []Option) config {
 // efficient for clients with hundreds of subscriptions. A slow consumer pauses only its
 // own subscription. The server sends each subscription its own copy of a frame, even if
 // several subscriptions are on the same stream.
+//
+// If the session's replica refuses a subscription with LIMIT_REACHED, the subscription retries
+// with an RPC of its own, which can go to another replica. Up to 5,000 do so at a time.
 func WithSession() Option { return func(c *config) { c.multiplexed = true } }
 
 // WithBackoff sets the range of retry delays. The first delay is random between minDelay

@@ -22,6 +22,9 @@ const (
 	// Flow control credit is sent once 1/creditDivisor of the read-ahead limit has been
 	// consumed. This batches credit requests without stalling the server.
 	creditDivisor = 4
+	// maxDetached limits the members that continue as calls of their own. A server allows 10,000
+	// calls on a connection, and the client's other calls need some.
+	maxDetached = 5000
 )
 
 // session multiplexes subscriptions over one Session RPC and reconnects when the RPC
@@ -38,6 +41,8 @@ type session struct {
 	mu      sync.Mutex
 	members map[*member]struct{}
 	running bool
+	// detached counts the former members that are still running; see detachLocked.
+	detached int
 
 	// The remaining fields describe the current RPC.
 
@@ -67,15 +72,17 @@ type session struct {
 type phase uint8
 
 const (
-	phaseIdle    phase = iota // disconnected or backing off
-	phaseQueued               // in session.subscribes
-	phasePending              // request sent, waiting for Subscribed
-	phaseActive               // Subscribed received
+	phaseIdle     phase = iota // disconnected or backing off
+	phaseQueued                // in session.subscribes
+	phasePending               // request sent, waiting for Subscribed
+	phaseActive                // Subscribed received
+	phaseDetached              // no longer a member
 )
 
 // member is a subscription in a session. The session's mutex guards it.
 type member struct {
 	*Subscription
+	ctx context.Context // the subscription's lifetime
 	// stopAfterFunc unregisters the context callback that calls session.leave.
 	stopAfterFunc func() bool
 	retry         retryPolicy
@@ -105,7 +112,7 @@ func (s *session) join(ctx context.Context, sub *Subscription) bool {
 			return false
 		}
 	}
-	m := &member{Subscription: sub, retry: s.client.newRetryPolicy()}
+	m := &member{Subscription: sub, ctx: ctx, retry: s.client.newRetryPolicy()}
 	sub.sendCredit = func() { s.queueCredit(m) }
 	s.members[m] = struct{}{}
 	m.stopAfterFunc = context.AfterFunc(ctx, func() { s.leave(m, context.Cause(ctx)) })
@@ -194,7 +201,10 @@ func (s *session) retryLaterLocked(m *member, d time.Duration) {
 func (s *session) queueCredit(m *member) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if (m.phase == phasePending || m.phase == phaseActive) && !m.creditQueued {
+	switch {
+	case m.phase == phaseDetached:
+		m.queue.collectCredit() // a Subscribe RPC needs none
+	case (m.phase == phasePending || m.phase == phaseActive) && !m.creditQueued:
 		m.creditQueued = true
 		s.credits = append(s.credits, m)
 		signal(s.wakeSender)
@@ -560,7 +570,30 @@ func (s *session) interruptLocked(m *member, e *Error) {
 		return
 	}
 	m.reportInterruption(&m.retry, e, delay)
-	s.retryLaterLocked(m, delay)
+	if e.Reason != ReasonLimitReached || !s.detachLocked(m, delay) {
+		s.retryLaterLocked(m, delay)
+	}
+}
+
+// detachLocked makes m continue after delay with Subscribe RPCs of its own. The session stays on
+// one replica, whereas the balancer can send those to a replica that has room. It returns false if
+// too many members are detached, or the client is closed.
+func (s *session) detachLocked(m *member, delay time.Duration) bool {
+	run := func(ctx context.Context) {
+		sleep(ctx, delay)
+		m.run(ctx)
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.detached--
+	}
+	if s.detached >= maxDetached || !s.client.spawn(m.ctx, run) {
+		return false
+	}
+	s.detached++
+	m.phase = phaseDetached
+	m.stopAfterFunc()
+	s.removeLocked(m)
+	return true
 }
 
 const (

@@ -163,6 +163,37 @@ func TestSession_EndedNoticeAffectsOnlyOneSubscription(t *testing.T) {
 	})
 }
 
+func TestSession_RefusedSubscriptionContinuesAsOwnCall(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const maxDetached = 5000
+		server, c := newFakeSession(t)
+		r := subscribe(t, c, "s", clientlib.Oldest())
+		call := server.acceptSession()
+		refuse := func(id uint32, retryIn time.Duration) {
+			e := &fanfarev1.Error{Code: int32(codes.ResourceExhausted), Reason: fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED, RetryIn: durationpb.New(retryIn)}
+			call.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{Error: e}}}, id)
+		}
+		start := time.Now()
+		refuse(call.acceptSubscribe(1), time.Second)
+		server.acceptSubscribe(2)
+		require.GreaterOrEqual(t, time.Since(start), time.Second)
+		r.expect("subscribed after 0", "1 1", "interrupted", "resumed after 1", "2 2")
+
+		for range maxDetached - 1 {
+			subscribe(t, c, "s", clientlib.Oldest())
+			refuse(call.next().GetSubscribe().GetSubscriptionId(), time.Hour)
+		}
+		subscribe(t, c, "s", clientlib.Oldest())
+		refuse(call.next().GetSubscribe().GetSubscriptionId(), time.Second)
+		id := call.acceptSubscribe() // one too many, so it retries in the session
+
+		require.NoError(t, r.Close())
+		synctest.Wait()
+		refuse(id, time.Second)
+		server.acceptSubscribe()
+	})
+}
+
 func TestSession_DiscardsFramesForClosedSubscription(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := newFakeSession(t)

@@ -180,7 +180,7 @@ var errIdle = errors.New("idle timeout: no response or heartbeat from the server
 // when the stream is closed or ctx is done.
 func (s *Subscription) reconnectLoop(ctx context.Context) error {
 	retry := s.client.newRetryPolicy()
-	for {
+	for ctx.Err() == nil {
 		err := s.runCall(ctx, &retry)
 		if s.resume.closed || ctx.Err() != nil {
 			return io.EOF
@@ -198,10 +198,9 @@ func (s *Subscription) reconnectLoop(ctx context.Context) error {
 			return e
 		}
 		s.reportInterruption(&retry, e, delay)
-		if !sleep(ctx, delay) {
-			return io.EOF
-		}
+		sleep(ctx, delay)
 	}
+	return io.EOF
 }
 
 func (s *Subscription) reportInterruption(retry *retryPolicy, e *Error, delay time.Duration) {
