@@ -182,11 +182,12 @@ var FanfareError = class _FanfareError extends Error {
     if (this.code === "RESOURCE_EXHAUSTED" && this.reason !== "") {
       return this.retryIn === void 0;
     }
-    return this.status >= 400 && this.status < 500 && ![408, 425, 429].includes(this.status) || this.status === 501;
+    const isClientError = this.status >= 400 && this.status < 500 && ![408, 425, 429].includes(this.status);
+    return isClientError && this.code !== "UNAVAILABLE" || this.status === 501;
   }
 };
 Object.defineProperty(FanfareError.prototype, "name", { value: "FanfareError" });
-async function errorFromResponse(response) {
+async function errorFromResponse(response, codes) {
   const body = await response.text().catch(() => "");
   let details = {};
   try {
@@ -196,7 +197,7 @@ async function errorFromResponse(response) {
   const retryIn = details.retry_in_ms ?? 1e3 * Number(response.headers.get("Retry-After") || NaN);
   return new FanfareError(details.message ?? `HTTP ${response.status} ${response.statusText}`.trim(), {
     status: response.status,
-    code: details.code?.toUpperCase?.() ?? grpcCodeByStatus[response.status] ?? "UNKNOWN",
+    code: details.code?.toUpperCase?.() ?? codes?.[response.status] ?? grpcCodeByStatus[response.status] ?? "UNKNOWN",
     reason: details.reason,
     field: details.field,
     retryIn: retryIn >= 0 ? Math.round(retryIn) : void 0
@@ -533,7 +534,7 @@ var Connection = class {
   async #request(url, init) {
     const response = await this.#env.fetch(url, { ...init, cache: "no-store", signal: this.signal });
     if (response.status !== 200) {
-      throw await errorFromResponse(response);
+      throw await errorFromResponse(response, { 400: "UNAVAILABLE" });
     }
     const type = response.headers.get("Content-Type") ?? "";
     if (!/^text\/event-stream *(;|$)/i.test(type)) {

@@ -122,7 +122,8 @@ export class Connection {
   async #request(url, init) {
     const response = await this.#env.fetch(url, { ...init, cache: 'no-store', signal: this.signal });
     if (response.status !== 200) {
-      throw await errorFromResponse(response);
+      // Go's HTTP server answers a bare 400 if the request line arrives too slowly.
+      throw await errorFromResponse(response, { 400: 'UNAVAILABLE' });
     }
     const type = response.headers.get('Content-Type') ?? '';
     if (!/^text\/event-stream *(;|$)/i.test(type)) {

@@ -46,7 +46,8 @@ export class FanfareError extends Error {
       // Without a retry delay this is a hard limit, such as the frame size.
       return this.retryIn === undefined;
     }
-    return (this.status >= 400 && this.status < 500 && ![408, 425, 429].includes(this.status)) || this.status === 501;
+    const isClientError = this.status >= 400 && this.status < 500 && ![408, 425, 429].includes(this.status);
+    return (isClientError && this.code !== 'UNAVAILABLE') || this.status === 501;
   }
 }
 Object.defineProperty(FanfareError.prototype, 'name', { value: 'FanfareError' });
@@ -54,8 +55,9 @@ Object.defineProperty(FanfareError.prototype, 'name', { value: 'FanfareError' })
 /**
  * Converts a non-200 response. Fanfare sends a JSON body; a proxy may send anything.
  * @param {Response} response
+ * @param {Record<number, string>} [codes] overrides for grpcCodeByStatus
  */
-export async function errorFromResponse(response) {
+export async function errorFromResponse(response, codes) {
   const body = await response.text().catch(() => '');
   /** @type {Record<string, any>} */
   let details = {};
@@ -67,7 +69,7 @@ export async function errorFromResponse(response) {
   const retryIn = details.retry_in_ms ?? 1000 * Number(response.headers.get('Retry-After') || NaN);
   return new FanfareError(details.message ?? `HTTP ${response.status} ${response.statusText}`.trim(), {
     status: response.status,
-    code: details.code?.toUpperCase?.() ?? grpcCodeByStatus[response.status] ?? 'UNKNOWN',
+    code: details.code?.toUpperCase?.() ?? codes?.[response.status] ?? grpcCodeByStatus[response.status] ?? 'UNKNOWN',
     reason: details.reason,
     field: details.field,
     retryIn: retryIn >= 0 ? Math.round(retryIn) : undefined,

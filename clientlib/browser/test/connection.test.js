@@ -39,9 +39,9 @@ test('honors the delays that the server requests', async () => {
 });
 
 test('retries transient responses and stops on permanent ones', async () => {
-  for (const [status, state] of [[200, 'waiting'], [408, 'waiting'], [429, 'waiting'], [502, 'waiting'], [400, 'ended'], [403, 'ended'], [404, 'ended']]) {
+  for (const [status, state, body = '<html>'] of [[200, 'waiting'], [400, 'waiting'], [408, 'waiting'], [429, 'waiting'], [502, 'waiting'], [400, 'ended', '{"code":"invalid_argument"}'], [403, 'ended'], [404, 'ended']]) {
     const { server, client, errors, open } = setup();
-    server.reject = () => [status, '<html>'];
+    server.reject = () => [status, body];
     const a = await open('a');
     assert.deepEqual([a.status.state, client.status.state, a.status.error.status, errors.length], [state, state, status, state === 'ended' ? 1 : 0]);
   }
