@@ -4,6 +4,8 @@ import (
 	"context"
 	"sync"
 	"time"
+
+	"golang.org/x/sync/semaphore"
 )
 
 // stallTimeout is how long a write may block before its connection can be evicted to
@@ -23,8 +25,8 @@ const (
 	identityReadsDivisor = 16
 )
 
-// budget enforces Config.MaxReplayBytes and Config.MaxReplays, or one identity's share of them.
-// It counts two kinds of memory that the per-stream event caches do not limit:
+// budget enforces Config.MaxReplayBytes, Config.MaxReplays and maxStarts, or one identity's share
+// of them. It counts two kinds of memory that the per-stream event caches do not limit:
 //   - Pages of the backlog that were read for a replay.
 //   - Large cached events that are being written to a client. The write keeps the event in
 //     memory even if the cache drops it.
@@ -32,6 +34,8 @@ type budget struct {
 	limit int
 	// readSlots is a semaphore that limits concurrent page reads.
 	readSlots chan struct{}
+	// starts limits the streams of the requests whose responses have not started; see admission.
+	starts *semaphore.Weighted
 	// parent is the handler's budget if this is an identity's share, and otherwise nil.
 	// Memory in a share also counts against the parent.
 	parent *budget
@@ -50,7 +54,14 @@ type budget struct {
 type holding struct{ refs, bytes int }
 
 func newBudget(limit, reads int, parent *budget) *budget {
-	return &budget{limit: max(limit, 1), readSlots: make(chan struct{}, max(reads, 1)), parent: parent, held: map[any]holding{}}
+	starts := int64(maxStarts)
+	if parent != nil {
+		starts = maxIdentityStarts
+	}
+	return &budget{
+		limit: max(limit, 1), readSlots: make(chan struct{}, max(reads, 1)), starts: semaphore.NewWeighted(starts),
+		parent: parent, held: map[any]holding{},
+	}
 }
 
 // acquire adds a reference to data, a *page or an *entry of the given size. Data counts only
@@ -94,7 +105,7 @@ func (b *budget) release(data any) {
 
 // tryBeginRead takes a read slot if the budget allows a page read without waiting.
 func (b *budget) tryBeginRead() bool {
-	if b.used() >= int64(b.limit) {
+	if b.isFull() {
 		return false
 	}
 	select {
@@ -123,6 +134,8 @@ func (h *Handler) beginRead(ctx context.Context, b *budget) error {
 	}
 	return err
 }
+
+func (b *budget) isFull() bool { return b.used() >= int64(b.limit) }
 
 func (b *budget) used() int64 {
 	b.mu.Lock()

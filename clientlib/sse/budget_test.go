@@ -2,7 +2,6 @@ package sse_test
 
 import (
 	"fmt"
-	"net/http"
 	"runtime"
 	"testing"
 	"testing/synctest"
@@ -10,7 +9,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -94,12 +92,7 @@ func TestBudget_IdentityShare(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				f, server := newFakeFixture(t, sse.Config{
-					MaxReplayBytes: limit, RelayBytes: 1, WriteTimeout: time.Hour, SubscribeTimeout: time.Hour, Parameters: []string{"user"},
-					Authorize: func(r *http.Request, _ []clientlib.Stream) (sse.Grant, error) {
-						return sse.Grant{Identity: r.URL.Query().Get("user")}, nil
-					},
-				})
+				f, server := newFakeFixture(t, withUsers(sse.Config{MaxReplayBytes: limit, RelayBytes: 1, WriteTimeout: time.Hour, SubscribeTimeout: time.Hour}))
 				server.publishPadded(clients+4, size)
 				stall(f, server)
 				require.Less(t, f.statsWhenIdle().ReplayBytes, int64(limit))

@@ -65,7 +65,8 @@ type Config struct {
 	// Default: 30 s.
 	WriteTimeout time.Duration
 	// SubscribeTimeout is how long a request waits for its upstream subscriptions before
-	// the client is told to reconnect later. Default: 10 s.
+	// the client is told to reconnect later. The time starts when the request is admitted; see the
+	// package documentation. Default: 10 s.
 	SubscribeTimeout time.Duration
 	// Retry is the minimum reconnect delay sent to clients. Each client gets a random delay
 	// between Retry and 3*Retry. Default: 2 s.
@@ -136,7 +137,8 @@ type Grant struct {
 	// Subject, if not empty, names the user in the log.
 	Subject string
 	// Identity, if not empty, names the user or tenant. The connections of one identity may
-	// together use half of [Config.MaxReplayBytes] and a sixteenth of [Config.MaxReplays].
+	// together use half of [Config.MaxReplayBytes] and a sixteenth of [Config.MaxReplays], and
+	// may start 50 streams at a time.
 	Identity string
 	// Expires is when the connection is closed. A write in progress gets one more second. Zero
 	// means never.

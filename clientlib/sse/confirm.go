@@ -120,7 +120,7 @@ func (r *relay) fetchState(ctx context.Context, from clientlib.Start) (*clientli
 	s := r.handler.client.Subscribe(ctx, r.stream, from, clientlib.WithReadAhead(relayReadAhead))
 	defer func() { _ = s.Close() }()
 	for {
-		e, err := s.Next(ctx)
+		e, err := r.next(ctx, s)
 		if subscribed, ok := e.(*clientlib.Subscribed); ok || err != nil {
 			return subscribed, err
 		}

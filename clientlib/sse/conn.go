@@ -50,6 +50,8 @@ type conn struct {
 	log     requestLog
 	// budget is the share of the grant's identity, or else the handler's budget. addConn sets it.
 	budget *budget
+	// admission holds the request's places until the response starts.
+	admission admission
 	// writer is nil once the connection is hijacked.
 	writer http.ResponseWriter
 	// output receives the body. Other goroutines hold Handler.mu to use it.
@@ -198,6 +200,10 @@ func (c *conn) release() {
 // begin waits until all streams are subscribed and starts the response. If it returns
 // false, the response is complete.
 func (c *conn) begin(ctx context.Context) bool {
+	defer c.admission.release()
+	if !c.admit(ctx) {
+		return false
+	}
 	if err := c.attach(ctx); err != nil {
 		c.respondWithReconnect(reconnectReason(err))
 		return false
@@ -230,6 +236,7 @@ func (c *conn) begin(ctx context.Context) bool {
 		case ready && joined:
 			return c.open()
 		case time.Now().Before(deadline):
+			c.releasePlacesIfStalled()
 			<-c.wakeup
 		case c.request.perStream && slices.ContainsFunc(c.cursors, c.isReady):
 			for _, cursor := range c.cursors {
@@ -266,7 +273,7 @@ func (c *conn) attach(ctx context.Context) error {
 		if err := c.request.refusals[i]; err != nil && c.endStream(i, err) {
 			continue
 		}
-		r, err := c.handler.acquire(s, c.request.starts[i])
+		r, err := c.handler.acquire(s)
 		if config := &c.handler.config; config.OnMaxRelays != nil && errors.Is(err, errTooManyRelays) {
 			config.OnMaxRelays(ctx, config.MaxRelays)
 		}
@@ -406,6 +413,7 @@ func (c *conn) writeErrorEvents() bool {
 }
 
 func (c *conn) writeHeader() {
+	c.admission.release() // the client decides how long a write takes
 	h := c.writer.Header()
 	h.Set("Content-Type", "text/event-stream")
 	if !c.http2 {
@@ -581,7 +589,7 @@ func (c *conn) revoke(retryIn time.Duration) { c.endGrant(grantEnd{retryIn: retr
 func (c *conn) endGrant(end grantEnd) {
 	end.writeDeadline = time.Now().Add(closeTimeout)
 	c.grantEnd.CompareAndSwap(nil, &end)
-	c.wake()
+	c.interrupt()
 	c.handler.mu.Lock()
 	defer c.handler.mu.Unlock()
 	if _, serving := c.handler.conns[c]; serving { // otherwise the ResponseWriter is no longer valid

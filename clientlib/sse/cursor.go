@@ -208,7 +208,7 @@ func (c *cursor) switchRelayIfClosed() bool {
 	if !streamClosed {
 		return false
 	}
-	next, err := r.handler.acquire(r.stream, c.start)
+	next, err := r.handler.acquire(r.stream)
 	if err != nil {
 		c.fail(err)
 		return true

@@ -247,13 +247,12 @@ func TestCursor_RequiresSubscribedRelay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{SubscribeTimeout: time.Second, RelayBytes: 1})
 		u.publish(3)
-		isRelayRequest := func(r *fanfarev1.SubscribeRequest) bool { return !r.GetOldest() && !r.GetLive() }
-		u.holdSubscribesMatching(isRelayRequest)
+		u.holdSubscribesMatching((*fanfarev1.SubscribeRequest).GetLive)
 		f.open(streamPath).expectReconnect("UNAVAILABLE", "")
 		u.holdSubscribes(false)
 		b := f.openCaughtUp(streamPath)
 
-		u.holdSubscribesMatching(isRelayRequest)
+		u.holdSubscribesMatching(func(r *fanfarev1.SubscribeRequest) bool { return r.GetAfter() != nil })
 		u.interrupt()
 		b.await(`"listening":false`)
 		for _, query := range []string{"", "?from=live", "?after=1-3"} {
@@ -351,6 +350,29 @@ func TestCursor_EphemeralGapAfterRelayReconnects(t *testing.T) {
 	u.publishEphemeral()
 	b.await("4 after")
 	require.Equal(t, 2, b.countEphemeralGaps())
+}
+
+// After the stream has expired, only the old relay knows that it had ephemeral frames.
+func TestCursor_EphemeralGapAfterSwitchingRelays(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{RelayBytes: 1})
+		u.publish(3)
+		b := f.openCaughtUp(streamPath + "?from=live")
+		u.holdSubscribesMatching(isPageRead)
+		u.publish(3) // the client stalls on the first frame, and the second leaves the ring
+		synctest.Wait()
+		go func() {
+			time.Sleep(time.Second) // the client is now waiting for a page
+			u.publishEphemeral()
+			u.closeStream()
+			u.expire()
+			u.holdSubscribes(false)
+		}()
+		b.await("EPOCH_CHANGED")
+		u.publish(1)
+		b.await("2-1")
+		require.Positive(t, b.countEphemeralGaps())
+	})
 }
 
 func TestCursor_ReportsTrimmedStart(t *testing.T) {

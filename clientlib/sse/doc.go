@@ -136,6 +136,12 @@
 // Error bodies are JSON with code, message and, where applicable, reason, field and
 // retry_in_ms. With TOKEN_EXPIRED, wait for retry_in_ms before getting a new token.
 //
+// # Overload
+//
+// A handler starts at most 500 streams at a time, and at most 50 for one [Grant.Identity].
+// Further requests wait their turn, without a response. After 30 seconds they are told to
+// reconnect, with the reason UNAVAILABLE.
+//
 // # Ephemeral frames
 //
 // Ephemeral frames published while a client is disconnected are missed. A client that

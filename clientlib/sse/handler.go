@@ -139,12 +139,12 @@ func (h *Handler) draining() bool { return h.drainStarted.Load() }
 
 func (h *Handler) isClosed() bool { return h.closeDeadline.Load() != nil }
 
-// wakeAll wakes every connection and returns a channel that is closed when none remain.
+// wakeAll interrupts every connection and returns a channel that is closed when none remain.
 func (h *Handler) wakeAll() <-chan struct{} {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for c := range h.conns {
-		c.wake()
+		c.interrupt()
 	}
 	if h.drained == nil {
 		h.drained = make(chan struct{})

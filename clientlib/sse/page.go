@@ -306,7 +306,7 @@ func (r *relay) subscribePage(ctx context.Context, from start, limit int) (*page
 	builder := pageBuilder{relay: r, from: from, page: &page{}, limit: limit}
 	nextCtx := ctx
 	for {
-		e, err := s.Next(nextCtx)
+		e, err := r.next(nextCtx, s)
 		switch {
 		case err == nil:
 		case errors.Is(err, io.EOF), builder.page.bytes > 0:

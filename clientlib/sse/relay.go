@@ -7,30 +7,27 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-const (
-	// relayPreloadFrames is the most frames that a new relay preloads, so that
-	// reconnecting clients usually find their position in its event cache. Loading the
-	// entire backlog would delay the first client.
-	relayPreloadFrames = 256
-	// relayPreloadBytes is the payload size at which a preload is retried with fewer frames.
-	relayPreloadBytes = 1 << 20
-	// relayReadAhead is the size, in bytes, of the upstream subscription's receive buffer.
-	// It can be small because a relay never blocks on its clients.
-	relayReadAhead = 64 << 10
-)
+// relayReadAhead is the size, in bytes, of the upstream subscription's receive buffer. It can be
+// small because a relay never blocks on its clients.
+const relayReadAhead = 64 << 10
 
 // relay shares one upstream subscription among all clients of a stream. It caches recent
-// events in a ring buffer, which each client reads through its own cursor.
+// events in a ring buffer, which each client reads through its own cursor. The subscription
+// starts at the head, so older frames are read only if a client needs them.
 type relay struct {
 	handler *Handler
 	stream  clientlib.Stream
 	// backfillSlot is the semaphore of awaitBackfill.
 	backfillSlot chan struct{}
+	// refused is true if a server has refused or interrupted a subscription to the stream, and
+	// has accepted none since.
+	refused atomic.Bool
 
 	// refs and cancel are guarded by Handler.mu.
 	refs   int
@@ -88,13 +85,13 @@ type relay struct {
 // run feeds the ring until the subscription ends or ctx is done. If the stream is sealed
 // (complete), run keeps the relay alive until ctx is done, so that clients that arrive
 // in the meantime can still use its cache.
-func (r *relay) run(ctx context.Context, from start) {
+func (r *relay) run(ctx context.Context) {
 	r.handler.relayLoop.Begin()
 	waitingSince := time.Now()
-	s := r.subscribe(ctx, from)
+	s := r.handler.client.Subscribe(ctx, r.stream, clientlib.Live(), clientlib.WithReadAhead(relayReadAhead))
 	defer func() { _ = s.Close() }()
 	for {
-		e, err := s.Next(ctx)
+		e, err := r.next(ctx, s)
 		waitingSince = r.trackWait(ctx, waitingSince, e, err)
 		if err != nil {
 			r.end(ctx, err)
@@ -111,70 +108,21 @@ func (r *relay) run(ctx context.Context, from start) {
 	}
 }
 
-// subscribe starts the upstream subscription with the stored frames for a first client. A
-// request cannot limit their size, so subscribe starts again with fewer if they are too large.
-func (r *relay) subscribe(ctx context.Context, from start) *preloadedSubscription {
-	frames := uint64(relayPreloadFrames)
-	if from.kind == fromLive || from.kind == fromLast {
-		frames = min(frames, from.last)
+// next returns the next event of the relay's own subscription or of a temporary one, and keeps
+// r.refused up to date.
+func (r *relay) next(ctx context.Context, s *clientlib.Subscription) (clientlib.Event, error) {
+	event, err := s.Next(ctx)
+	_, subscribed := event.(*clientlib.Subscribed)
+	_, interrupted := event.(*clientlib.Interrupted)
+	_, rejected := errors.AsType[*clientlib.Error](err)
+	switch {
+	case subscribed:
+		r.refused.Store(false)
+	case interrupted, rejected:
+		r.refused.Store(true)
+		r.wake()
 	}
-	for {
-		s := &preloadedSubscription{
-			Subscription: r.handler.client.Subscribe(ctx, r.stream, clientlib.Last(frames), clientlib.WithReadAhead(relayReadAhead)),
-		}
-		if frames == 0 || s.preload(ctx, from, frames) {
-			return s
-		}
-		_ = s.Close()
-		frames = uint64(len(s.events)-1) / 2 // the ring holds each frame twice: decoded and encoded
-	}
-}
-
-// preloadedSubscription is a subscription whose first results have been buffered.
-type preloadedSubscription struct {
-	*clientlib.Subscription
-	events []clientlib.Event
-	err    error
-}
-
-// preload buffers the Subscribed event and up to the given number of frames. It stops at any
-// other event. It returns false if the frames exceed relayPreloadBytes or are not needed.
-func (s *preloadedSubscription) preload(ctx context.Context, from start, frames uint64) bool {
-	for bytes := 0; uint64(len(s.events)) <= frames; {
-		if bytes > relayPreloadBytes {
-			return false
-		}
-		var event clientlib.Event
-		if event, s.err = s.Subscription.Next(ctx); s.err != nil {
-			return true
-		}
-		s.events = append(s.events, event)
-		switch e := event.(type) {
-		case *clientlib.Subscribed:
-			if from.kind == fromOldest && e.ResumeAfter.Sequence >= e.Oldest {
-				return false // the client needs pages anyway, and the last one backfills the ring
-			}
-		case *clientlib.Frame:
-			bytes += len(e.Payload)
-		default:
-			return true
-		}
-	}
-	return true
-}
-
-// Next returns the buffered results first.
-func (s *preloadedSubscription) Next(ctx context.Context) (clientlib.Event, error) {
-	if len(s.events) > 0 {
-		e := s.events[0]
-		s.events[0], s.events = nil, s.events[1:]
-		return e, nil
-	}
-	s.events = nil
-	if s.err != nil {
-		return nil, s.err
-	}
-	return s.Subscription.Next(ctx)
+	return event, err
 }
 
 // trackWait reports a result of Subscription.Next to relayLoop. It takes and returns the time
@@ -388,6 +336,13 @@ func (r *relay) isInterrupted() bool {
 	return !r.listening
 }
 
+// isStalled reports whether a new client must wait for a server to recover or to accept the stream.
+func (r *relay) isStalled() bool {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return r.refused.Load() || r.started && !r.listening
+}
+
 func (r *relay) ringEnd() uint64 {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
@@ -429,8 +384,8 @@ func (r *relay) wake() {
 }
 
 // acquire returns a reference to the stream's relay, starting one if needed. The error
-// is errHandlerClosed or errTooManyRelays. from is the client's start.
-func (h *Handler) acquire(s clientlib.Stream, from start) (*relay, error) {
+// is errHandlerClosed or errTooManyRelays.
+func (h *Handler) acquire(s clientlib.Stream) (*relay, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if r := h.relays[s]; r != nil {
@@ -444,7 +399,7 @@ func (h *Handler) acquire(s clientlib.Stream, from start) (*relay, error) {
 	r := &relay{handler: h, stream: s, backfillSlot: make(chan struct{}, 1), refs: 1, confirmedThrough: h.requests.Load()}
 	r.ring = ring{base: firstIndex, end: firstIndex, segmentStart: firstIndex}
 	var ok bool
-	if r.cancel, ok = h.startTaskLocked(func(ctx context.Context) { r.run(ctx, from) }); !ok {
+	if r.cancel, ok = h.startTaskLocked(r.run); !ok {
 		return nil, errHandlerClosed
 	}
 	h.relays[s] = r

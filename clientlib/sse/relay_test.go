@@ -42,33 +42,14 @@ func TestRelay_SharesOneSubscription(t *testing.T) {
 		}
 		stats := f.Stats()
 		require.Equal(t, 1, stats.Streams)
-		require.Zero(t, stats.Pages)
+		require.EqualValues(t, 1, stats.Pages, "only the first client reads the backlog")
 		require.Equal(t, clients, stats.Connections)
 		require.EqualValues(t, clients, stats.Requests)
 		require.EqualValues(t, 2*clients, stats.Frames)
 	})
 }
 
-func TestRelay_BoundsPreload(t *testing.T) {
-	for query, limit := range map[string]int64{"from=live": 0, "last=0": 0, "last=1": 1e6, "after=1-299": 10e6} {
-		t.Run(query, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				f, u := newFakeFixture(t, sse.Config{})
-				u.publish(300)
-				payload := []byte(strings.Repeat("x", 1e6))
-				for _, frame := range u.frames {
-					frame.Payload = payload
-				}
-				b := f.openCaughtUp(streamPath + "?" + query)
-				synctest.Wait()
-				require.Equal(t, "1-300", b.lastEventID())
-				require.LessOrEqual(t, u.sentBytes.Load(), limit)
-			})
-		})
-	}
-}
-
-// A live client's relay starts empty. One page must fill it for all clients that resume later.
+// A relay starts empty. One page must fill it for all clients that resume later.
 func TestRelay_BackfillsFromPage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{})

@@ -112,8 +112,9 @@ type ring struct {
 	lostEphemeralEnd uint64
 }
 
-// firstIndex is the index of the first entry added to a ring. Lower indexes are for prepend.
-const firstIndex = relayPreloadFrames
+// firstIndex is the index of the first entry added to a ring. Lower indexes are for prepend, so
+// this is also the most frames that pages can backfill.
+const firstIndex = 256
 
 // canExtendTo reports whether p precedes the ring, with unused indexes for the frames between
 // them. It is false after an eviction or a gap, so that no index is used twice.

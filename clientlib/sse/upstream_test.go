@@ -5,7 +5,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -24,9 +23,6 @@ import (
 type upstream struct {
 	fanfarev1.UnimplementedFanfareServiceServer
 
-	// sentBytes counts the payload bytes sent on all calls.
-	sentBytes atomic.Int64
-
 	mu sync.Mutex // guards the fields below
 	// firstEpoch is the epoch in which the stream was opened, or zero if it does not exist.
 	firstEpoch uint64
@@ -43,6 +39,8 @@ type upstream struct {
 	calls                      map[*upstreamCall]bool
 	// shouldHold, if not nil, selects the Subscribe requests to delay.
 	shouldHold func(*fanfarev1.SubscribeRequest) bool
+	// shouldRefuse, if not nil, selects the Subscribe requests to fail with a retryable error.
+	shouldRefuse func(*fanfarev1.SubscribeRequest) bool
 	// held counts the requests that are being delayed.
 	held int
 	// holdChanged is closed and replaced whenever shouldHold changes.
@@ -119,6 +117,12 @@ func (u *upstream) holdSubscribesMatching(shouldHold func(*fanfarev1.SubscribeRe
 	u.holdChanged = make(chan struct{})
 }
 
+func (u *upstream) refuseSubscribesMatching(shouldRefuse func(*fanfarev1.SubscribeRequest) bool) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.shouldRefuse = shouldRefuse
+}
+
 func (u *upstream) Subscribe(r *fanfarev1.SubscribeRequest, s fanfarev1.FanfareService_SubscribeServer) error {
 	u.mu.Lock()
 	for u.shouldHold != nil && u.shouldHold(r) {
@@ -136,7 +140,7 @@ func (u *upstream) Subscribe(r *fanfarev1.SubscribeRequest, s fanfarev1.FanfareS
 			return err
 		}
 	}
-	if u.listenerDown {
+	if u.listenerDown || u.shouldRefuse != nil && u.shouldRefuse(r) {
 		u.mu.Unlock()
 		return status.Error(codes.Unavailable, "not listening")
 	}
@@ -162,9 +166,6 @@ func (u *upstream) Subscribe(r *fanfarev1.SubscribeRequest, s fanfarev1.FanfareS
 		for _, response := range pending {
 			if err := s.Send(response); err != nil {
 				return err
-			}
-			for _, f := range response.GetFrames() {
-				u.sentBytes.Add(int64(len(f.GetPayload())))
 			}
 		}
 		if done {
@@ -392,7 +393,7 @@ func (u *upstream) expire() {
 	defer u.mu.Unlock()
 	if u.closed {
 		u.firstEpoch, u.previousEpoch, u.frames, u.trimmedThrough = 0, 0, nil, 0
-		u.stored, u.closed, u.everClosed = false, false, false
+		u.stored, u.closed, u.everClosed, u.hasEphemeral = false, false, false, false
 	}
 }
 

@@ -11,12 +11,14 @@ import (
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/sqlitebacklog"
+	"github.com/fanfare-io/fanfare/clientlib"
 )
 
 // countingStore counts the frames that loads and page reads return.
@@ -105,6 +107,36 @@ func TestEvents_ReplayFetchesFramesAtMostTwice(t *testing.T) {
 					t.Logf("fetched %d frames to replay %d", fetched, frames)
 					require.GreaterOrEqual(t, fetched, frames)
 					require.LessOrEqual(t, fetched, 2*frames)
+				})
+			})
+		}
+	}
+}
+
+func TestSubscribe_FetchesOnlyMissedFrames(t *testing.T) {
+	t.Parallel()
+	const frames = 400
+	path := newBacklogDB(t, frames, []byte("x"))
+	for _, through := range []string{"gRPC", "replica", "edge"} {
+		for _, missed := range []uint64{0, 5} {
+			t.Run(fmt.Sprint(through, "/", missed), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					f := newFixtureOn(t, listenInMemory(t), path, Config{})
+					client, stream := clientlib.New(f.conn), clientlib.Stream{Channel: "c", Scope: "s"}
+					defer client.Close()
+					state, err := client.GetStream(t.Context(), stream)
+					require.NoError(t, err)
+					after := clientlib.Position{Epoch: state.Head.Epoch, Sequence: frames - missed}
+					switch target := "/v1/events/c/s?after=" + after.String(); through {
+					case "gRPC":
+						client.Subscribe(t.Context(), stream, clientlib.After(after))
+					case "replica":
+						roundTrip(t, http1Client, f.url+target, "")
+					case "edge":
+						roundTrip(t, http1Client, f.startEdgeOn(t, listenInMemory(t), Config{})+target, "")
+					}
+					time.Sleep(time.Second)
+					require.EqualValues(t, missed, f.store.fetchedFrames.Load())
 				})
 			})
 		}
