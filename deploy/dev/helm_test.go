@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -151,6 +152,27 @@ func TestHelm_DefaultsFitPostgreSQL(t *testing.T) {
 		testenv.Eventually(t, "the pod is ready", func() bool { return spec.Readiness.passes(c) })
 		server.Kill()
 		require.Equal(t, wantWarning, strings.Contains(server.Log(), "may need more connections"), replicas)
+	}
+}
+
+func TestHelm_GoMemoryLimit(t *testing.T) {
+	t.Parallel()
+	for values, want := range map[string]string{
+		`{}`:                                          "1717986918",
+		`resources: {limits: {memory: 1.5Gi}}`:        "1288490188",
+		`resources: {limits: {memory: 500M}}`:         "400000000",
+		`resources: {limits: {memory: 3000000000}}`:   "2400000000",
+		`resources: {limits: {memory: "1e9"}}`:        "800000000",
+		`resources: {limits: null}`:                   "",
+		`resources: null`:                             "",
+		`extraEnv: [{name: GOMEMLIMIT, value: 1GiB}]`: "1GiB",
+	} {
+		manifest := run(t, helm("template", "", "--values", writeFile(t, t.TempDir()+"/values.yaml", values)))
+		var got string
+		for _, match := range regexp.MustCompile(`GOMEMLIMIT"?, ?"?value"?: ?"(.*?)"`).FindAllStringSubmatch(manifest, -1) {
+			got += match[1]
+		}
+		require.Equal(t, want, got, values)
 	}
 }
 

@@ -50,6 +50,7 @@ service:
   type: ClusterIP
   annotations: {}
 
+# The chart sets GOMEMLIMIT to 80% of the memory limit, unless extraEnv sets it.
 resources:
   requests: { cpu: 250m, memory: 1Gi }
   limits: { memory: 2Gi }

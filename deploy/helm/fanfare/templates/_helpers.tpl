@@ -55,6 +55,19 @@ manager owns. See https://kubernetes.io/docs/reference/using-api/server-side-app
 {{- end }}
 {{- end }}
 
+{{/* Returns 80% of the memory limit in bytes, or nothing if there is no limit or extraEnv sets
+GOMEMLIMIT. Without it, the heap can grow to twice the live data before Go collects garbage. */}}
+{{- define "fanfare.goMemoryLimit" -}}
+{{- $limits := (.resources | default dict).limits | default dict }}
+{{- $limit := include "fanfare.text" ($limits.memory | default 0) }}
+{{- range .extraEnv }}
+  {{- if eq (.name | default "") "GOMEMLIMIT" }}{{ $limit = "0" }}{{ end }}
+{{- end }}
+{{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- $unit := regexFind "[A-Za-z]*$" $limit }}
+{{- with mulf (trimSuffix $unit $limit) (get $units $unit | default 0) 0.8 | int64 }}{{ . }}{{ end }}
+{{- end }}
+
 {{/* Kubernetes gRPC probes cannot use TLS, and HTTPS probes cannot present a client
 certificate. With TLS, the probes therefore use plain HTTP on the metrics port. */}}
 {{- define "fanfare.probe" -}}

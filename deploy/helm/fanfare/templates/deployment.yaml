@@ -114,6 +114,9 @@ spec:
             - { name: FANFARE_STORE_CONNECTIONS, value: {{ quote . }} }
             {{- end }}
             {{- end }}
+            {{- with include "fanfare.goMemoryLimit" .Values }}
+            - { name: GOMEMLIMIT, value: {{ quote . }} }
+            {{- end }}
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
             {{- end }}
