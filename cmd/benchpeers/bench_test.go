@@ -29,6 +29,7 @@ var (
 	baseline    = flag.String("baseline", "", "absolute path of another fanfare binary to compare with, instead of the peers")
 	minutes     = flag.Int("minutes", 0, "length of each sustained run, instead of the short comparison")
 	rate        = flag.Int("rate", 5000, "messages per second that a sustained run offers")
+	overload    = flag.Bool("overload", false, "run Fanfare beyond its capacity, instead of the comparison")
 
 	// "make bench-peers" sets these paths.
 	binDir         = flag.String("bin", "", "directory that holds fanfare and receives the report")
@@ -58,10 +59,7 @@ func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
 // BenchmarkPeers measures each system once per round, so that a slow period of the machine
 // affects all of them. Servers start afresh, because a used heap would hide their growth.
 func BenchmarkPeers(b *testing.B) {
-	if *baseline != "" || *minutes != 0 {
-		b.Skip("-baseline and -minutes select other benchmarks")
-	}
-	require.NotEmpty(b, *binDir, `run this benchmark with "make bench-peers"`)
+	skipUnlessComparingPeers(b)
 	require.GreaterOrEqual(b, *subscribers, 5, "-subscribers")
 	systems := allSystems()
 	for range *rounds {
@@ -81,6 +79,13 @@ func BenchmarkPeers(b *testing.B) {
 		rows = append(rows, s.row)
 	}
 	writeReport(b, *binDir, rows, describeRun(b))
+}
+
+func skipUnlessComparingPeers(b *testing.B) {
+	if *baseline != "" || *minutes != 0 || *overload {
+		b.Skip("-baseline, -minutes and -overload select other benchmarks")
+	}
+	require.NotEmpty(b, *binDir, `run this benchmark with "make bench-peers"`)
 }
 
 type figures map[metric]float64

@@ -30,6 +30,12 @@ const (
 	cpu
 	memory
 
+	// Only BenchmarkReconnect measures these.
+	reconnectTime
+	reconnectMemory
+	secureReconnectTime
+	secureReconnectMemory
+
 	// Only BenchmarkBaseline measures these.
 	manyShared
 	sustained
@@ -62,6 +68,11 @@ var metrics = [...]struct{ title, suffix, unit string }{
 	resumeCold:    {suffix: " ms", unit: "resume-CPU-ms@cold"},
 	resumeLive:    {suffix: " ms", unit: "resume-CPU-ms@live"},
 	memorySSE:     {suffix: " KiB", unit: "KiB/SSE-subscriber"},
+
+	reconnectTime:         {"All open after", " s", "s"},
+	reconnectMemory:       {"Peak memory", " MiB", "MiB"},
+	secureReconnectTime:   {"With TLS and tokens", " s", "s"},
+	secureReconnectMemory: {"Peak memory", " MiB", "MiB"},
 }
 
 // section is a table of the report and a band of the chart.

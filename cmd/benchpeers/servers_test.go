@@ -100,9 +100,10 @@ func startFanfare(b *testing.B, path string) replica {
 	return startReplica(b, path, startPostgreSQL(b))
 }
 
-func startReplica(b *testing.B, path string, db *pgtest.Server) replica {
+func startReplica(b *testing.B, path string, db *pgtest.Server, flags ...string) replica {
 	grpcAddr, httpAddr := pgtest.FreeAddress(b), pgtest.FreeAddress(b)
-	process := launch(b, httpAddr, path, "serve", "--store", db.URL("postgres"), "--grpc", grpcAddr, "--http", httpAddr, "--drain-delay", "0")
+	args := []string{"serve", "--store", db.URL("postgres"), "--grpc", grpcAddr, "--http", httpAddr, "--drain-delay", "0"}
+	process := launch(b, httpAddr, path, append(args, flags...)...)
 	_, err := process.AwaitReady(b.Context())
 	require.NoError(b, err)
 	client, err := clientlib.Dial(grpcAddr)
@@ -176,33 +177,48 @@ func subscribeGRPC(ctx context.Context, address, stream string, from startPoint)
 	return next, err
 }
 
-// centrifugo uses the PostgreSQL broker with LISTEN/NOTIFY, and history with recovery, which
+// startCentrifugo uses the PostgreSQL broker with LISTEN/NOTIFY, and history with recovery, which
 // lets subscribers resume. BYTEA columns are cheaper than the default JSONB. Centrifugo
 // replays a backlog as one message, so its limits are raised to fit a whole backlog.
+func startCentrifugo(b *testing.B, db *pgtest.Server, shards int, s *security) (pid int, address string) {
+	address = pgtest.FreeAddress(b)
+	host, port, _ := net.SplitHostPort(address)
+	tlsConfig, authentication := "{}", `"insecure": true`
+	if s != nil {
+		tlsConfig = fmt.Sprintf(`{"enabled": true, "cert_pem": %q, "key_pem": %q}`, s.Cert, s.Key)
+		authentication = fmt.Sprintf(`"token": {"hmac_secret_key": %q}`, jwtSecret)
+	}
+	config := writeConfig(b, "config.json", `{
+		"http_server": {"address": %q, "port": %s, "tls": %s},
+		"broker": {"enabled": true, "type": "postgres", "postgres":
+			{"dsn": %q, "num_shards": %d, "use_notify": true, "binary_data": true}},
+		"channel": {"without_namespace": {"history_size": %d, "history_ttl": "1h", "force_recovery": true}},
+		"client": {%s, "allowed_origins": ["*"], "recovery_max_publication_limit": %d, "queue_max_size": 67108864},
+		"http_api": {"insecure": true},
+		"uni_sse": {"enabled": true},
+		"uni_websocket": {"enabled": true, "use_write_buffer_pool": true},
+		"usage_stats": {"disabled": true}
+	}`, host, port, tlsConfig, db.URL("postgres"), shards, history, authentication, history)
+	return launch(b, address, *centrifugoPath, "--config", config).PID(), address
+}
+
+func publishToCentrifugo(ctx context.Context, address, stream string, payload []byte) (reply []byte, err error) {
+	reply, err = post(ctx, "http://"+address+"/api/publish", fmt.Appendf(nil, `{"channel":%q,"data":%s}`, stream, payload))
+	// Errors have the status 200, and only a stored message has an offset.
+	if err == nil && !bytes.Contains(reply, []byte(`"offset"`)) {
+		return nil, fmt.Errorf("message not stored: %s", reply)
+	}
+	return reply, err
+}
+
 func centrifugo(shards int, sse bool) func(*testing.B) server {
 	return func(b *testing.B) server {
-		db, address := startPostgreSQL(b), pgtest.FreeAddress(b)
-		host, port, _ := net.SplitHostPort(address)
-		config := writeConfig(b, "config.json", `{
-			"http_server": {"address": %q, "port": %s},
-			"broker": {"enabled": true, "type": "postgres", "postgres":
-				{"dsn": %q, "num_shards": %d, "use_notify": true, "binary_data": true}},
-			"channel": {"without_namespace": {"history_size": %d, "history_ttl": "1h", "force_recovery": true}},
-			"client": {"insecure": true, "allowed_origins": ["*"], "recovery_max_publication_limit": %d, "queue_max_size": 67108864},
-			"http_api": {"insecure": true},
-			"uni_sse": {"enabled": true},
-			"uni_websocket": {"enabled": true, "use_write_buffer_pool": true},
-			"usage_stats": {"disabled": true}
-		}`, host, port, db.URL("postgres"), shards, history, history)
-		pid := launch(b, address, *centrifugoPath, "--config", config).PID()
+		db := startPostgreSQL(b)
+		pid, address := startCentrifugo(b, db, shards, nil)
 		return server{
 			pids: []int{pid, db.PID()},
 			publish: func(ctx context.Context, stream string, payload []byte) error {
-				reply, err := post(ctx, "http://"+address+"/api/publish", fmt.Appendf(nil, `{"channel":%q,"data":%s}`, stream, payload))
-				// Errors have the status 200, and only a stored message has an offset.
-				if err == nil && !bytes.Contains(reply, []byte(`"offset"`)) {
-					return fmt.Errorf("message not stored: %s", reply)
-				}
+				_, err := publishToCentrifugo(ctx, address, stream, payload)
 				return err
 			},
 			subscribe: func(ctx context.Context, stream string, from startPoint) (func() ([]byte, error), error) {
