@@ -449,13 +449,14 @@ func newTestPublisher(t *testing.T, c *committer) *testPublisher {
 	return &testPublisher{t: t, c: c, outcomes: make(map[string]error)}
 }
 
-// publish submits one publication per payload. The payload "a1" goes to scope "a", and
-// the suffix "k", as in "a1k", adds an idempotency key.
+// publish submits one publication per payload. The payload "a1" goes to scope "a". The
+// suffix "k", as in "a1k", adds an idempotency key, and "e" makes the frame ephemeral.
 func (p *testPublisher) publish(ctx context.Context, payloads ...string) {
 	for _, payload := range payloads {
 		publication := backlog.Publication{
-			Stream:  backlog.StreamName{Channel: "c", Scope: payload[:strings.IndexAny(payload, "0123456789")]},
-			Payload: []byte(payload),
+			Stream:    backlog.StreamName{Channel: "c", Scope: payload[:strings.IndexAny(payload, "0123456789")]},
+			Payload:   []byte(payload),
+			Ephemeral: strings.HasSuffix(payload, "e"),
 		}
 		if strings.HasSuffix(payload, "k") {
 			publication.IdempotencyKey = payload

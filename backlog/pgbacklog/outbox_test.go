@@ -429,6 +429,23 @@ func TestSequencer_GroupsRowsByStreamWhenBehind(t *testing.T) {
 	}
 }
 
+// The stream's lock may be free by the time that the batch is published, so the rows of a stream
+// whose earlier rows were skipped must not be in it.
+func TestSequencer_LookAheadSkipsLockedStreams(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	fx.send(fx.conn, "locked", "skipped", "later")
+	fx.execute(t, "select fanfare.send('c', (i % 150)::text, '') from generate_series(1, 1500) i")
+	pgtest.Exec(t, fx.conn, "set search_path = fanfare")
+	scopes := pgtest.Query[[]string](t, fx.conn, `
+		select array_agg(distinct o.scope)
+		  from (select min(id) from outbox) skipped(id),
+		       _scan_outbox(skipped.id + 1, pg_current_snapshot(), jsonb_build_object(E'c\tlocked', skipped.id)) s, outbox o
+		 where o.id = any (s.ids) and s.first_postponed is not null`)
+	require.NotEmpty(t, scopes)
+	require.NotContains(t, scopes, "locked")
+}
+
 func TestSequencer_DoesNotRescanDeadRows(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))
@@ -512,6 +529,9 @@ func TestClose_FlushesOutbox(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	fx.send(fx.conn, "sql", numberedPayloads(600)...)
+	// After VACUUM has freed space, the order of the rows on disk can differ from that of their IDs.
+	fx.execute(t, `with o as (delete from fanfare.outbox returning *)
+		insert into fanfare.outbox overriding system value select * from o order by id desc`)
 	fx.send(fx.conn, "rpc", "1")
 	pgtest.Exec(t, fx.conn, "select fanfare.send('c', 'sql', 'own'), fanfare.close_stream('c', 'sql')")
 	require.Equal(t, append(numberedPayloads(600), "own"), storedPayloads(t, fx.conn, "sql"))

@@ -89,6 +89,7 @@ class RetryTest(unittest.IsolatedAsyncioTestCase):
             (None, "cut cut dup2 dup1 dup3", "abc abc abc", "ok UNKNOWN ok ABORTED"),
             (None, "down unknown down new2 dup1 new3", "abc abc", "ok UNKNOWN ok ABORTED"),
             (None, "cut new2 dup1 conflict", "abc abc", "ok UNKNOWN ALREADY_EXISTS ABORTED"),
+            (None, "cut conflict down down", "abc abc", "ALREADY_EXISTS UNKNOWN UNKNOWN ABORTED"),
             (None, "ignore ok cut", "abc", "UNKNOWN ok UNKNOWN ABORTED"),
             (None, "cut dup1 dup2 new3", "abc abc !", "ok ok ok ok"),
             (None, "cut dup3 new1 new2", "abc abc !", "ok ok ok ok"),

@@ -275,6 +275,7 @@ for (const [idempotencyKey, script, requests, results] of [
   [undefined, 'cut cut dup2 dup1 dup3', 'abc abc abc', 'ok UNKNOWN ok ABORTED'],
   [undefined, 'down unknown down new2 dup1 new3', 'abc abc', 'ok UNKNOWN ok ABORTED'],
   [undefined, 'cut new2 dup1 conflict', 'abc abc', 'ok UNKNOWN ALREADY_EXISTS ABORTED'],
+  [undefined, 'cut conflict down down', 'abc abc', 'ALREADY_EXISTS UNKNOWN UNKNOWN ABORTED'],
   [undefined, 'ignore ok cut', 'abc', 'UNKNOWN ok UNKNOWN ABORTED'],
   [undefined, 'cut dup1 dup2 new3', 'abc abc !', 'ok ok ok ok'],
   [undefined, 'cut dup3 new1 new2', 'abc abc !', 'ok ok ok ok'],
