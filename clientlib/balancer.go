@@ -214,13 +214,13 @@ func (s *replicaSet) next(target string) *readyReplica {
 	return candidates[s.turn%uint(len(candidates))]
 }
 
-// randomOther returns the address of a connected replica other than the given one, or false
+// randomOther returns the address of a connected replica other than the given ones, or false
 // if there is none.
-func (s *replicaSet) randomOther(address string) (string, bool) {
+func (s *replicaSet) randomOther(addresses ...string) (string, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.refreshLocked()
-	others := slices.DeleteFunc(slices.Clone(s.ready), func(r *readyReplica) bool { return r.address == address })
+	others := slices.DeleteFunc(slices.Clone(s.ready), func(r *readyReplica) bool { return slices.Contains(addresses, r.address) })
 	if len(others) == 0 {
 		return "", false
 	}

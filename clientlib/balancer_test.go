@@ -3,6 +3,7 @@ package clientlib_test
 import (
 	"context"
 	"net"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -97,6 +98,29 @@ func TestBalancer_FailsOverAndReturnsAfterCooldown(t *testing.T) {
 			require.Equal(t, []int{4 - test.attemptsOnB, test.attemptsOnB, 0}, f.publishAndCountAttempts(t, client))
 			time.Sleep(replicaCooldown)
 			require.Equal(t, []int{7 - test.attemptsOnB, test.attemptsOnB, 0}, f.publishAndCountAttempts(t, client))
+		})
+	}
+}
+
+func TestBalancer_RefusedSubscriptionTriesOtherReplicasAtOnce(t *testing.T) {
+	for name, options := range map[string][]clientlib.Option{"Subscribe": nil, "Session": {clientlib.WithSession()}} {
+		runSynctest(t, name, func(t *testing.T) {
+			var f fakeCluster
+			subscribe(t, clienttest.FromConn(t, f.connect(t, []string{"a", "b", "c"}), options...), "s", clientlib.Oldest())
+			for remaining := []*fakeServer{&f.a, &f.b, &f.c}; len(remaining) > 0; {
+				synctest.Wait()
+				i := slices.IndexFunc(remaining, func(s *fakeServer) bool { return len(s.calls) > 0 })
+				require.NotEqual(t, -1, i, "%d replicas were not tried", len(remaining))
+				switch call := accept[any](remaining[i]).(type) {
+				case *sessionCall:
+					call.sendLimitReached(call.next().GetSubscribe().GetSubscriptionId(), time.Second)
+				case *subscribeCall:
+					call.end(serverError(codes.ResourceExhausted, clientlib.ReasonLimitReached, time.Second))
+				}
+				remaining = slices.Delete(remaining, i, i+1)
+			}
+			time.Sleep(time.Second - 1)
+			require.Zero(t, len(f.a.calls)+len(f.b.calls)+len(f.c.calls), "all are full, so the client must wait")
 		})
 	}
 }

@@ -65,6 +65,8 @@ type retryPolicy struct {
 	acceptedAt time.Time
 	// resumeOn is the address of the replica for the next RPC, or empty for any.
 	resumeOn string
+	// refusedBy lists the replicas that tryOtherReplica has left since the last delay.
+	refusedBy []string
 }
 
 func (c *Client) newRetryPolicy() retryPolicy {
@@ -104,6 +106,24 @@ func (r *retryPolicy) onFailure(e *Error) (delay time.Duration, permanent bool) 
 		return 0, true
 	}
 	return r.backoff.next(e.RetryIn), false
+}
+
+// maxImmediateRetries keeps a deployment that is full everywhere from getting a request per replica.
+const maxImmediateRetries = 2
+
+// tryOtherReplica is called after onFailure, with the replica that failed a subscription or nil.
+// Limits apply per replica, and so does the delay that comes with LIMIT_REACHED. If it returns true,
+// the next attempt goes to another replica and needs no delay.
+func (r *retryPolicy) tryOtherReplica(e *Error, replica *readyReplica) bool {
+	if e.Reason == ReasonLimitReached && replica != nil && len(r.refusedBy) < maxImmediateRetries {
+		r.refusedBy = append(r.refusedBy, replica.address)
+		if other, ok := replica.replicas.randomOther(r.refusedBy...); ok {
+			r.resumeOn = other
+			return true
+		}
+	}
+	r.refusedBy = nil
+	return false
 }
 
 // logFailure logs a failed RPC. To keep an outage from flooding the log, it logs only

@@ -47,6 +47,7 @@ type session struct {
 	// The remaining fields describe the current RPC.
 
 	connected bool
+	route     *route
 	// byID maps subscription IDs to members. A nil entry reserves the ID of a removed
 	// member until the server confirms that its subscription has ended.
 	byID   map[uint32]*member
@@ -267,10 +268,10 @@ func (s *session) subscribeLocked(m *member) *fanfarev1.SessionRequest {
 
 // beginCall resets the per-RPC state and resubscribes the members that are not backing
 // off.
-func (s *session) beginCall() {
+func (s *session) beginCall(route *route) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.connected = true
+	s.connected, s.route = true, route
 	s.byID = map[uint32]*member{}
 	s.pendingToken = ""
 	s.newTokenExpiry = make(chan time.Time, 1)
@@ -396,7 +397,7 @@ func (s *session) runCall(ctx context.Context, r *retryPolicy) *Error {
 	if err != nil {
 		return toError(err)
 	}
-	s.beginCall()
+	s.beginCall(&movable.route)
 	var tasks sync.WaitGroup
 	tasks.Go(func() { s.send(ctx, call) })
 	if r.auth.tokens.source != nil {
@@ -569,31 +570,33 @@ func (s *session) interruptLocked(m *member, e *Error) {
 		s.finishLocked(m, e)
 		return
 	}
+	detach := e.Reason == ReasonLimitReached && s.detached < maxDetached
+	if detach && m.retry.tryOtherReplica(e, s.route.replica.Load()) {
+		delay = 0
+	}
 	m.reportInterruption(&m.retry, e, delay)
-	if e.Reason != ReasonLimitReached || !s.detachLocked(m, delay) {
+	if !detach || !s.detachLocked(m, delay) {
 		s.retryLaterLocked(m, delay)
 	}
 }
 
-// detachLocked makes m continue after delay with Subscribe RPCs of its own. The session stays on
-// one replica, whereas the balancer can send those to a replica that has room. It returns false if
-// too many members are detached, or the client is closed.
+// detachLocked makes m continue after delay with Subscribe RPCs of its own, which can go to a
+// replica that has room. It returns false if the client is closed.
 func (s *session) detachLocked(m *member, delay time.Duration) bool {
-	run := func(ctx context.Context) {
+	started := s.client.spawn(m.ctx, func(ctx context.Context) {
 		sleep(ctx, delay)
-		m.run(ctx)
+		m.run(ctx, m.retry)
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		s.detached--
+	})
+	if started {
+		s.detached++
+		m.phase = phaseDetached
+		m.stopAfterFunc()
+		s.removeLocked(m)
 	}
-	if s.detached >= maxDetached || !s.client.spawn(m.ctx, run) {
-		return false
-	}
-	s.detached++
-	m.phase = phaseDetached
-	m.stopAfterFunc()
-	s.removeLocked(m)
-	return true
+	return started
 }
 
 const (

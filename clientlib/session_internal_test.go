@@ -13,7 +13,7 @@ func TestSession_SkipsReservedIDsOnWraparound(t *testing.T) {
 	c := New(nil)
 	defer c.Close()
 	s := newSession(c)
-	s.beginCall()
+	s.beginCall(new(route))
 	subscribe := func() (*member, uint32) {
 		m := &member{Subscription: &Subscription{queue: newQueue(1, Position{}), resume: newResumeState(Stream{}, Oldest())}}
 		s.members[m] = struct{}{}

@@ -75,6 +75,11 @@ func (c *sessionCall) sendEnded(id uint32, code codes.Code) {
 	c.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{Error: &fanfarev1.Error{Code: int32(code)}}}}, id)
 }
 
+func (c *sessionCall) sendLimitReached(id uint32, retryIn time.Duration) {
+	e := &fanfarev1.Error{Code: int32(codes.ResourceExhausted), Reason: fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED, RetryIn: durationpb.New(retryIn)}
+	c.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{Error: e}}}, id)
+}
+
 // acceptToken expects an Authenticate request with token and confirms it.
 func (c *sessionCall) acceptToken(token string, expires *timestamppb.Timestamp) {
 	c.t.Helper()
@@ -169,27 +174,23 @@ func TestSession_RefusedSubscriptionContinuesAsOwnCall(t *testing.T) {
 		server, c := newFakeSession(t)
 		r := subscribe(t, c, "s", clientlib.Oldest())
 		call := server.acceptSession()
-		refuse := func(id uint32, retryIn time.Duration) {
-			e := &fanfarev1.Error{Code: int32(codes.ResourceExhausted), Reason: fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED, RetryIn: durationpb.New(retryIn)}
-			call.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{Error: e}}}, id)
-		}
 		start := time.Now()
-		refuse(call.acceptSubscribe(1), time.Second)
+		call.sendLimitReached(call.acceptSubscribe(1), time.Second)
 		server.acceptSubscribe(2)
 		require.GreaterOrEqual(t, time.Since(start), time.Second)
 		r.expect("subscribed after 0", "1 1", "interrupted", "resumed after 1", "2 2")
 
 		for range maxDetached - 1 {
 			subscribe(t, c, "s", clientlib.Oldest())
-			refuse(call.next().GetSubscribe().GetSubscriptionId(), time.Hour)
+			call.sendLimitReached(call.next().GetSubscribe().GetSubscriptionId(), time.Hour)
 		}
 		subscribe(t, c, "s", clientlib.Oldest())
-		refuse(call.next().GetSubscribe().GetSubscriptionId(), time.Second)
+		call.sendLimitReached(call.next().GetSubscribe().GetSubscriptionId(), time.Second)
 		id := call.acceptSubscribe() // one too many, so it retries in the session
 
 		require.NoError(t, r.Close())
 		synctest.Wait()
-		refuse(id, time.Second)
+		call.sendLimitReached(id, time.Second)
 		server.acceptSubscribe()
 	})
 }

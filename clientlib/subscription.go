@@ -21,6 +21,8 @@ type Subscription struct {
 	client *Client
 	queue  queue
 	resume resumeState
+	// replica served the latest Subscribe RPC. It is nil with a balancer other than ours.
+	replica *readyReplica
 
 	// sendCredit is set if the subscription shares a multiplexed RPC (a session) with
 	// other subscriptions. It asks the session to grant the server more flow control
@@ -46,7 +48,8 @@ type Subscription struct {
 //
 // Any other error produces an [Interrupted] event and a retry. So does a move away from a
 // replica that has lost its database, which happens only once another replica is known to be
-// ready. While the database is down for all replicas, the subscription stays open.
+// ready. While the database is down for all replicas, the subscription stays open. After
+// LIMIT_REACHED, it tries up to two other replicas before it waits.
 //
 // The subscription buffers frames up to the [WithReadAhead] limit. If the caller stops
 // calling Next and the buffer fills, the server ends the RPC after its write timeout (30 s
@@ -73,7 +76,7 @@ func (c *Client) Subscribe(ctx context.Context, stream Stream, start Start, opti
 	if c.session != nil && c.session.join(ctx, s) {
 		return s
 	}
-	if !c.spawn(ctx, s.run) {
+	if !c.spawn(ctx, func(ctx context.Context) { s.run(ctx, c.newRetryPolicy()) }) {
 		s.abort(ErrClosed)
 	}
 	return s
@@ -86,10 +89,10 @@ func (s *Subscription) abort(err error) {
 	close(s.done)
 }
 
-func (s *Subscription) run(ctx context.Context) {
+func (s *Subscription) run(ctx context.Context, retry retryPolicy) {
 	defer close(s.done)
 	defer s.cancel(nil)
-	err := s.reconnectLoop(ctx)
+	err := s.reconnectLoop(ctx, &retry)
 	if ctx.Err() != nil {
 		s.queue.abort(context.Cause(ctx))
 	}
@@ -178,10 +181,9 @@ var errIdle = errors.New("idle timeout: no response or heartbeat from the server
 
 // reconnectLoop repeats the Subscribe RPC until it fails permanently. It returns io.EOF
 // when the stream is closed or ctx is done.
-func (s *Subscription) reconnectLoop(ctx context.Context) error {
-	retry := s.client.newRetryPolicy()
+func (s *Subscription) reconnectLoop(ctx context.Context, retry *retryPolicy) error {
 	for ctx.Err() == nil {
-		err := s.runCall(ctx, &retry)
+		err := s.runCall(ctx, retry)
 		if s.resume.closed || ctx.Err() != nil {
 			return io.EOF
 		}
@@ -197,7 +199,10 @@ func (s *Subscription) reconnectLoop(ctx context.Context) error {
 		if permanent {
 			return e
 		}
-		s.reportInterruption(&retry, e, delay)
+		if retry.tryOtherReplica(e, s.replica) {
+			delay = 0
+		}
+		s.reportInterruption(retry, e, delay)
 		sleep(ctx, delay)
 	}
 	return io.EOF
@@ -226,6 +231,7 @@ func (s *Subscription) runCall(ctx context.Context, retry *retryPolicy) error {
 	defer idleTimer.stop()
 	ctx, movable := s.client.newMovableCall(ctx, cancel, retry.resumeOn)
 	defer movable.close()
+	defer func() { s.replica = movable.route.replica.Load() }()
 	call, err := openCall(ctx, cancel, s.client, func() (fanfarev1.FanfareService_SubscribeClient, error) {
 		return s.client.stub.Subscribe(ctx, s.resume.beginCall(), grpc.MaxCallRecvMsgSize(maxMessageBytes))
 	})

@@ -113,12 +113,12 @@ func (r *relay) run(ctx context.Context) {
 func (r *relay) next(ctx context.Context, s *clientlib.Subscription) (clientlib.Event, error) {
 	event, err := s.Next(ctx)
 	_, subscribed := event.(*clientlib.Subscribed)
-	_, interrupted := event.(*clientlib.Interrupted)
+	interrupted, _ := event.(*clientlib.Interrupted)
 	_, rejected := errors.AsType[*clientlib.Error](err)
 	switch {
 	case subscribed:
 		r.refused.Store(false)
-	case interrupted, rejected:
+	case interrupted != nil && interrupted.RetryIn > 0, rejected:
 		r.refused.Store(true)
 		r.wake()
 	}
