@@ -140,3 +140,30 @@ func TestAdmission_StalledStartsDoNotDelayOthers(t *testing.T) {
 		})
 	}
 }
+
+func TestAdmission_CanceledWaitReturnsShare(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, withUsers(sse.Config{}))
+		f.openCaughtUp(streamPath + "?user=alice") // keeps the share in use
+		u.holdSubscribesMatching(inChannel("a"))
+		f.crowd(maxStarts, "/v1/events/a/#")
+		for range maxIdentityStarts {
+			conn := f.rawGet(streamPath+"?user=alice", "HTTP/1.1")
+			synctest.Wait()
+			require.NoError(t, conn.Close())
+		}
+		synctest.Wait()
+		u.holdSubscribes(false)
+		f.openCaughtUp(streamPath + "?user=alice")
+	})
+}
+
+func TestAdmission_ShareLimitsIdentityWithoutReplayMemory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, withUsers(sse.Config{MaxReplayBytes: 100 << 10, RelayBytes: 1}))
+		u.publishPadded(3, 60<<10)
+		f.crowd(1, "/v1/events/first/0?user=alice")
+		f.crowd(2*maxIdentityStarts, "/v1/events/a/#?user=alice")
+		require.Equal(t, 1+maxIdentityStarts, f.Stats().Streams)
+	})
+}

@@ -2,6 +2,7 @@ package sse_test
 
 import (
 	"fmt"
+	"io"
 	"runtime"
 	"testing"
 	"testing/synctest"
@@ -161,4 +162,61 @@ func TestBudget_StalledHeartbeat(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestBudget_ReleasedAtEndOfStream(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, server := newFakeFixture(t, sse.Config{})
+		server.publish(3)
+		server.closeStream()
+		b := f.open("/v1/events?stream=a/1&stream=a/2&after.0=1-1")
+		go func() { _, _ = io.Copy(io.Discard, b.response.Body) }()
+		stats := f.statsWhenIdle()
+		require.Equal(t, 1, stats.Connections, "the second stream keeps the response open")
+		require.Zero(t, stats.ReplayBytes)
+	})
+}
+
+func TestBudget_ReleasedWithUnfinishedRead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, server := newFakeFixture(t, sse.Config{MaxReplayBytes: 1, RelayBytes: 1, Heartbeat: 2 * time.Second})
+		server.publishPadded(3, 200<<10)
+		stalled := f.rawGet(streamPath, "HTTP/1.1")
+		synctest.Wait()
+		waiting := f.rawGet(streamPath+"?last=2", "HTTP/1.1")
+		require.Equal(t, 1, f.statsWhenIdle().Replays)
+		require.NoError(t, waiting.Close())
+		require.Zero(t, f.statsWhenIdle().Replays)
+		require.NoError(t, stalled.Close())
+
+		// A page arrives while its client is stalled on a heartbeat.
+		b := f.openCaughtUp(streamPath + "?from=live")
+		server.holdSubscribesMatching(isPageRead)
+		server.publish(1)
+		synctest.Wait()
+		server.publish(5)
+		synctest.Wait()
+		b.expect("1-4")
+		time.Sleep(3 * time.Second)
+		server.holdSubscribes(false)
+		require.Positive(t, f.statsWhenIdle().ReplayBytes)
+		b.disconnect()
+		require.Zero(t, f.statsWhenIdle().ReplayBytes)
+	})
+}
+
+func TestBudget_FullShareEvictsOnlyItsOwnClients(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, server := newFakeFixture(t, withUsers(sse.Config{MaxReplayBytes: 1 << 20, RelayBytes: 1}))
+		server.publishPadded(1, 600<<10)
+		server.publishPadded(2, 20<<10)
+		other := f.open(streamPath + "?user=other&last=2") // has the oldest stalled write
+		time.Sleep(time.Second)
+		f.crowd(1, streamPath+"?user=greedy")
+		f.open(streamPath + "?user=greedy&from=live").disconnect() // must not reset the share
+		synctest.Wait()
+		f.open(streamPath + "?user=greedy&last=1").await("1-3")
+		require.EqualValues(t, 1, f.Stats().Slow)
+		other.await("1-3")
+	})
 }

@@ -627,7 +627,6 @@ func (c *conn) writeBatch(b *batch) bool {
 	for _, o := range b.events {
 		// A stream that never stored a frame gains an epoch when it is closed.
 		movedByClose := o.kind == outClosed && o.after != c.id[o.stream].position
-		c.id[o.stream] = streamProgress{o.after, o.kind == outSealed}
 		switch o.kind {
 		case outFrame, outEphemeral:
 			frames++
@@ -647,6 +646,7 @@ func (c *conn) writeBatch(b *batch) bool {
 			b.buf = insertIndex(b.buf, o.stream)
 		}
 		if o.kind == outFrame || o.kind == outGap || o.kind == outSealed || movedByClose {
+			c.id[o.stream] = streamProgress{o.after, o.kind == outSealed}
 			b.buf = insertID(b.buf, c.id)
 		}
 	}

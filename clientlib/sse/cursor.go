@@ -300,16 +300,17 @@ func (c *cursor) emitPage(b *batch) bool {
 		if !b.hasSpace() {
 			return false
 		}
-		if c.emit(b, p.entries[c.pageIndex]); c.done() {
-			return false
-		}
+		c.emit(b, p.entries[c.pageIndex])
+	}
+	b.hold(c.budget, p)
+	c.page, c.nextFrame = nil, p.nextFrame
+	if c.done() { // the last entry was the end of the stream
+		return true
 	}
 	if p.caughtUp && !c.caughtUp {
 		c.caughtUp = true
 		b.add(c, outNotice, encodeCaughtUp(c.relay.stream, c.position))
 	}
-	b.hold(c.budget, p)
-	c.page, c.nextFrame = nil, p.nextFrame
 	if p.caughtUp || p.aheadOfRelay {
 		c.ringEndAtWait, c.awaitDeadline = c.relay.ringEnd(), time.Now().Add(relayLagTimeout)
 		c.transition(cursorAwaitingRelay)

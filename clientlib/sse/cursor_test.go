@@ -262,6 +262,13 @@ func TestCursor_RequiresSubscribedRelay(t *testing.T) {
 		b = f.open(streamPath + "?after=1-3")
 		u.publishEphemeral()
 		b.await("1 after 1-3")
+
+		// Only the relay's replica has lost its listener, so another one confirms the request.
+		u.locked(func() {
+			u.broadcastLocked(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Status{Status: &fanfarev1.Status{}}})
+		})
+		b.await(`"listening":false`)
+		f.open(streamPath+"?after=1-3").expectReconnect("UNAVAILABLE", "")
 	})
 }
 
@@ -352,26 +359,71 @@ func TestCursor_EphemeralGapAfterRelayReconnects(t *testing.T) {
 	require.Equal(t, 2, b.countEphemeralGaps())
 }
 
-// After the stream has expired, only the old relay knows that it had ephemeral frames.
 func TestCursor_EphemeralGapAfterSwitchingRelays(t *testing.T) {
+	for name, steps := range map[string][]func(*upstream){
+		"only the old relay has ephemeral frames": {(*upstream).publishEphemeral, (*upstream).closeStream, (*upstream).expire},
+		"only the new relay has them":             {(*upstream).closeStream, (*upstream).publishEphemeral},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f, u := newFakeFixture(t, sse.Config{RelayBytes: 600})
+				u.publish(3)
+				b := f.openCaughtUp(streamPath + "?from=live")
+				for range 5 { // the client stalls on the first frame, and the second leaves the ring
+					u.publish(1)
+					synctest.Wait()
+				}
+				for _, step := range steps {
+					step(u)
+					synctest.Wait()
+				}
+				b.await("fanfare.caught_up")
+				require.Positive(t, b.countEphemeralGaps())
+			})
+		})
+	}
+}
+
+func TestCursor_NoEphemeralGapAfterMissingOnlyDurableFrames(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{RelayBytes: 1})
+		b := f.openCaughtUp(streamPath)
+		u.publishEphemeral()
+		b.await("1 after")
+		for range 5 {
+			u.publish(1)
+			synctest.Wait()
+		}
+		b.await("1-5")
+		require.Positive(t, f.Stats().FellBehind)
+		require.Zero(t, b.countEphemeralGaps())
+	})
+}
+
+func TestCursor_EphemeralGapIfRelayHasSeenOnlyAGap(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{})
+		u.publish(1)
+		b := f.openCaughtUp(streamPath)
+		u.setListening(false)
+		u.locked(func() { u.hasEphemeral = true })
+		u.setListening(true)
+		b.await("EPHEMERAL_MAYBE_MISSED")
+		require.Contains(t, f.open(streamPath, "Last-Event-ID", "1-1").next().data, "EPHEMERAL_MAYBE_MISSED")
+	})
+}
+
+// A read that has started may lack a later client's format, and may predate its position.
+func TestCursor_DoesNotJoinStartedRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{RelayBytes: 1})
 		u.publish(3)
-		b := f.openCaughtUp(streamPath + "?from=live")
-		u.holdSubscribesMatching(isPageRead)
-		u.publish(3) // the client stalls on the first frame, and the second leaves the ring
-		synctest.Wait()
-		go func() {
-			time.Sleep(time.Second) // the client is now waiting for a page
-			u.publishEphemeral()
-			u.closeStream()
-			u.expire()
-			u.holdSubscribes(false)
-		}()
-		b.await("EPOCH_CHANGED")
-		u.publish(1)
-		b.await("2-1")
-		require.Positive(t, b.countEphemeralGaps())
+		u.locked(func() { u.shouldPause = isPageRead })
+		f.crowd(1, streamPath+"?after=1-4") // is answered with a gap
+		u.locked(func() { u.shouldPause = nil })
+		u.publish(3)
+		time.AfterFunc(time.Second, func() { u.setDeliveryPaused(false) })
+		f.open(streamPath+"?after=1-4").expect("1-5", "1-6")
 	})
 }
 

@@ -269,6 +269,7 @@ func runModel(t *testing.T, random *rand.Rand) sse.Stats {
 	add(1, func() { u.loseCommits(1 + random.IntN(3)) })
 	add(1, func() { u.trim(uint64(random.IntN(40))) })
 	add(1, u.trimNextReplay)
+	add(1, u.interruptNextReplay)
 	add(1, u.interrupt)
 	add(1, func() { u.setListening(false); u.setListening(true) })
 	add(2, func() { u.setDeliveryPaused(random.IntN(3) == 0) })
@@ -296,5 +297,9 @@ func runModel(t *testing.T, random *rand.Rand) sse.Stats {
 	for _, b := range browsers {
 		require.Equal(t, head, b.lastEventID(), "browser with query %q", b.query)
 	}
-	return f.Stats()
+	require.Equal(t, 1, f.Stats().Streams)
+	cancel()
+	stats := f.statsWhenIdle()
+	require.Zero(t, stats.Streams+stats.Replays+int(stats.RelayBytes+stats.ReplayBytes), "leak: %+v", stats)
+	return stats
 }

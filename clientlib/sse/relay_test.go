@@ -304,3 +304,30 @@ func TestRelay_RemovalGapSkipsLaterClients(t *testing.T) {
 		require.NotContains(t, strings.Join(later.seen, "\n"), "fanfare.gap")
 	})
 }
+
+// The answer to relay.resolveBase arrives after a Gap has moved the relay to a later epoch.
+func TestRelay_IgnoresOutdatedBase(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{})
+		u.publish(1)
+		u.closeStream()
+		waiting := f.openCaughtUp(streamPath)
+		u.holdSubscribesMatching(isPageRead)
+		late := f.rawGet(streamPath+"?after=1-1", "HTTP/1.1")
+		synctest.Wait()
+		u.publishEphemeral() // the late client's page now ends at 2-0
+		u.locked(func() {
+			u.shouldPause = func(r *fanfarev1.SubscribeRequest) bool { return positionText(r.GetAfter()) == reopenToken(1) }
+		})
+		u.holdSubscribes(false)
+		synctest.Wait()
+		u.locked(func() { u.shouldPause = nil })
+		u.interrupt()
+		u.publish(1)
+		u.closeStream()
+		u.publishEphemeral()
+		waiting.await("EPOCH_CHANGED")
+		u.setDeliveryPaused(false)
+		readThrough(t, late, `"resume_after":"3-0"`)
+	})
+}

@@ -47,8 +47,11 @@ type upstream struct {
 	holdChanged chan struct{}
 	// lastEpoch is the most recently allocated epoch.
 	lastEpoch uint64
-	// trimsNextReplay makes the next replay of several frames lose its second frame to retention.
-	trimsNextReplay bool
+	// replayFault, if not nil, is applied to the next call that replays several frames. It receives
+	// the index of the second frame in c.pending.
+	replayFault func(c *upstreamCall, second int)
+	// shouldPause, if not nil, selects the Subscribe requests whose responses start paused.
+	shouldPause func(*fanfarev1.SubscribeRequest) bool
 	// history has an element for the position of each durable frame, including lost ones, and for
 	// each close, whose key is "closed " and the last position.
 	history map[string]upstreamEvent
@@ -118,9 +121,7 @@ func (u *upstream) holdSubscribesMatching(shouldHold func(*fanfarev1.SubscribeRe
 }
 
 func (u *upstream) refuseSubscribesMatching(shouldRefuse func(*fanfarev1.SubscribeRequest) bool) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	u.shouldRefuse = shouldRefuse
+	u.locked(func() { u.shouldRefuse = shouldRefuse })
 }
 
 func (u *upstream) Subscribe(r *fanfarev1.SubscribeRequest, s fanfarev1.FanfareService_SubscribeServer) error {
@@ -144,10 +145,10 @@ func (u *upstream) Subscribe(r *fanfarev1.SubscribeRequest, s fanfarev1.FanfareS
 		u.mu.Unlock()
 		return status.Error(codes.Unavailable, "not listening")
 	}
-	c := &upstreamCall{wakeup: make(chan struct{}, 1)}
+	c := &upstreamCall{wakeup: make(chan struct{}, 1), paused: u.shouldPause != nil && u.shouldPause(r)}
 	u.calls[c] = true
 	u.startCallLocked(c, r)
-	u.trimReplayLocked(c)
+	u.applyReplayFaultLocked(c)
 	u.mu.Unlock()
 	defer func() {
 		u.mu.Lock()
@@ -263,23 +264,41 @@ func (u *upstream) startCallLocked(c *upstreamCall, r *fanfarev1.SubscribeReques
 	}
 }
 
-// trimReplayLocked replaces the second frame that c replays with a Gap, if trimsNextReplay is set.
-func (u *upstream) trimReplayLocked(c *upstreamCall) {
+func (u *upstream) applyReplayFaultLocked(c *upstreamCall) {
 	i := slices.IndexFunc(c.pending, func(r *fanfarev1.SubscribeResponse) bool { return len(r.GetFrames()) > 0 })
-	if !u.trimsNextReplay || i < 0 || len(c.pending[i+1].GetFrames()) == 0 {
-		return
+	if u.replayFault != nil && i >= 0 && len(c.pending[i+1].GetFrames()) > 0 {
+		u.replayFault(c, i+1)
+		u.replayFault = nil
 	}
-	first, second := c.pending[i].GetFrames()[0].GetPosition(), c.pending[i+1].GetFrames()[0].GetPosition()
-	u.trimsNextReplay, u.trimmedThrough = false, second.GetSequence()
-	c.pending[i+1] = &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: &fanfarev1.Gap{
-		Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED, Requested: first, Oldest: u.trimmedThrough + 1, Head: u.positionAt(u.head()), ResumeAfter: second,
-	}}}
 }
 
+// trimNextReplay makes a replay lose its second frame to retention.
 func (u *upstream) trimNextReplay() {
+	u.locked(func() {
+		u.replayFault = func(c *upstreamCall, i int) {
+			first, second := c.pending[i-1].GetFrames()[0].GetPosition(), c.pending[i].GetFrames()[0].GetPosition()
+			u.trimmedThrough = second.GetSequence()
+			c.pending[i] = &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: &fanfarev1.Gap{
+				Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED, Requested: first, Oldest: u.trimmedThrough + 1, Head: u.positionAt(u.head()), ResumeAfter: second,
+			}}}
+		}
+	})
+}
+
+// interruptNextReplay makes a replay fail after its first frame.
+func (u *upstream) interruptNextReplay() {
+	u.locked(func() {
+		u.replayFault = func(c *upstreamCall, i int) {
+			c.pending = c.pending[:i]
+			c.finish(status.Error(codes.Unavailable, "injected error"))
+		}
+	})
+}
+
+func (u *upstream) locked(fn func()) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	u.trimsNextReplay = true
+	fn()
 }
 
 // canResume reports whether a subscription after p would start without a Gap.
