@@ -197,14 +197,15 @@ type sentChange struct {
 // flush sends batches until the queue is empty, but at least one if there are members.
 func (h *Holder) flush(ctx context.Context) error {
 	recovered := false // prevents a busy loop if the store rejects the new ID too
-	limit := backlog.MaxPresenceChanges
+	limit, overloaded := backlog.MaxPresenceChanges, false
 	for more := h.Stats().Members > 0; more; {
-		batch, sent := h.nextBatch(limit)
+		batch, sent := h.nextBatch(limit, overloaded)
 		reportCtx, cancel := context.WithTimeout(ctx, reportTimeout)
 		h.loop.Begin()
 		rejected, err := h.store.ReportPresence(reportCtx, batch)
 		h.loop.End(err)
 		cancel()
+		overloaded = err == nil && len(sent) == backlog.MaxPresenceChanges
 		_, invalid := errors.AsType[*backlog.LimitError](err)
 		permanent := invalid || errors.Is(err, backlog.ErrRejected)
 		switch {
@@ -232,9 +233,12 @@ func (h *Holder) flush(ctx context.Context) error {
 	return nil
 }
 
-// nextBatch returns up to limit of the oldest changes. Their members stay in the queue until the batch has
-// been applied.
-func (h *Holder) nextBatch(limit int) (batch backlog.PresenceBatch, sent []sentChange) {
+// nextBatch returns up to limit changes. Their members stay in the queue until the batch has been
+// applied.
+//
+// It takes the oldest changes, unless the store is overloaded. Half are then the newest, because
+// each join would otherwise be stored just as its client gives up.
+func (h *Holder) nextBatch(limit int, overloaded bool) (batch backlog.PresenceBatch, sent []sentChange) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	select {
@@ -242,7 +246,14 @@ func (h *Holder) nextBatch(limit int) (batch backlog.PresenceBatch, sent []sentC
 	default:
 	}
 	batch = backlog.PresenceBatch{Holder: h.id, Sequence: h.sequence + 1}
-	for e := h.queue.Front(); e != nil && len(sent) < limit; e = e.Next() {
+	oldest, newest := h.queue.Front(), h.queue.Back()
+	for i := range min(limit, h.queue.Len()) {
+		var e *list.Element
+		if overloaded && h.queue.Len() > limit && i >= limit/2 {
+			e, newest = newest, newest.Prev()
+		} else {
+			e, oldest = oldest, oldest.Next()
+		}
 		m := e.Value.(*member)
 		m.sent = true
 		sent = append(sent, sentChange{m, m.version})

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -287,5 +288,26 @@ func TestHolder_Quotas(t *testing.T) {
 		f.requireMembersAfter(DefaultGrace)
 		_, err = quotas.Acquire(caller, limits.QuotaSubscriptions)
 		require.NoError(t, err)
+	})
+}
+
+func TestHolder_OverloadStillConfirmsJoins(t *testing.T) {
+	runTest(t, func(t *testing.T, f *fixture) {
+		// Each join is followed by a leave, so the capacity is 250 joins a second.
+		const capacity, seconds, patience = backlog.MaxPresenceChanges / 2, 60, 3 * time.Second
+		f.latency = time.Second
+		var confirmed atomic.Int64
+		for i := range 2 * capacity * seconds {
+			c := f.join(fmt.Sprint(i), "")
+			time.AfterFunc(patience, func() {
+				if ok, _ := c.Status(); ok {
+					confirmed.Add(1)
+				}
+				c.Leave()
+			})
+			time.Sleep(time.Second / (2 * capacity))
+		}
+		f.requireMembersAfter(time.Minute)
+		require.Greater(t, int(confirmed.Load()), capacity*seconds*6/10)
 	})
 }
