@@ -220,3 +220,28 @@ func TestBudget_FullShareEvictsOnlyItsOwnClients(t *testing.T) {
 		other.await("1-3")
 	})
 }
+
+func TestBudget_QueuedReadsDoNotTimeOut(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, server := newFakeFixture(t, sse.Config{MaxReplays: 1, RelayBytes: 1})
+		var browsers []*browser
+		for i := range 5 {
+			browsers = append(browsers, f.openCaughtUp(fmt.Sprint("/v1/events/a/", i)))
+		}
+		for range 3 { // each client stalls on the first frame, and the second leaves the ring
+			server.publish(1)
+			synctest.Wait()
+		}
+		server.locked(func() { server.shouldPause = isPageRead })
+		for _, b := range browsers {
+			b.expect("1-1")
+		}
+		for range browsers {
+			time.Sleep(6 * time.Second)
+			server.setDeliveryPaused(false)
+		}
+		for _, b := range browsers {
+			b.expect("1-2")
+		}
+	})
+}

@@ -171,7 +171,7 @@ func (r *relay) readPages(ctx context.Context, key readKey, queue *readQueue) {
 }
 
 func (r *relay) runCurrentRead(ctx context.Context, key readKey, queue *readQueue) {
-	ctx, cancel := context.WithTimeoutCause(ctx, r.handler.config.SubscribeTimeout, errors.New("timed out reading a replay page"))
+	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	r.mu.Lock()
 	read := queue.current
@@ -258,6 +258,9 @@ func (r *relay) readWithinLimits(ctx context.Context, key readKey, read *pageRea
 	r.mu.Lock()
 	read.started = true
 	r.mu.Unlock()
+	// The timeout starts only now. Otherwise, under overload, each read would begin just before it.
+	ctx, cancel := context.WithTimeoutCause(ctx, h.config.SubscribeTimeout, errors.New("timed out reading a replay page"))
+	defer cancel()
 	h.pages.Add(1)
 	p, err := r.subscribePage(ctx, key.from, h.pageLimit(key.first))
 	if err != nil {
