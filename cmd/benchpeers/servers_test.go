@@ -106,10 +106,14 @@ func startReplica(b *testing.B, path string, db *pgtest.Server, flags ...string)
 	process := launch(b, httpAddr, path, append(args, flags...)...)
 	_, err := process.AwaitReady(b.Context())
 	require.NoError(b, err)
-	client, err := clientlib.Dial(grpcAddr)
+	return replica{db: db, pids: []int{process.PID(), db.PID()}, grpcAddr: grpcAddr, httpAddr: httpAddr, client: dial(b, grpcAddr)}
+}
+
+func dial(b *testing.B, target string, options ...clientlib.Option) *clientlib.Client {
+	client, err := clientlib.Dial(target, options...)
 	require.NoError(b, err)
 	b.Cleanup(func() { client.Close() })
-	return replica{db: db, pids: []int{process.PID(), db.PID()}, grpcAddr: grpcAddr, httpAddr: httpAddr, client: client}
+	return client
 }
 
 // overGRPC makes one Publish RPC for each message.
