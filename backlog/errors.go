@@ -14,7 +14,8 @@ var (
 	// ErrOutcomeUnknown means the connection was lost or the caller canceled after the
 	// transaction was sent, so the transaction may have committed.
 	ErrOutcomeUnknown = errors.New("outcome unknown")
-	// ErrPublishQueueFull means the replica has too many pending publishes.
+	// ErrPublishQueueFull means the replica has too many pending publishes, in total or for the
+	// caller's deadline.
 	ErrPublishQueueFull = errors.New("publish queue is full; nothing was stored")
 	// ErrNotificationQueueFull means PostgreSQL's NOTIFY queue is full because a
 	// listening session has stopped reading.

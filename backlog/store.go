@@ -27,6 +27,9 @@ type Store interface {
 	// stored. That guarantee does not hold if ctx has a deadline: the store stops retrying a
 	// publication slightly before the deadline, when a later publication can still succeed.
 	//
+	// An overloaded store refuses a publication with ErrPublishQueueFull if its deadline is too
+	// near for the commit.
+	//
 	// Any other error means nothing was stored: *LimitError, *KeyConflictError,
 	// *ExpectationError, ErrStreamSealed, ErrSequenceExhausted, ErrPublishQueueFull,
 	// ErrNotificationQueueFull, ErrDiskFull, *StreamLockedError or ErrUnavailable.

@@ -33,7 +33,8 @@ type Method struct {
 	anyToken bool
 	// largeResponse marks a unary RPC whose small request can produce a large response. The
 	// server limits the number of such responses that each client connection has left
-	// unread.
+	// unread, and the number of such calls that one identity runs at a time. GetStream has the mark
+	// for the second limit, because it uses the connections that start subscriptions.
 	largeResponse bool
 	// handlesDrainAndExpiry marks a streaming RPC whose handler ends the call when the
 	// server drains or the token expires. For other streaming RPCs, the
@@ -53,7 +54,7 @@ var methods = map[string]Method{
 	fanfarev1.FanfareService_Subscribe_FullMethodName:       {action: auth.Subscribe, Streaming: true, handlesDrainAndExpiry: true},
 	fanfarev1.FanfareService_Session_FullMethodName:         {action: auth.Subscribe, Streaming: true, GRPCOnly: true, handlesDrainAndExpiry: true},
 	fanfarev1.FanfareService_ReadFrames_FullMethodName:      {action: auth.Subscribe, largeResponse: true},
-	fanfarev1.FanfareService_GetStream_FullMethodName:       {action: auth.Subscribe},
+	fanfarev1.FanfareService_GetStream_FullMethodName:       {action: auth.Subscribe, largeResponse: true},
 	fanfarev1.FanfareService_ListStreams_FullMethodName:     {action: auth.Subscribe, largeResponse: true},
 	fanfarev1.FanfareService_GetOutbox_FullMethodName:       {action: auth.Admin, largeResponse: true},
 	fanfarev1.FanfareService_GetReplica_FullMethodName:      {action: auth.Admin, largeResponse: true},

@@ -38,7 +38,7 @@ func TestMethods_MatchServiceDescriptors(t *testing.T) {
 			assert.Equal(t, isFanfare && m.Streaming, m.handlesDrainAndExpiry, "%s: handlesDrainAndExpiry", name)
 			isPaginated := strings.HasPrefix(desc.Name, "List") || strings.HasPrefix(desc.Name, "Read")
 			returnsTask := desc.Name == "ClaimTask" || desc.Name == "RequeueTask" || desc.Name == "CancelTask"
-			assert.Equal(t, isFanfare && isPaginated || returnsTask || desc.Name == "GetPresence" || desc.Name == "GetOutbox" || desc.Name == "GetReplica", m.largeResponse, "%s: largeResponse", name)
+			assert.Equal(t, isFanfare && isPaginated || returnsTask || desc.Name == "GetStream" || desc.Name == "GetPresence" || desc.Name == "GetOutbox" || desc.Name == "GetReplica", m.largeResponse, "%s: largeResponse", name)
 		}
 	}
 	require.Empty(t, remainingMethods, "the table lists methods that are not registered")

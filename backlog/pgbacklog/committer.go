@@ -115,6 +115,8 @@ type committer struct {
 	failing atomic.Bool
 	// operationSlots limits concurrent operations outside lanes.
 	operationSlots slots
+	// batchCommits predicts the duration of an atomic batch outside lanes.
+	batchCommits commitqueue.Estimate
 	// policySlot limits concurrent policy changes. It is separate from operationSlots
 	// because one open set_policy transaction blocks all policy changes.
 	policySlot slots
@@ -218,6 +220,7 @@ func (c *committer) stop() {
 // submit queues one publication; see backlog.Store.
 func (c *committer) submit(ctx context.Context, p backlog.Publication, done func(backlog.Outcome, error)) {
 	it := newItem(p, done)
+	it.Refusable = true
 	it.deadline, _ = ctx.Deadline()
 	c.items.Submit(ctx, it)
 }
@@ -276,8 +279,11 @@ func (c *committer) commitBatch(ctx context.Context) time.Duration {
 	endAttempt(c.sharedLoop, len(batch), err)
 	outcome, err := classifyTxError(err)
 	c.logOutcome(outcome, len(batch), err)
-	if outcome == txCommitted && len(batch) > 0 && c.cfg.OnGroupCommit != nil {
-		c.cfg.OnGroupCommit(len(batch))
+	if outcome == txCommitted && len(batch) > 0 {
+		c.items.RecordCommit()
+		if c.cfg.OnGroupCommit != nil {
+			c.cfg.OnGroupCommit(len(batch))
+		}
 	}
 
 	var completed completions

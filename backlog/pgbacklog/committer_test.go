@@ -136,6 +136,75 @@ func TestCommitter_QueueByteLimit(t *testing.T) {
 	})
 }
 
+func TestCommitter_OverloadRefusesNearDeadlines(t *testing.T) {
+	const slow, fast = 250 * time.Millisecond, time.Millisecond
+	for name, tt := range map[string]struct {
+		commits []time.Duration
+		// The first frame has this much time left when a batch is formed; 0 means no deadline.
+		left    time.Duration
+		waiting []string
+		refused bool
+	}{
+		"overloaded":          {[]time.Duration{slow, slow}, 2*slow - 1, []string{"a1", "a2", "a3"}, true},
+		"overloaded in bytes": {[]time.Duration{slow, slow}, 2*slow - 1, []string{"a1", "a2" + strings.Repeat("x", 100)}, true},
+		"enough time":         {[]time.Duration{slow, slow}, 2 * slow, []string{"a1", "a2", "a3"}, false},
+		"no deadline":         {[]time.Duration{slow, slow}, 0, []string{"a1", "a2", "a3"}, false},
+		"only one batch":      {[]time.Duration{slow, slow}, slow, []string{"a1", "a2"}, false},
+		"one slow commit":     {[]time.Duration{fast, slow}, slow, []string{"a1", "a2", "a3"}, false},
+		"recovered":           {[]time.Duration{slow, slow, fast}, slow, []string{"a1", "a2", "a3"}, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c, f := startFakeCommitter(t, committerConfig{MaxBatchFrames: 2, MaxBatchBytes: 100})
+				p := newTestPublisher(t, c)
+				for i, d := range tt.commits {
+					p.publish(t.Context(), fmt.Sprint("b", i))
+					tx := f.next()
+					time.Sleep(d)
+					if i == len(tt.commits)-1 {
+						ctx, cancel := context.WithTimeout(t.Context(), tt.left)
+						defer cancel()
+						if tt.left == 0 {
+							ctx = t.Context()
+						}
+						p.publish(ctx, tt.waiting[0])
+						p.publish(t.Context(), tt.waiting[1:]...)
+					}
+					tx.commit()
+				}
+				tx := f.next()
+				require.Equal(t, !tt.refused, strings.Contains(tx.String(), "a1"), tx)
+				if tt.refused {
+					p.expect(backlog.ErrPublishQueueFull, "a1")
+				}
+			})
+		})
+	}
+}
+
+// A refusal says that nothing was stored, and the waits of a lane say nothing about overload.
+func TestCommitter_OverloadSparesLanes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, f := startFakeCommitter(t, committerConfig{MaxBatchFrames: 1})
+		p := newTestPublisher(t, c)
+		for _, payload := range []string{"b1", "b2"} {
+			p.publish(t.Context(), payload)
+			tx := f.next()
+			time.Sleep(time.Second)
+			tx.commit()
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), 2500*time.Millisecond)
+		defer cancel()
+		p.publish(ctx, "a1k")
+		tx := f.next()
+		p.publish(ctx, "a2", "a3")
+		time.Sleep(time.Second)
+		tx.commit("a")
+		f.next().expect(t, "lane: a1k")
+		p.expectPending("a1k", "a2", "a3")
+	})
+}
+
 func TestCommitter_CancelWhileQueued(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFakeCommitter(t, committerConfig{})

@@ -8,6 +8,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
 )
 
 // An operation is a write that needs its own transaction: an atomic batch, a close, a seal
@@ -21,6 +22,8 @@ type operation struct {
 	size    int64
 	// retryable means that the operation is safe to repeat after an unknown outcome.
 	retryable bool
+	// refusable lets an overloaded committer refuse the operation if its deadline is near.
+	refusable bool
 	run       attemptFunc
 }
 
@@ -285,11 +288,18 @@ func (c *committer) runDirect(ctx context.Context, slots slots, opItem *item, ru
 		if err != nil {
 			return opItem.ErrOrUnknown(err)
 		}
+		if waited := minRemaining == minRetryTime; waited && first && opItem.op.refusable && c.batchCommits.TooLate(ctx, commitqueue.CommitMargin) {
+			<-slots // as in the shared queue, leave the capacity to callers that can wait for the result
+			return backlog.ErrPublishQueueFull
+		}
 		if !first {
 			minRemaining = minRetryTime
 		}
 		start := time.Now()
 		outcome, err := c.attempt(ctx, minRemaining, run)
+		if outcome == txCommitted && opItem.op.refusable {
+			c.batchCommits.Record(time.Since(start))
+		}
 		<-slots
 		q.recordOutcome(outcome, 1)
 		var lockedErr *streamLockedError
@@ -335,6 +345,8 @@ func (c *committer) attempt(ctx context.Context, minRemaining time.Duration, run
 	if hasDeadline {
 		timeouts.maxWait = waitBudget(time.Until(deadline))
 	}
+	ctx, endGrace := withCancelGrace(ctx)
+	defer endGrace()
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.TxTimeout)
 	defer cancel()
 	return classifyTxError(run(ctx, conn, timeouts))

@@ -11,6 +11,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
 )
 
 const (
@@ -21,7 +23,7 @@ const (
 	// releasePollInterval is how often the first waiter of a limited pool looks for an idle
 	// connection. pgxpool has no hook that runs after a connection has become available.
 	releasePollInterval = time.Millisecond
-	// cancelGrace is how long a query of a limited pool may outlast its context.
+	// cancelGrace is how long a query may outlast its context.
 	cancelGrace = time.Second
 	// refusalLogInterval is the minimum time between a pool's warnings about refusals.
 	refusalLogInterval = time.Minute
@@ -38,6 +40,8 @@ type pool struct {
 	logger *slog.Logger
 	// lender, if not nil, serves the calls while this pool is limited and holds no connection.
 	lender *pool
+	// reads predicts the duration of a query of Store.read.
+	reads commitqueue.Estimate
 
 	// turn is held by the first waiter. The others queue for it in order of arrival.
 	turn      slots
@@ -125,23 +129,28 @@ func waitError(err error) error {
 	return fmt.Errorf("no free PostgreSQL connections, and those of this replica are busy: %w", err)
 }
 
-// use calls fn with a connection, which it then releases. pgx closes the connection of a canceled
-// query, and a limited pool may be unable to replace it. The context of fn then ends cancelGrace
-// later than ctx.
+// use calls fn with a connection, which it then releases. The context of fn ends cancelGrace later
+// than ctx.
 func (p *pool) use(ctx context.Context, fn func(context.Context, *pgxpool.Conn) error) error {
 	conn, err := p.acquire(ctx)
 	if err != nil {
 		return err
 	}
 	defer conn.Release()
-	if !p.limited() {
-		return fn(ctx, conn)
-	}
-	queryCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	ctx, cancel := withCancelGrace(ctx)
 	defer cancel()
+	return fn(ctx, conn)
+}
+
+// withCancelGrace returns a context that ends cancelGrace later than ctx. pgx closes the connection
+// of a canceled query, and replacing it costs far more than most queries do.
+func withCancelGrace(ctx context.Context) (context.Context, context.CancelFunc) {
+	queryCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	stop := context.AfterFunc(ctx, func() { time.AfterFunc(cancelGrace, cancel) })
-	defer stop()
-	return fn(queryCtx, conn)
+	return queryCtx, func() {
+		stop()
+		cancel()
+	}
 }
 
 // runBatch sends a batch and runs its callbacks.

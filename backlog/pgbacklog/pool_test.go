@@ -2,6 +2,7 @@ package pgbacklog
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -125,9 +126,9 @@ func TestPool_FailsWithoutConnections(t *testing.T) {
 	requireCode(t, err, codeTooManyConnections)
 }
 
-func TestPool_CanceledQueryKeepsConnectionWhenFull(t *testing.T) {
+func TestPool_CanceledQueryKeepsConnection(t *testing.T) {
 	t.Parallel()
-	db := newFullDatabase(t)
+	db := openStore(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	err := db.pagePool.use(ctx, func(ctx context.Context, _ *pgxpool.Conn) error {
@@ -137,6 +138,67 @@ func TestPool_CanceledQueryKeepsConnectionWhenFull(t *testing.T) {
 		return err
 	})
 	require.NoError(t, err)
+}
+
+func TestPool_OverloadRefusesReadsWithNearDeadlines(t *testing.T) {
+	t.Parallel()
+	const query = 500 * time.Millisecond
+	s := openStore(t)
+	read := func() error {
+		s.pagePool.reads.Record(query)
+		s.pagePool.reads.Record(query)
+		ctx, cancel := context.WithTimeout(t.Context(), readMargin*query)
+		defer cancel()
+		_, err := s.OutboxStats(ctx)
+		return err
+	}
+	testenv.Eventually(t, "a read that does not wait to succeed", func() bool { return read() == nil })
+	testenv.Eventually(t, "a read that waited to be refused", func() bool {
+		for range s.pagePool.conns.Stat().MaxConns() {
+			conn, err := s.pagePool.acquire(t.Context())
+			require.NoError(t, err)
+			time.AfterFunc(2*query, conn.Release)
+		}
+		return errors.Is(read(), errReadOverloaded)
+	})
+}
+
+func TestOperation_OverloadRefusesBatchesWithNearDeadlines(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	c := s.committer
+	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+	defer cancel()
+	slowDown := func() {
+		c.batchCommits.Record(time.Hour)
+		c.batchCommits.Record(time.Hour)
+	}
+	slowDown()
+	require.NoError(t, publishBatch(ctx, s.Store, "did not wait", "a"))
+	testenv.Eventually(t, "a batch that waited for a slot to be refused", func() bool {
+		slowDown()
+		for range cap(c.operationSlots) {
+			c.operationSlots <- struct{}{}
+		}
+		time.AfterFunc(50*time.Millisecond, func() {
+			for range cap(c.operationSlots) {
+				<-c.operationSlots
+			}
+		})
+		return errors.Is(publishBatch(ctx, s.Store, "waited", "a"), backlog.ErrPublishQueueFull)
+	})
+}
+
+func TestOperation_CanceledCallKeepsConnection(t *testing.T) {
+	t.Parallel()
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	outcome, err := openStore(t).committer.attempt(ctx, 0, func(ctx context.Context, conn *pgxpool.Conn, _ lockTimeouts) error {
+		cancel()
+		return conn.Ping(ctx)
+	})
+	require.NoError(t, err)
+	require.Equal(t, txCommitted, outcome)
 }
 
 func TestOpen_ReservedConnectionsHaveNoLifetime(t *testing.T) {

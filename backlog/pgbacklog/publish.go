@@ -112,6 +112,7 @@ func (c *committer) publishAtomic(ctx context.Context, batch []backlog.Publicati
 		streams:   slices.Compact(streams),
 		size:      size,
 		retryable: framesWithKey > 0 && durableWithoutKey == 0,
+		refusable: batch[0].Stream.Channel != backlog.RevocationChannel,
 		run: func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) (err error) {
 			results, err = c.publish(ctx, conn, modeAtomic, items, timeouts)
 			return convertBatchError(err)

@@ -365,14 +365,29 @@ type serverIdentity struct {
 	recovery bool
 }
 
+// errReadOverloaded refuses a read that has waited for a connection until its deadline was near.
+// Under overload, every read would otherwise get its connection too late.
+var errReadOverloaded = errors.New("database is overloaded, and the deadline is too near")
+
+// readMargin is the time that such a read needs, in predicted queries. It leaves time for the page
+// that follows a load.
+const readMargin = 5
+
 // read runs a query and passes its rows to scan. If the server is in recovery or its
 // origin differs from a nonzero wantOrigin, read calls reconnectAll and returns
 // backlog.ErrOriginMismatch.
 func (s *Store) read(ctx context.Context, pool *pool, wantOrigin uint64, label, sql string, args []any, scan func(pgx.Rows) (serverIdentity, error)) error {
 	var identity serverIdentity
 	err := retryRead(func() error {
-		return pool.use(ctx, func(ctx context.Context, conn *pgxpool.Conn) (err error) {
-			identity, err = queryOnce(ctx, conn, wantOrigin, sql, args, scan)
+		queued := time.Now()
+		return pool.use(ctx, func(queryCtx context.Context, conn *pgxpool.Conn) (err error) {
+			start := time.Now()
+			if start.Sub(queued) > pool.reads.Duration() && pool.reads.TooLate(ctx, readMargin) {
+				return errReadOverloaded
+			}
+			if identity, err = queryOnce(queryCtx, conn, wantOrigin, sql, args, scan); err == nil {
+				pool.reads.Record(time.Since(start))
+			}
 			return err
 		})
 	})

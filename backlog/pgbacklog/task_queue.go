@@ -39,10 +39,6 @@ const (
 	// transactions that claim tasks. The delay does not slow workers down, because they
 	// take new tasks without waiting for their updates to commit.
 	updateBatchInterval = 5 * time.Millisecond
-	// cancelGracePeriod is how long a statement may outlive its caller's context. Interrupting a
-	// statement closes the connection and discards its result. Any tasks that the statement
-	// claimed would then be unavailable until their leases expire.
-	cancelGracePeriod = time.Second
 )
 
 // errTaskLocked means that an attempt changed nothing and should be repeated.
@@ -80,8 +76,10 @@ type claimKey struct {
 }
 
 func newTaskQueues(s *Store) *taskQueues {
+	enqueues := newTaskBatcher(s, s.commitEnqueues)
+	enqueues.refusable = true
 	return &taskQueues{
-		enqueues:       newTaskBatcher(s, s.commitEnqueues),
+		enqueues:       enqueues,
 		enqueueRetries: newTaskBatcher(s, s.commitEnqueues),
 		updates:        newTaskBatcher(s, s.commitUpdates),
 		statementSlots: make(slots, taskCallConns),
@@ -333,17 +331,21 @@ type taskBatcher[In, Out any] struct {
 	acquire func(context.Context) (*pgxpool.Conn, error)
 	commit  commitFunc[In, Out]
 	loop    *backlog.Loop
+	// refusable is true if a write is useless once its caller has given up; see commitqueue.Entry.
+	refusable bool
 }
 
 func newTaskBatcher[In, Out any](s *Store, commit commitFunc[In, Out]) *taskBatcher[In, Out] {
 	limit := commitqueue.Size{Count: s.cfg.MaxQueuedFrames, Bytes: s.cfg.MaxQueuedBytes}
-	return &taskBatcher[In, Out]{commitqueue.New[*taskRequest[In, Out]](limit), s.committer.acquire, commit, s.loops.Add("task_queue")}
+	return &taskBatcher[In, Out]{
+		queue: commitqueue.New[*taskRequest[In, Out]](limit), acquire: s.committer.acquire, commit: commit, loop: s.loops.Add("task_queue"),
+	}
 }
 
 // do queues a write and waits for its result.
 func (b *taskBatcher[In, Out]) do(ctx context.Context, input In, bytes int) (output Out, err error) {
 	r := &taskRequest[In, Out]{input: input, done: make(chan error, 1)}
-	r.Bytes = int64(bytes)
+	r.Bytes, r.Refusable = int64(bytes), b.refusable
 	b.queue.Submit(ctx, r)
 	if err := <-r.done; err != nil {
 		return output, err
@@ -373,8 +375,11 @@ func (b *taskBatcher[In, Out]) run(ctx context.Context, interval time.Duration) 
 			return
 		}
 		defer conn.Release()
-		if len(batch) > 0 {
-			err = b.commitOrSplit(context.WithoutCancel(ctx), conn, batch)
+		if len(batch) == 0 {
+			return
+		}
+		if err = b.commitOrSplit(context.WithoutCancel(ctx), conn, batch); err == nil {
+			b.queue.RecordCommit()
 		}
 	})
 }
@@ -426,9 +431,9 @@ func (s *Store) runTaskStatement(ctx context.Context, sql string, args []any, sc
 			return readError(ctx, "connect", err)
 		}
 		defer conn.Release()
-		txCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+		// An interrupted statement's claims would be unavailable until their leases expire.
+		txCtx, cancel := withCancelGrace(ctx)
 		defer cancel()
-		defer context.AfterFunc(ctx, func() { time.AfterFunc(cancelGracePeriod, cancel) })()
 		return taskError(s.runTaskTransaction(txCtx, conn, sql, args, scan))
 	})
 }

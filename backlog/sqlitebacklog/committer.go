@@ -71,7 +71,9 @@ func (c *committer) commitNext(ctx context.Context, q *commitqueue.Queue[*item],
 		loop.Cancel()
 		return
 	}
-	err = c.commit(ctx, conn, q, items)
+	if err = c.commit(ctx, conn, q, items); err == nil {
+		q.RecordCommit()
+	}
 	c.store.checkpoint(context.WithoutCancel(ctx), conn)
 	if errors.Is(err, backlog.ErrRejected) { // a rejected item fails alone
 		err = nil

@@ -8,9 +8,12 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -180,6 +183,40 @@ func TestCommitter_QueueLimits(t *testing.T) {
 			require.NoError(t, err)
 		})
 	}
+}
+
+func TestCommitter_OverloadRefusesBeforeStoring(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const batch, commit, seconds = 20, 250 * time.Millisecond, 20
+		const capacity = batch * int(time.Second/commit)
+		s := openRunning(t, Config{Path: tempPath(t), MaxBatchFrames: batch, OnGroupCommit: func(int) { time.Sleep(commit) }})
+		var succeeded atomic.Int64
+		var calls sync.WaitGroup
+		for i := range 2 * capacity * seconds {
+			calls.Go(func() {
+				ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+				defer cancel()
+				var err error
+				switch i % 3 {
+				case 0:
+					_, err = backlog.Publish(ctx, s, frame("c", "x"))
+				case 1:
+					_, err = s.PublishBatch(ctx, []backlog.Publication{frame("c", "x")})
+				default:
+					_, err = s.Enqueue(ctx, backlog.NewTask{Group: backlog.GroupName{Channel: "c", Group: "g"}})
+				}
+				if err == nil {
+					succeeded.Add(1)
+				} else {
+					assert.ErrorIs(t, err, backlog.ErrPublishQueueFull)
+				}
+			})
+			time.Sleep(time.Second / time.Duration(2*capacity))
+		}
+		calls.Wait()
+		require.GreaterOrEqual(t, int(succeeded.Load()), capacity*seconds)
+		require.Equal(t, succeeded.Load(), query[int64](t, s, "select (select head from streams) + (select count(*) from tasks)"))
+	})
 }
 
 func TestCommitter_CallbackMaySubmit(t *testing.T) {

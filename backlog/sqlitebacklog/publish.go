@@ -19,7 +19,7 @@ func (s *Store) Submit(ctx context.Context, p backlog.Publication, done func(bac
 	}
 	s.committer.queue.Submit(ctx, &item{
 		publications: []publication{newPublication(p)},
-		Entry:        commitqueue.Entry[*item]{Bytes: int64(p.Size())},
+		Entry:        commitqueue.Entry[*item]{Bytes: int64(p.Size()), Refusable: true},
 		done: func(it *item, err error) {
 			if err != nil {
 				done(backlog.Outcome{}, err)
@@ -50,7 +50,7 @@ func (s *Store) PublishBatch(ctx context.Context, batch []backlog.Publication) (
 		return nil, err
 	}
 	it := &item{publications: make([]publication, len(batch)), atomic: true}
-	it.Count = len(batch)
+	it.Count, it.Refusable = len(batch), true
 	for i := range batch {
 		it.publications[i] = newPublication(batch[i])
 		it.Bytes += int64(batch[i].Size())

@@ -35,7 +35,7 @@ func (s *Store) Enqueue(ctx context.Context, task backlog.NewTask) (backlog.Enqu
 		result, err = tx.enqueue(ctx, &task, headers)
 		return nil, err
 	}}
-	request.Bytes = int64(task.Size())
+	request.Bytes, request.Refusable = int64(task.Size()), true
 	if err := s.submitAndWait(ctx, request); err != nil {
 		return backlog.Enqueued{}, err
 	}

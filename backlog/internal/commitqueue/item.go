@@ -24,13 +24,16 @@ const (
 	stateFinished              // the result is final
 )
 
-// Entry holds an item's queue state. Set Count, Bytes and NeedsOwnBatch before submitting.
+// Entry holds an item's queue state. Set Count, Bytes, NeedsOwnBatch and Refusable before
+// submitting.
 type Entry[T any] struct {
 	// Count and Bytes are the item's size for the queue and batch limits. A Count of 0 means 1.
 	Count int
 	Bytes int64
 	// NeedsOwnBatch gives the item a batch of its own.
 	NeedsOwnBatch bool
+	// Refusable lets an overloaded queue refuse the item if its deadline is near; see Queue.TakeLocked.
+	Refusable bool
 	// Err is the error that Queue.Finish passes to Done. Only the goroutine that took the
 	// item from the queue may access Err.
 	Err error
@@ -77,6 +80,9 @@ func (e *Entry[T]) ErrOrUnknown(err error) error {
 	return err
 }
 
+// isRefusable is false for an item that may have been stored, because a refusal says that it was not.
+func (e *Entry[T]) isRefusable() bool { return e.Refusable && !e.Unresolved && e.ctx != nil }
+
 // Size is an amount of queue capacity.
 type Size struct {
 	Count int
@@ -101,6 +107,12 @@ func (s Size) Fits(item, limit Size) bool {
 	return s.Count == 0 || s.Count+item.Count <= limit.Count && s.Bytes+item.Bytes <= limit.Bytes
 }
 
+// fitsAll reports whether one batch has room for both s and rest.
+func (s Size) fitsAll(rest, limit Size) bool {
+	s.Add(rest)
+	return s.Count == 1 || s.Count <= limit.Count && s.Bytes <= limit.Bytes
+}
+
 // List is an intrusive list of waiting items, so that cancellation takes constant time.
 // The queue's lock guards it. The zero value is an empty list.
 type List[T Item[T]] listHead[T]
@@ -111,6 +123,7 @@ type List[T Item[T]] listHead[T]
 type listHead[T any] struct {
 	front, back T
 	len         int
+	size        Size
 }
 
 // Len returns the number of items.
@@ -145,6 +158,7 @@ func (l *List[T]) insert(prev, item, next T) {
 	l.link(prev, item)
 	l.link(item, next)
 	l.len++
+	l.size.Add(e.Size())
 }
 
 // link makes two items adjacent. A nil item stands for an end of the list.
@@ -168,6 +182,7 @@ func unlink[T Item[T]](item T) {
 		var zero T
 		(*List[T])(e.list).link(e.prev, e.next)
 		e.list.len--
+		e.list.size.Sub(e.Size())
 		e.list, e.prev, e.next = nil, zero, zero
 	}
 }

@@ -7,6 +7,7 @@
 //	q.Run(ctx, func() {
 //		batch := q.Take(limit)
 //		// Run a transaction, and set each item's result or Err.
+//		q.RecordCommit() // if it succeeded
 //		q.Finish(batch)
 //	})
 //
@@ -21,6 +22,7 @@ package commitqueue
 import (
 	"context"
 	"sync"
+	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
 )
@@ -42,6 +44,10 @@ type Queue[T Item[T]] struct {
 	limit   Size
 	stopped bool
 	ready   sync.Cond
+
+	// takenAt is when the latest batch was taken from Waiting. Only the committing goroutine uses it.
+	takenAt time.Time
+	commits Estimate
 }
 
 // New returns a queue whose waiting and in-flight items may occupy up to limit.
@@ -182,14 +188,26 @@ func (q *Queue[T]) Take(limit Size) []T {
 // It also fails items whose context has ended, instead of waiting for their cancellation
 // callbacks. The callbacks run in no particular order, so an item could otherwise be stored
 // although an earlier item with the same context had been dropped.
+//
+// Under overload, each item would reach its commit just before its deadline, and be stored for a
+// caller that has given up. While more than a full batch is in Waiting, TakeLocked therefore fails
+// the Refusable items whose deadline is too near with backlog.ErrPublishQueueFull.
 func (q *Queue[T]) TakeLocked(completed *Completions[T], l *List[T], limit Size) []T {
 	batch := make([]T, 0, min(limit.Count, l.len))
 	var size Size
+	shared := l == &q.Waiting
+	if shared {
+		q.takenAt = time.Now()
+	}
 	for l.len > 0 {
 		item := l.front
 		e := item.entry()
 		if e.ctx != nil && e.ctx.Err() != nil {
 			q.FinishLocked(completed, item, e.ErrOrUnknown(e.ctx.Err()))
+			continue
+		}
+		if overloaded := shared && !size.fitsAll(l.size, limit); overloaded && e.isRefusable() && q.commits.TooLate(e.ctx, CommitMargin) {
+			q.FinishLocked(completed, item, backlog.ErrPublishQueueFull)
 			continue
 		}
 		if !size.Fits(e.Size(), limit) || e.NeedsOwnBatch && len(batch) > 0 {
@@ -205,6 +223,9 @@ func (q *Queue[T]) TakeLocked(completed *Completions[T], l *List[T], limit Size)
 	}
 	return batch
 }
+
+// RecordCommit notes that the latest batch from Waiting has just committed.
+func (q *Queue[T]) RecordCommit() { q.commits.Record(time.Since(q.takenAt)) }
 
 // Finish completes a batch from Take, in order, passing each item's Err to its Done method.
 func (q *Queue[T]) Finish(batch []T) {

@@ -53,8 +53,8 @@ const (
 	// announcements (on PostgreSQL, its LISTEN connection is down). Retry on any replica
 	// after the RetryInfo delay.
 	ErrorReason_ERROR_REASON_NOT_LISTENING ErrorReason = 6
-	// RESOURCE_EXHAUSTED: this replica's publish queue is full. Nothing was stored. Retry
-	// after the RetryInfo delay.
+	// RESOURCE_EXHAUSTED: this replica's publish queue is full, or too slow for the call's
+	// deadline. Nothing was stored. Retry after the RetryInfo delay.
 	ErrorReason_ERROR_REASON_PUBLISH_QUEUE_FULL ErrorReason = 7
 	// RESOURCE_EXHAUSTED: PostgreSQL's notification queue is full. Nothing was stored. An
 	// operator must terminate the database session that is blocking the queue.

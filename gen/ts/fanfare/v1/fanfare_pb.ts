@@ -2471,8 +2471,8 @@ export enum ErrorReason {
   NOT_LISTENING = 6,
 
   /**
-   * RESOURCE_EXHAUSTED: this replica's publish queue is full. Nothing was stored. Retry
-   * after the RetryInfo delay.
+   * RESOURCE_EXHAUSTED: this replica's publish queue is full, or too slow for the call's
+   * deadline. Nothing was stored. Retry after the RetryInfo delay.
    *
    * @generated from enum value: ERROR_REASON_PUBLISH_QUEUE_FULL = 7;
    */
