@@ -110,25 +110,23 @@ func TestPublish_TrimsByPolicy(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	execute(t, s.url, `update fanfare.settings set grace = '0'; select fanfare.set_policy('short', true, 3); select fanfare.set_policy('long', false, 50)`)
-	for _, channel := range []string{"short/1", "long", "other"} {
-		stream := backlog.StreamName{Channel: channel}
-		for range 65 {
-			mustPublish(t, s.Store, backlog.Publication{Stream: stream})
-		}
-		batch := make([]backlog.Publication, 64)
-		for i := range batch {
-			batch[i].Stream = backlog.StreamName{Channel: channel, Scope: "batch"}
-		}
-		// Publish in two batches, because a transaction never trims the frames that it
-		// inserts.
-		for part := range slices.Chunk(batch, 62) {
-			_, err := s.PublishBatch(t.Context(), part)
-			require.NoError(t, err)
-		}
-	}
-	for channel, want := range map[string]int{"short/1": 64 - 3, "long": 64 - 50, "other": 0} {
+	for channel, kept := range map[string]int{"short/1": 3, "long": 50, "other": 1000} {
 		for _, scope := range []string{"", "batch"} {
-			require.Equal(t, want, query[int](t, s.url, "select floor from fanfare.streams where channel = $1 and scope = $2", channel, scope), channel)
+			frame := backlog.Publication{Stream: backlog.StreamName{Channel: channel, Scope: scope}}
+			column := func(expression string) int {
+				return query[int](t, s.url, "select "+expression+" from fanfare.streams where channel = $1 and scope = $2", channel, scope)
+			}
+			mustPublish(t, s.Store, frame)
+			turn := column("64 + (stream_id & 63)")
+			// A transaction never trims the frames that it inserts, so the turn has one of its own.
+			require.NoError(t, errorOf(s.PublishBatch(t.Context(), slices.Repeat([]backlog.Publication{frame}, turn-3))))
+			if scope == "batch" {
+				require.NoError(t, errorOf(s.PublishBatch(t.Context(), []backlog.Publication{frame, frame})))
+			} else {
+				mustPublish(t, s.Store, frame)
+				mustPublish(t, s.Store, frame)
+			}
+			require.Equal(t, max(turn-kept, 0), column("floor"), channel)
 		}
 	}
 }

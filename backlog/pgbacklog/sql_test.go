@@ -194,7 +194,7 @@ func TestSQLPublish_RepeatableRead(t *testing.T) {
 				pgtest.Exec(t, appConn, "select count(*) from orders") // takes the snapshot
 				between := 1
 				if channel == "busy" {
-					between = 64 // changes streams.generation, which is part of the primary key
+					between = 128 // changes streams.generation, which is part of the primary key
 				}
 				for range between {
 					publish("between")

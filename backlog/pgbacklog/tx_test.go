@@ -227,8 +227,8 @@ func TestGroupCommit_SingleFrame(t *testing.T) {
 	requireConsistentStreams(t, admin)
 }
 
-// Publishing trims a stream at every 64th frame. With a backlog of 10, frame 64 must
-// therefore trim the frames up to sequence 54, which the floor column records.
+// Publishing trims a stream at every 64th frame, offset by its ID. With a backlog of 10, that frame
+// must trim all but 10 frames, which the floor column records.
 func TestGroupCommit_Trims(t *testing.T) {
 	t.Parallel()
 	url := newMigratedDatabase(t)
@@ -237,17 +237,17 @@ func TestGroupCommit_Trims(t *testing.T) {
 	for _, batched := range []bool{false, true} {
 		scope := fmt.Sprint("batched ", batched)
 		mustPublish(t, s, publication(scope, "0"))
-		pgtest.Exec(t, admin, `update fanfare.streams set head = 62 where scope = $1`, scope)
+		turn := pgtest.Query[int64](t, admin, `update fanfare.streams set head = 62 + (stream_id & 63) where scope = $1 returning head + 2`, scope)
 		pgtest.Exec(t, admin, `insert into fanfare.channel_frames select f.stream_id, n, gen_random_uuid(), f.payload, f.size, f.content_type, f.event_type, f.headers, f.origin, f.created
-			from fanfare.streams s join fanfare.channel_frames f using (stream_id), generate_series(2, 62) n where s.scope = $1`, scope)
-		publications := []backlog.Publication{publication(scope, "63"), publication(scope, "64")}
+			from fanfare.streams s join fanfare.channel_frames f using (stream_id), generate_series(2, s.head) n where s.scope = $1`, scope)
+		publications := []backlog.Publication{publication(scope, "before"), publication(scope, "turn")}
 		if batched {
 			groupCommit(t, s, publications...)
 		} else {
 			groupCommit(t, s, publications[0])
 			groupCommit(t, s, publications[1])
 		}
-		require.EqualValues(t, 54, pgtest.Query[int64](t, admin, `select floor from fanfare.streams where scope = $1`, scope))
+		require.Equal(t, turn-10, pgtest.Query[int64](t, admin, `select floor from fanfare.streams where scope = $1`, scope))
 	}
 }
 

@@ -17,10 +17,11 @@ language sql stable as $$
 $$;
 
 -- Publishers trim a stream once per 64 frames. Trimming on every publish would keep
--- rescanning recently deleted index entries.
-create or replace function _trim_is_due(p_old_head bigint, p_new_head bigint) returns boolean
+-- rescanning recently deleted index entries. The random stream ID offsets each stream's turn, so
+-- that streams which are written in turn do not all trim in the same transactions.
+create or replace function _trim_is_due(p_stream_id bigint, p_old_head bigint, p_new_head bigint) returns boolean
 language sql immutable as $$
-  select p_old_head / 64 <> p_new_head / 64
+  select (p_old_head - (p_stream_id & 63)) / 64 <> (p_new_head - (p_stream_id & 63)) / 64
 $$;
 
 -- Returns the backlog of a channel's feed, or null if the feed is disabled.
@@ -236,8 +237,8 @@ begin
     end if;
   end if;
   perform _request_rescan(p_channel, p_prefix);
-  -- Any policy can change the age limit that a feed inherits.
-  if exists (select from policies p where p.feed_backlog is not null) then
+  -- Any policy can change the age limit that a feed inherits, and a disabled feed can expire.
+  if v_old.feed_backlog is not null or exists (select from policies p where p.feed_backlog is not null) then
     perform _request_rescan('fanfare.feed', false);
   end if;
   if p_feed_backlog is null and v_old.feed_backlog is not null then

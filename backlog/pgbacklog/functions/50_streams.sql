@@ -153,7 +153,7 @@ begin
      set stream_id = s.stream_id, epoch = s.epoch, previous_epoch = s.previous_epoch, head = s.head,
          head_origin = s.head_origin, floor = s.floor, floor_origin = s.floor_origin, stored_bytes = s.stored_bytes,
          ephemeral = s.ephemeral, updated = p_now, sealed = s.sealed, closed = false, closed_at = null,
-         generation = t.generation + (t.closed or _trim_is_due(t.head, s.head))::int,
+         generation = t.generation + (t.closed or _trim_is_due(s.stream_id, t.head, s.head))::int,
          cleanup_at = least(t.cleanup_at, case when s.head > t.cleanup_head or s.sealed or t.closed then p_now end)
     from unnest(p_new) with ordinality s
    where p_changed[s.ordinality] and t.ctid = p_tids[s.ordinality];
@@ -167,7 +167,7 @@ begin
       select s.stream_id, s.channel, s.scope, s.epoch, s.head, s.head_origin, s.floor, s.floor_origin, s.created, p_now,
              coalesce(s.previous_epoch, 0)
         from unnest(array[p_old[n]]) s;
-    elsif _trim_is_due(p_old[n].head, p_new[n].head) then
+    elsif _trim_is_due(p_new[n].stream_id, p_old[n].head, p_new[n].head) then
       perform _trim(p_new[n].channel, p_new[n].scope) from _policy(p_new[n].channel, p_new[n].scope) p
         where p_new[n].head - p.backlog > p_new[n].floor or p.retention_age is not null;
     end if;

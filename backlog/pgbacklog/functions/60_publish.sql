@@ -278,12 +278,12 @@ begin
             p_event_type, p_headers::jsonb, v_origin, v_now);
     update streams t
        set head = sequence, head_origin = v_origin, stored_bytes = t.stored_bytes + octet_length(p_payload),
-           updated = v_now, generation = t.generation + _trim_is_due(t.head, sequence)::int,
+           updated = v_now, generation = t.generation + _trim_is_due(t.stream_id, t.head, sequence)::int,
            cleanup_at = least(t.cleanup_at, case when sequence > t.cleanup_head then v_now end),
            closed = false -- unchanged, but assigning to this column fires the fanfare_late_commit trigger
      where t.ctid = v_locked.row_tid;
     if not found then perform _raise_row_not_updated(); end if;
-    if _trim_is_due(s.head, sequence) then perform _trim(p_channel, p_scope); end if;
+    if _trim_is_due(s.stream_id, s.head, sequence) then perform _trim(p_channel, p_scope); end if;
 
     select * into v_config from announcement_config;
     if not found then perform _raise_needs_repair(); end if;

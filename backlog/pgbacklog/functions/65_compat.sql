@@ -14,3 +14,7 @@ language plpgsql volatile security definer set search_path from current as $$
 begin
   return query select * from _change_task(p_id, p_action, p_lease, 'infinity');
 end $$;
+
+-- Publishes of 0.4.0 that are running during the upgrade call this function.
+create or replace function _trim_is_due(p_old_head bigint, p_new_head bigint) returns boolean
+language sql immutable as $$ select _trim_is_due(0, p_old_head, p_new_head) $$;

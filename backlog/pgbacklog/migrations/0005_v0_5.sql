@@ -1,0 +1,1 @@
+-- Version 5 is the schema of release 0.5.0.
