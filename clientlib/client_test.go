@@ -145,10 +145,15 @@ func TestClient_TokenSourceError(t *testing.T) {
 }
 
 func TestClient_RejectsNonPrintableToken(t *testing.T) {
-	for _, token := range []string{"token\n", "t\xf6ken"} {
+	for _, token := range []string{"to\nken", "t\xf6ken"} {
 		_, err := new(fakeServer).client(t, withToken(token)).Publish(clienttest.Context(t), frame("s", ""))
 		require.ErrorContains(t, err, "invalid token")
 	}
+}
+
+func TestClient_TrimsToken(t *testing.T) {
+	_, err := new(fakeServer).client(t, withToken("token\n")).Publish(clienttest.Context(t), frame("s", ""))
+	require.NoError(t, err)
 }
 
 // This test lets a token expire while each kind of streaming RPC is open on a real server.

@@ -54,6 +54,7 @@ func (c *tokenCache) get(ctx context.Context, rejectedToken string) (string, err
 		token, err = c.source(ctx, true)
 	}
 	if err == nil {
+		token = strings.TrimSpace(token) // a token from a file ends with a newline
 		err = checkToken(token)
 	}
 	if err != nil {
@@ -63,9 +64,8 @@ func (c *tokenCache) get(ctx context.Context, rejectedToken string) (string, err
 	return token, nil
 }
 
-// checkToken rejects a token that is not a valid header value, typically because of a
-// trailing newline. Without this check, grpc-go would fail the RPC with INTERNAL, and the
-// client would keep retrying.
+// checkToken rejects a token that is not a valid header value. Without this check, grpc-go
+// would fail the RPC with INTERNAL, and the client would keep retrying.
 func checkToken(token string) error {
 	if i := strings.IndexFunc(token, func(r rune) bool { return r < ' ' || r > '~' }); i >= 0 {
 		return fmt.Errorf("invalid token: byte %d is not printable ASCII", i)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import time
-from typing import Optional
+from typing import Callable, Optional, TypeVar, Union
 
 import grpc
 
@@ -15,6 +15,7 @@ from .errors import FanfareError
 _EXPIRY_MARGIN = 10.0
 
 Metadata = tuple[tuple[str, str], ...]
+T = TypeVar("T")
 
 
 class TokenCache:
@@ -33,8 +34,6 @@ class TokenCache:
         return None
 
     def store(self, token: str) -> None:
-        if not isinstance(token, str):
-            raise TypeError(f"the token callback returned {type(token).__name__}, not str")
         self._latest_token = token
 
 
@@ -78,6 +77,24 @@ class AuthState:
         self._refresh_attempted = False
 
 
+def clean_token(token: object) -> str:
+    """Trims a token, which often comes from a file. gRPC would quote an invalid one in its error."""
+    if not isinstance(token, str):
+        raise TypeError(f"token must be a str, not {type(token).__name__}")
+    token = token.strip()
+    if not (token.isascii() and token.isprintable()):
+        raise ValueError("token must have only printable ASCII characters")
+    return token
+
+
+def token_callback(token: Union[str, Callable[[bool], T], None]) -> Optional[Callable[[bool], Union[str, T]]]:
+    """Converts a client's ``token`` argument. An empty token means none."""
+    if token is None or callable(token):
+        return token
+    fixed = clean_token(token)
+    return (lambda _refresh: fixed) if fixed else None
+
+
 def token_error(cause: Exception) -> FanfareError:
     """Wraps an exception raised by the token callback."""
     return FanfareError(grpc.StatusCode.UNKNOWN, f"get token: {cause}")
@@ -85,7 +102,7 @@ def token_error(cause: Exception) -> FanfareError:
 
 def expires_soon(token: str) -> bool:
     """Reports whether ``token`` is a JWT (RFC 7519) near expiry. Ignores the signature."""
-    parts = token.split(".") if isinstance(token, str) else ()
+    parts = token.split(".")
     if len(parts) != 3:
         return False
     try:

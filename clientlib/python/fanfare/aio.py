@@ -17,19 +17,12 @@ import time
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
-from typing import (
-    Any,
-    Callable,
-    NamedTuple,
-    Optional,
-    Union,
-    cast,
-)
+from typing import Any, Callable, NamedTuple, Optional, Union
 
 import grpc
 import grpc.aio
 
-from ._auth import AuthState, Metadata, expires_soon, token_error
+from ._auth import AuthState, Metadata, clean_token, expires_soon, token_callback, token_error
 from ._base import ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_non_connection_errors
 from ._dns import Options
 from ._pipeline import Batch, Call, PipelineBase
@@ -89,7 +82,7 @@ class Client(ClientBase[_Connection]):
         attempt_timeout: float = 10.0,
         idle_timeout: float = 60.0,
         backoff: tuple[float, float] = (0.1, 5.0),
-        token: Optional[Callable[[bool], Union[str, Awaitable[str]]]] = None,
+        token: Union[str, Callable[[bool], Union[str, Awaitable[str]]], None] = None,
         publish_affinity: bool = True,
     ) -> None:
         def connect(target: str, all_options: Options) -> _Connection:
@@ -99,6 +92,7 @@ class Client(ClientBase[_Connection]):
                 channel = grpc.aio.secure_channel(target, credentials, all_options)
             return _Connection(channel, Stub(channel, _Pipeline))
 
+        self._token = token_callback(token)
         super().__init__(
             targets,
             options,
@@ -107,10 +101,9 @@ class Client(ClientBase[_Connection]):
             attempt_timeout,
             idle_timeout,
             backoff,
-            token is not None,
+            self._token is not None,
             publish_affinity,
         )
-        self._token = token
         # Serializes token callbacks. Created lazily so that it binds to the running
         # loop.
         self._token_lock: Optional[asyncio.Lock] = None
@@ -435,7 +428,7 @@ class Client(ClientBase[_Connection]):
         token: Any = self._token(refresh)
         if inspect.isawaitable(token):
             token = await token
-        return cast(str, token)
+        return clean_token(token)
 
 
 class _CallCanceled(Exception):

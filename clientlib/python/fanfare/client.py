@@ -18,7 +18,7 @@ from typing import Any, Callable, NamedTuple, Optional, Union
 
 import grpc
 
-from ._auth import AuthState, Metadata, expires_soon, token_error
+from ._auth import AuthState, Metadata, clean_token, expires_soon, token_callback, token_error
 from ._base import ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_non_connection_errors
 from ._dns import Options
 from ._pipeline import Batch, Call, PipelineBase
@@ -117,7 +117,8 @@ class Client(ClientBase[_Connection]):
             Servers send a heartbeat every 15 seconds.
         backoff: (initial, maximum), in seconds. Each retry waits for a random time up to a
             limit, which grows from the initial value to the maximum.
-        token: Returns a bearer token. It runs before every call, never concurrently, and
+        token: A bearer token, or a callback that returns one. Surrounding whitespace is
+            ignored. The callback runs before every call, never concurrently, and
             should cache its result. Its argument is true if a new token is needed: the
             server rejected the last token, or that token is a JWT with under 10 seconds left.
             If the new token is also rejected, the call fails. If the callback raises an
@@ -137,7 +138,7 @@ class Client(ClientBase[_Connection]):
         attempt_timeout: float = 10.0,
         idle_timeout: float = 60.0,
         backoff: tuple[float, float] = (0.1, 5.0),
-        token: Optional[Callable[[bool], str]] = None,
+        token: Union[str, Callable[[bool], str], None] = None,
         publish_affinity: bool = True,
     ) -> None:
         def connect(target: str, all_options: Options) -> _Connection:
@@ -148,6 +149,7 @@ class Client(ClientBase[_Connection]):
                 channel = grpc.secure_channel(target, credentials, all_options)
             return _Connection(channel, Stub(channel, _Pipeline))
 
+        self._token = token_callback(token)
         super().__init__(
             targets,
             options,
@@ -156,10 +158,9 @@ class Client(ClientBase[_Connection]):
             attempt_timeout,
             idle_timeout,
             backoff,
-            token is not None,
+            self._token is not None,
             publish_affinity,
         )
-        self._token = token
         self._token_lock = threading.Lock()  # serializes token callbacks
         self._watchdog = _IdleWatchdog(idle_timeout)
         self._senders = _SenderThreads()
@@ -544,9 +545,9 @@ class Client(ClientBase[_Connection]):
             token = self._token_cache.replacement_for(auth.rejected_token)
             if token is None:
                 try:
-                    token = self._token(bool(auth.rejected_token))
+                    token = clean_token(self._token(bool(auth.rejected_token)))
                     if not auth.rejected_token and expires_soon(token):
-                        token = self._token(True)
+                        token = clean_token(self._token(True))
                     self._token_cache.store(token)
                 except Exception as cause:
                     raise token_error(cause) from cause

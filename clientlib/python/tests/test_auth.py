@@ -175,8 +175,25 @@ class TokenTest(unittest.TestCase):
             client.publish("c")
 
     def test_callback_must_return_str(self) -> None:
-        with self.assertRaisesRegex(FanfareError, "returned bytes, not str"):
+        with self.assertRaisesRegex(FanfareError, "must be a str, not bytes"):
             Client(self.target, token=lambda refresh: b"token 1").publish("c")  # type: ignore[arg-type, return-value]
+
+    def test_token_may_be_text_from_a_file(self) -> None:
+        async def publish(token: Any) -> None:
+            async with aio.Client(self.target, token=token) as client:
+                await client.publish("c")
+
+        tokens: list[Any] = ["token 1\n", TokenSource("token 1\r\n")]
+        for token in tokens:
+            with Client(self.target, token=token) as client:
+                client.publish("c")
+            asyncio.run(publish(token))
+
+    def test_invalid_token_is_not_quoted(self) -> None:
+        with self.assertRaisesRegex(ValueError, "^token must have only printable ASCII characters$"):
+            Client(self.target, token="secret\nsecret")
+        with self.assertRaisesRegex(FanfareError, "get token: token must have only printable ASCII characters$"):
+            self.new_client(TokenSource("secret\nsecret")).publish("c")
 
     def test_token_is_refreshed_before_expiry(self) -> None:
         self.server.valid_token = make_jwt(time.time() + 3600)

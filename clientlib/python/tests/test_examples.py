@@ -95,7 +95,7 @@ class ReadmeTest(unittest.TestCase):
             file.write("a token\n")
             file.flush()
             snippet_globals["open"] = lambda path: open(file.name) if path == "/run/secrets/fanfare-token" else None
-            self.assertEqual(snippet_globals["token"](False), "a token")
+            self.assertEqual(snippet_globals["token"](False), "a token\n")
         snippet_globals["client"].close()
 
     def test_credentials(self) -> None:

@@ -24,8 +24,14 @@ export class TokenCache {
   /** Serializes calls to the token source. */
   #queue: Promise<unknown> = Promise.resolve();
 
-  constructor(source: TokenSource) {
-    this.#source = source;
+  /** Throws a TypeError if `source` is neither a function nor a valid token. */
+  constructor(source: TokenSource | string) {
+    if (typeof source === 'function') {
+      this.#source = source;
+    } else {
+      const token = cleanToken(source);
+      this.#source = () => token;
+    }
   }
 
   /**
@@ -43,12 +49,9 @@ export class TokenCache {
       return this.#latestToken;
     }
     try {
-      let token = await this.#source(rejectedToken !== undefined);
+      let token = cleanToken(await this.#source(rejectedToken !== undefined));
       if (rejectedToken === undefined && expiresSoon(token)) {
-        token = await this.#source(true);
-      }
-      if (typeof token !== 'string') {
-        throw new TypeError(`the token source returned ${token === null ? 'null' : typeof token}, not a string`);
+        token = cleanToken(await this.#source(true));
       }
       this.#latestToken = token;
       return token;
@@ -58,9 +61,20 @@ export class TokenCache {
   }
 }
 
+/** Trims a token, which often comes from a file. gRPC would quote an invalid one in its error. */
+function cleanToken(token: unknown): string {
+  if (typeof token !== 'string') {
+    throw new TypeError(`token must be a string, not ${token === null ? 'null' : typeof token}`);
+  }
+  if (/[^ -~]/.test(token.trim())) {
+    throw new TypeError('token must have only printable ASCII characters');
+  }
+  return token.trim();
+}
+
 /** Reports whether `token` is a JWT (RFC 7519) near expiry. The signature is not verified. */
-export function expiresSoon(token: unknown): boolean {
-  const parts = typeof token === 'string' ? token.split('.') : [];
+export function expiresSoon(token: string): boolean {
+  const parts = token.split('.');
   if (parts.length !== 3) {
     return false;
   }

@@ -53,11 +53,12 @@ export interface ClientOptions {
    */
   idleTimeout?: number | undefined;
   /**
-   * Supplies the bearer token for every call. A rejected token is refreshed once; if the
+   * The bearer token for every call, or a function that returns it. Surrounding whitespace is
+   * ignored. A rejected token is refreshed once; if the
    * new token is also rejected, the call fails. If the callback throws, a publish fails,
    * whereas a subscription retries. Default: no token.
    */
-  token?: TokenSource | undefined;
+  token?: TokenSource | string | undefined;
   /** `@grpc/grpc-js` channel options. They override this library's defaults. */
   channelOptions?: ChannelOptions | undefined;
 }
@@ -133,7 +134,7 @@ export class Client {
     this.#publishAffinity = options.publishAffinity ?? true;
     this.#timeout = options.timeout ?? 30_000;
     this.#attemptTimeout = options.attemptTimeout ?? 10_000;
-    this.#tokens = options.token && new TokenCache(options.token);
+    this.#tokens = options.token ? new TokenCache(options.token) : undefined;
     this.#idleTimeout = options.idleTimeout ?? 60_000;
   }
 

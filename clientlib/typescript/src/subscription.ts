@@ -119,16 +119,24 @@ export class Subscription implements AsyncIterableIterator<Event> {
 
   /**
    * Iterates over the frames, both durable and ephemeral, and skips other events. Leaving the
-   * loop ends the subscription.
+   * loop ends the subscription. The 1st, 2nd, 4th, ... failure to connect in a row is logged with
+   * `console.warn`.
    *
    * @throws GapError if durable frames are missing; {@link position} then stays before the gap.
    * Missed ephemeral frames are not an error. Neither are frames that were trimmed before a
    * subscription began at `'oldest'`.
    */
   async *frames(): AsyncGenerator<Frame, void, undefined> {
+    let failures = 0;
     for await (const event of this) {
       if (event.type === 'frame') {
         yield event;
+      } else if (event.type === 'interrupted') {
+        failures = this.#subscribedAt === undefined ? failures + 1 : 0;
+        if (Number.isInteger(Math.log2(failures))) {
+          console.warn('fanfare: subscribe to channel %j, scope %j failed (attempt %d): %s; retrying in %d ms',
+            this.channel, this.scope, failures, event.error.message, Math.round(event.retryIn));
+        }
       } else if (event.type === 'gap' && event.reason !== 'EPHEMERAL_MAYBE_MISSED') {
         this.#position = event.requested;
         throw new GapError(event);

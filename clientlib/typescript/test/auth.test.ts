@@ -1,5 +1,6 @@
 import assert from 'node:assert/strict';
 import { test, type TestContext } from 'node:test';
+import { inspect } from 'node:util';
 
 import { FanfareError, type Event, type Subscription } from '@fanfare/client';
 import { Metadata, status } from '@grpc/grpc-js';
@@ -101,6 +102,15 @@ test('sends the token with each call', async (t) => {
   assert.equal(server.authHeaders.at(-1), undefined);
 });
 
+test('accepts text from a file as the token, and never quotes it', async (t) => {
+  const address = await new AuthServer().start(t);
+  await newClient(t, address, { token: 'token 1\n' }).publish(frame);
+  await newClient(t, address, { token: () => 'token 1\r\n' }).publish(frame);
+  const invalid = 'secret\nsecret';
+  assert.throws(() => newClient(t, address, { token: invalid }), /^TypeError: token must have only printable ASCII characters$/);
+  await assert.rejects(newClient(t, address, { token: () => invalid }).publish(frame), (error) => !inspect(error).includes('secret'));
+});
+
 test('refreshes a rejected token once', async (t) => {
   const server = new AuthServer();
   const { refreshFlags, token } = newTokenSource('old', 'token 1');
@@ -145,7 +155,7 @@ test('if the token source throws, a publish fails but a subscription retries', a
     assert.deepEqual([error.code, error.reason, error.message], ['UNKNOWN', '', 'get token: there are no more tokens']);
     return true;
   });
-  await assert.rejects(newClient(t, address, { token: (() => undefined) as never }).publish(frame), /source returned undefined, not a string/);
+  await assert.rejects(newClient(t, address, { token: (() => undefined) as never }).publish(frame), /token must be a string, not undefined/);
   let unavailable = true;
   const client = newClient(t, address, {
     token: () => {
@@ -180,7 +190,7 @@ test('refreshes a JWT that is about to expire', async (t) => {
   await newClient(t, await server.start(t), { token }).publish(frame);
   assert.deepEqual(refreshFlags, [false, true]);
   assert.equal(server.authHeaders.length, 1);
-  for (const candidate of ['', 'a', 'a.b.c', 'e30.bnVsbA.c', 'e30.e30.c', 7, jwt(now + 60)]) {
+  for (const candidate of ['', 'a', 'a.b.c', 'e30.bnVsbA.c', 'e30.e30.c', jwt(now + 60)]) {
     assert.ok(!expiresSoon(candidate), String(candidate));
   }
   assert.ok(expiresSoon(jwt(0)));

@@ -203,5 +203,23 @@ test('resumable streams', { concurrency: true }, async (t) => {
     });
   }
 
+  subtest('a reader fails if the middle was trimmed', async (t, id) => {
+    const server = await Server.start(t, '--backlog', '2');
+    const proxy = await Proxy.start(t, server.address);
+    const [a, b] = [newProcess(t, server.address), newProcess(t, proxy.address)];
+    const publish = (eventType: string, payload: string) => a.client.publish({ channel, scope: id, eventType, payload });
+    await publish('text', 'one');
+    const stream = (await b.replayStream(id))!;
+    const reader = stream.getReader();
+    assert.equal((await reader.read()).value, 'one');
+    reader.releaseLock();
+    proxy.dropResponses();
+    await publish('text', 'two');
+    await publish('text', 'three');
+    await publish('end', '');
+    proxy.cut();
+    assert.equal(await read(stream), '[TRIMMED]');
+  });
+
   await Promise.all(subtests);
 });

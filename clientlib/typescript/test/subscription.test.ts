@@ -31,6 +31,14 @@ test('repeats the original start option if the call fails before Subscribed', as
   assert.deepEqual(server.starts, ['last 3', 'last 3', 'last 3']);
 });
 
+test('frames() warns while it cannot connect', async (t) => {
+  const warn = t.mock.method(console, 'warn', () => {});
+  const failures = (n: number) => Array.from({ length: n }, () => [disconnected]);
+  const server = new ScriptedServer(...failures(5), [subscribed('7-0'), disconnected], ...failures(1), [subscribed('7-0', '7-0', true), closed('7-0')]);
+  await collect(server.subscribe().frames());
+  assert.deepEqual(warn.mock.calls.map((call) => call.arguments[3]), [1, 2, 4, 1]);
+});
+
 test('a live subscription resumes from its initial position', async () => {
   const server = new ScriptedServer([subscribed('7-4'), disconnected], [subscribed('7-4', '7-5', true), frames('7-5'), closed('7-5')]);
   await collect(server.subscribe({ start: 'live' }));
