@@ -93,6 +93,9 @@ func (c Config) connConfig() (*pgconn.Config, error) {
 	if c.URL == "" {
 		return nil, errors.New("listen database URL is required")
 	}
+	if err := pgurl.CheckEscaping(c.URL); err != nil {
+		return nil, fmt.Errorf("listen %w", err)
+	}
 	config, err := pgconn.ParseConfig(c.URL)
 	if err != nil {
 		return nil, fmt.Errorf("invalid listen database URL: %w", err)

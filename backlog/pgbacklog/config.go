@@ -204,6 +204,9 @@ func (c Config) setsConnLifetime() bool {
 
 // poolConfig configures one pool. purpose becomes part of application_name.
 func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
+	if err := pgurl.CheckEscaping(c.URL); err != nil {
+		return nil, err
+	}
 	p, err := pgxpool.ParseConfig(c.URL)
 	if err != nil {
 		return nil, urlError(c.URL, err)

@@ -1,6 +1,7 @@
 package pgbacklog
 
 import (
+	"fmt"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -15,5 +16,17 @@ func TestRedactURL_NamesDatabaseWithoutCredentials(t *testing.T) {
 		"postgres://app:secret@db:1":                            "postgres://db:1/app",
 	} {
 		assert.Equal(t, want, RedactURL(url), url)
+	}
+}
+
+func TestConfig_UnescapedPasswordIsNotQuoted(t *testing.T) {
+	for _, password := range []string{"p@secret", "p@secret/x", "p@secret?x", "1/secret", "secret/x", "p@secret@x"} {
+		url := "postgres://u:" + password + "@db/app"
+		err := Config{URL: url}.Check()
+		assert.ErrorContains(t, err, "%40", url)
+		assert.NotContains(t, fmt.Sprint(err, RedactURL(url)), "secret")
+	}
+	for _, url := range []string{"postgres://u:p%40x@db/app", "postgres://db/app?user=a@b&password=c@d", "postgres://u@db?password=c@d", "password=a@b@c"} {
+		assert.NoError(t, Config{URL: url}.Check(), url)
 	}
 }

@@ -4,11 +4,24 @@ package pgurl
 import (
 	"errors"
 	"log/slog"
+	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/jackc/pgx/v5/pgconn"
 )
+
+// extraAt matches a URL with an "@" that neither ends the user information nor is in a parameter's value.
+var extraAt = regexp.MustCompile(`^postgres(ql)?://[^@/]*[@/]([^?]*|[^?]*\?[^=]*)@`)
+
+// CheckEscaping rejects a URL whose password has an unescaped "@" or "/". Like libpq, pgx would take
+// the rest of the password for the host or the database, and errors would then quote it.
+func CheckEscaping(url string) error {
+	if extraAt.MatchString(url) {
+		return errors.New(`database URL cannot be parsed; in the user, password and database, write "@" as %40 and "/" as %2F`)
+	}
+	return nil
+}
 
 // RemoveClientOptions deletes Prisma's and libpq's options from params, and returns their sorted
 // names. pgx would send them to PostgreSQL, which would refuse the connection. Options that
