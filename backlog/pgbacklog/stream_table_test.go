@@ -412,6 +412,13 @@ func TestSnapshot_ValueThatJSONBRejects(t *testing.T) {
 	pgtest.Exec(t, conn, `update t set listed = null where strpos(listed::text, '\u0000') > 0; select fanfare.snapshot('c', 'a')`)
 }
 
+func TestSnapshot_ReportsDeferrableKey(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	pgtest.Exec(t, conn, "create table t (list int, pos int, primary key (list, pos) deferrable); select fanfare.stream_table('t', 'c', '{list}', '{}')")
+	require.True(t, pgtest.Query[bool](t, conn, `select fanfare.snapshot('c', '1') @> '{"deferrable": true}'`))
+}
+
 func TestSnapshot_UsesIndexAndStatementSnapshot(t *testing.T) {
 	t.Parallel()
 	conn := pgtest.Dial(t, newMigratedDatabase(t))

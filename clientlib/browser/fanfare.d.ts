@@ -237,7 +237,8 @@ export interface LiveState {
   readonly loading: boolean;
   /**
    * The {@link SubscriptionStatus.state} of the stream, or of the least healthy of several, or
-   * `idle` without a stream. Changes arrive only while it is `open`.
+   * `idle` without a stream. It is also `waiting` while the server cannot reach its database.
+   * Changes arrive only while it is `open`.
    */
   readonly status: ClientStatus['state'];
   /**
@@ -315,6 +316,8 @@ export interface Snapshot<Row> {
   scope?: string;
   /** The primary key's columns. */
   key?: readonly string[] | null;
+  /** Set this if the key is `DEFERRABLE`. An insert of a key that is in use then reloads the rows. */
+  deferrable?: boolean;
   /** `null`, which `json_agg` returns for no rows, means empty. */
   rows: readonly Row[] | null;
   position: string;

@@ -1350,9 +1350,9 @@ var StatusTracker = class {
   /** @type {FanfareError | undefined} */
   error;
   #hasOpened = false;
-  /** @param {Pick<SubscriptionStatus, 'state' | 'error'>} status */
-  update({ state, error }) {
-    this.state = state;
+  /** @param {Pick<SubscriptionStatus, 'state' | 'error'> & { listening?: boolean }} status */
+  update({ state, error, listening = true }) {
+    this.state = listening ? state : "waiting";
     if (state === "open") {
       this.#hasOpened = true;
       this.error = void 0;
@@ -2185,6 +2185,7 @@ var LiveView = class {
 };
 function rowSource(stream, { snapshot, key } = {}) {
   let columns = [key ?? "id"].flat();
+  let deferrableKey = false;
   if (typeof snapshot !== "function") {
     throw new TypeError('option "snapshot" must be a function');
   }
@@ -2209,6 +2210,7 @@ function rowSource(stream, { snapshot, key } = {}) {
         scope = stream.scope,
         position,
         key: primaryKey,
+        deferrable,
         rows
       } = await readResult(await snapshot({ signal })) ?? {};
       if (!(rows === null || Array.isArray(rows)) || typeof position !== "string") {
@@ -2222,6 +2224,7 @@ function rowSource(stream, { snapshot, key } = {}) {
       if (key === void 0 && primaryKey?.length) {
         columns = [primaryKey].flat();
       }
+      deferrableKey = Boolean(deferrable);
       return { items: new Map(rows?.map((row) => [keyOf(row), row])), position };
     },
     // The snapshot may already contain a change. Applying it again by key is harmless,
@@ -2236,7 +2239,7 @@ function rowSource(stream, { snapshot, key } = {}) {
       }
       const [oldKey, newKey] = [change.old, change.new].map((row) => row && keyOf(row));
       if (oldKey !== newKey) {
-        if (oldKey && rows.has(newKey)) {
+        if ((oldKey || deferrableKey) && rows.has(newKey)) {
           return false;
         }
         rows.delete(oldKey);

@@ -67,7 +67,7 @@ export interface StreamState {
   readonly frames: readonly Frame[];
   /** True until the backlog has been replayed or the subscription has ended. */
   readonly loading: boolean;
-  /** The subscription's state, or `idle` if there is no stream. */
+  /** The subscription's state, `waiting` while the server cannot reach its database, or `idle` if there is no stream. */
   readonly status: 'idle' | 'connecting' | 'open' | 'waiting' | 'paused' | 'ended';
   /** The latest gap in the durable frames, if any. Delivery continues after a gap. */
   readonly gap?: Gap;

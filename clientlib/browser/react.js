@@ -215,9 +215,10 @@ function followStream(store, update) {
       if (store.state.loading) set({ loading: false });
     },
     onclosed: ({ last, sealed }) => set({ closed: { last, sealed } }),
-    onstatus({ state, error }) {
+    onstatus({ state, error, listening }) {
       if (stopped) return;
       hasOpened ||= state === 'open';
+      if (!listening) state = 'waiting';
       if (state === 'ended') set({ status: state, error, loading: false });
       // The same rule as in StatusTracker: reconnects of a stream that has worked are not errors.
       else if (error && (!hasOpened || error.reason === 'LIMIT_REACHED')) set({ status: state, error });

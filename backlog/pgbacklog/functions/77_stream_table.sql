@@ -197,8 +197,9 @@ begin
 end $$;
 
 -- Returns {channel, scope, position, key, rows}: the rows of a scope as the channel's trigger
--- sends them, and the position after which to subscribe. It needs EXECUTE on head and SELECT on
--- the columns. Errors: 22023 invalid argument, 42703 the trigger names a missing column.
+-- sends them, and the position after which to subscribe. It adds "deferrable": true if a key can be
+-- in use twice within a transaction. It needs EXECUTE on head and SELECT on the columns. Errors:
+-- 22023 invalid argument, 42703 the trigger names a missing column.
 --
 -- The table is read with the caller's search_path, which row-level security policies may need.
 -- The SET clause hides that path, so it arrives as the default of a parameter. Every name in that
@@ -209,19 +210,20 @@ language plpgsql stable security invoker set search_path from current
   set timezone = 'UTC' set datestyle = 'ISO, MDY' set intervalstyle = postgres set bytea_output = hex
   set extra_float_digits = 1 as $$
 declare
-  v_channel   text collate "C" := channel;
-  v_scope     text collate "C" := scope;
-  v_parts     text[] collate "C";
-  v_count     int;
-  v_table     text;
-  v_key       text[];
-  v_condition text;
-  v_typed     text;
-  v_where     text := 'true';
-  v_query     text;
-  v_result    jsonb;
-  v_trigger   record;
-  r           record;
+  v_channel    text collate "C" := channel;
+  v_scope      text collate "C" := scope;
+  v_parts      text[] collate "C";
+  v_count      int;
+  v_table      text;
+  v_key        text[];
+  v_deferrable boolean;
+  v_condition  text;
+  v_typed      text;
+  v_where      text := 'true';
+  v_query      text;
+  v_result     jsonb;
+  v_trigger    record;
+  r            record;
 begin
   perform head(v_channel, v_scope); -- validates both
   execute $q$select *, count(*) over () as sources
@@ -289,7 +291,10 @@ begin
       from (select %s from %s t where %s) r$q$, current_schema(),
     coalesce((select string_agg(format('t.%I', name), ', ') from unnest(v_trigger.columns) name), 't.*'),
     v_table, v_where);
+  v_deferrable := exists (select from pg_constraint
+                           where conrelid = v_trigger.relation and contype in ('p', 'u') and condeferrable);
   perform set_config('search_path', search_path, true); -- until the function returns
   execute v_query into v_result using v_channel, v_scope, v_key;
+  if v_deferrable then return v_result operator(pg_catalog.||) '{"deferrable": true}'; end if;
   return v_result;
 end $$;

@@ -30,9 +30,10 @@ export class StatusTracker {
   error;
   #hasOpened = false;
 
-  /** @param {Pick<SubscriptionStatus, 'state' | 'error'>} status */
-  update({ state, error }) {
-    this.state = state;
+  /** @param {Pick<SubscriptionStatus, 'state' | 'error'> & { listening?: boolean }} status */
+  update({ state, error, listening = true }) {
+    // A server that has lost its database keeps the connection open, but delivers nothing.
+    this.state = listening ? state : 'waiting';
     if (state === 'open') {
       this.#hasOpened = true;
       this.error = undefined;

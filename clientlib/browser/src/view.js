@@ -250,6 +250,7 @@ export class LiveView {
  */
 export function rowSource(stream, { snapshot, key } = {}) {
   let columns = [key ?? 'id'].flat();
+  let deferrableKey = false;
   if (typeof snapshot !== 'function') {
     throw new TypeError('option "snapshot" must be a function');
   }
@@ -277,6 +278,7 @@ export function rowSource(stream, { snapshot, key } = {}) {
         scope = stream.scope,
         position,
         key: primaryKey,
+        deferrable,
         rows,
       } = (await readResult(await snapshot({ signal }))) ?? {};
       // json_agg returns null if there are no rows.
@@ -292,6 +294,7 @@ export function rowSource(stream, { snapshot, key } = {}) {
       if (key === undefined && primaryKey?.length) {
         columns = [primaryKey].flat();
       }
+      deferrableKey = Boolean(deferrable);
       return { items: new Map(rows?.map((row) => [keyOf(row), row])), position };
     },
     // The snapshot may already contain a change. Applying it again by key is harmless,
@@ -306,8 +309,10 @@ export function rowSource(stream, { snapshot, key } = {}) {
       }
       const [oldKey, newKey] = [change.old, change.new].map((row) => row && keyOf(row));
       if (oldKey !== newKey) {
-        if (oldKey && rows.has(newKey)) {
-          return false; // a deferrable key can be in use twice until the end of the transaction
+        // A deferrable key can be in use twice until the end of the transaction. With any other key,
+        // an insert of a known row only repeats the snapshot.
+        if ((oldKey || deferrableKey) && rows.has(newKey)) {
+          return false;
         }
         rows.delete(oldKey);
       }

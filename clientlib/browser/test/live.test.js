@@ -195,3 +195,28 @@ test('presence renews its signed URL after a 401, and gives up after a 403', asy
   await env.lastRequest().respond(403);
   assert.deepEqual([room.state.loading, room.state.error.status, env.pendingTimers], [false, 403, 0]);
 });
+
+test('an insert of a known row reloads only if the key is deferrable', async () => {
+  for (const [deferrable, loads, rows] of [[true, 3, [{ id: 1 }]], [undefined, 2, []]]) {
+    const { env, server, table, live } = await followTable([]);
+    table.response = () => ({ deferrable, position: server.position('t'), rows: [{ id: 1 }] });
+    server.publish('t', { op: 'truncate' });
+    await env.advance(60_000);
+    // Two rows swap their scopes.
+    server.publish('t', change(null, { id: 1 }));
+    server.publish('t', change({ id: 1 }, null));
+    await env.advance(60_000);
+    assert.deepEqual([table.loads, live.state.rows], [loads, rows]);
+  }
+});
+
+test('live rows and queries are waiting while the server has no database', async () => {
+  const { env, server, client, live } = await followTable([]);
+  const query = client.liveQuery({ channel: 'q' }, () => 1);
+  await env.advance(1000);
+  for (const [listening, status] of [[false, 'waiting'], [true, 'open']]) {
+    ['t', 'q'].forEach((channel) => server.emit(channel, 'fanfare.status', { listening }));
+    await env.advance(16);
+    assert.deepEqual([live.state.status, query.state.status], [status, status]);
+  }
+});

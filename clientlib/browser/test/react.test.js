@@ -155,3 +155,12 @@ for (const [name, useHook] of Object.entries(hooks)) {
     assert.deepEqual([results.at(-1).error, results.at(-1).status], [undefined, 'open']);
   });
 }
+
+test('useStream is waiting while the server has no database', async () => {
+  const { server, results, advance, render } = setupHook(() => useStream(stream));
+  await render({});
+  for (const [listening, status] of [[false, 'waiting'], [true, 'open']]) {
+    await advance(100, () => server.emit('a', 'fanfare.status', { listening }));
+    assert.equal(results.at(-1).status, status);
+  }
+});
