@@ -34,6 +34,7 @@ type application struct {
 	adminURL         string
 	url, fanfareURL  string
 	env              []string
+	fanfare          *servicetest.Process
 }
 
 func newApplication(t *testing.T) *application {
@@ -153,10 +154,16 @@ func (a *application) start() {
 	a.shell(a.example("migrate --print"))
 	pgtest.Exec(t, pgtest.Dial(t, a.ownerURL), "begin;"+a.read(t, "fanfare.sql")+";"+a.read(t, "stream_tickets.sql")+"commit")
 	a.shell(a.example("openssl rand"))
-	_, err := a.launch(a.example("fanfare serve")).AwaitReady(t.Context())
+	a.startFanfare()
+	a.shell(a.example("--remote-name"))
+	_, err := a.launch("node app.js "+strings.TrimPrefix(a.url, "http://127.0.0.1:")).AwaitOutput(t.Context(), "listening")
 	require.NoError(t, err)
-	_, err = a.launch("node app.js "+strings.TrimPrefix(a.url, "http://127.0.0.1:")).AwaitOutput(t.Context(), "listening")
-	require.NoError(t, err)
+}
+
+func (a *application) startFanfare() {
+	a.fanfare = a.launch(a.example("fanfare serve"))
+	_, err := a.fanfare.AwaitReady(a.t.Context())
+	require.NoError(a.t, err)
 }
 
 // TestExistingApplication follows the guide's steps in order.
@@ -175,6 +182,16 @@ func TestExistingApplication(t *testing.T) {
 	pgtest.Exec(t, app, a.example("is on fire"))
 	awaitTickets(firstTab, "Laptop, Printer is on fire")
 	pgtest.Exec(t, app, `update tickets set title = '<b>Fax</b>' where tenant_id = 'globex'`)
+	awaitTickets(otherTenant, "<b>Fax</b>")
+
+	// A page that loads while Fanfare restarts shows the list, and then goes live.
+	a.fanfare.Kill()
+	for _, page := range []*browsertest.Page{firstTab, phone, otherTenant} {
+		page.Allow("net::ERR_")
+	}
+	otherTenant.Reload()
+	awaitTexts(t, otherTenant, "#tickets li", "<b>Fax</b>")
+	a.startFanfare()
 	awaitTickets(otherTenant, "<b>Fax</b>")
 
 	otherTenant.Allow("status of 403")
@@ -224,7 +241,7 @@ func TestExistingApplication(t *testing.T) {
 	claims := jwt.MapClaims{"sub": "7", "exp": time.Now().Add(time.Hour).Unix()}
 	withoutIssueTime, err := jwt.NewWithClaims(jwt.SigningMethodHS256, claims).SignedString([]byte(strings.TrimSpace(a.read(t, "secret"))))
 	require.NoError(t, err)
-	a.write(t, "client.js", strings.Replace(a.read(t, "client.js"), "{ token }", fmt.Sprintf("{ token: () => %q }", withoutIssueTime), 1))
+	a.write(t, "client.js", strings.Replace(a.read(t, "client.js"), ", token }", fmt.Sprintf(", token: () => %q }", withoutIssueTime), 1))
 	phone.Reload()
 	awaitNotice(phone, `token has no "iat" claim`)
 }
@@ -243,6 +260,9 @@ func TestExistingApplication_Turbo(t *testing.T) {
 		pgtest.Exec(t, owner, `update tickets set title = $1 where tenant_id = 'acme'`, title)
 		awaitTickets(page, title)
 	}
+	page.Run(`addEventListener('turbo:morph', () => window.morphed = true); Turbo.renderStreamMessage('<turbo-stream action="refresh"></turbo-stream>')`)
+	page.Wait("the morphing refresh", "window.morphed")
+	awaitTickets(page, "Visit 10")
 	require.True(t, browsertest.Eval[bool](page, `window.firstDocument === true`), "Turbo must not reload the page")
 	(&site{t: t, fanfareURL: a.fanfareURL}).awaitMetric("fanfare_sse_connections", 1)
 

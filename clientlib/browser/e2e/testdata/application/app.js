@@ -19,16 +19,17 @@ app.get('/login', (request, response) => {
 // The parameter "tenant" stands for a user who edits the page.
 app.get('/', (request, response) => {
   const tenant = request.query.tenant ?? request.session.user.tenantId;
-  response.send(readFileSync('tickets.html', 'utf8').replace('"acme"', JSON.stringify(tenant)));
+  response.send(readFileSync('tickets.html', 'utf8').replaceAll('acme', tenant));
 });
 
 // The same page in an application that uses Turbo.
 app.get('/turbo', (request, response) => {
-  const head = '<!doctype html><head><script src="/turbo.js"></script></head>';
+  const head = '<!doctype html><head><meta name="turbo-refresh-method" content="morph"><script src="/turbo.js"></script></head>';
   response.send(`${head}<body data-visit="${Number(request.query.visit)}">${readFileSync('tickets.html', 'utf8')}`);
 });
 
 const scripts = {
+  'fanfare.js': 'fanfare.js',
   'client.js': 'client.js',
   'tickets.js': 'tickets.js',
   'source.js': 'source.js',
