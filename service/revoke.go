@@ -8,7 +8,6 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/fanfare-io/fanfare/backlog"
-	"github.com/fanfare-io/fanfare/backlog/subscriptionlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
@@ -22,8 +21,7 @@ func (s *Server) Revoke(ctx context.Context, req *fanfarev1.RevokeRequest) (*fan
 		return nil, toRPCError(err).withMessageIfReason(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
 			"outcome unknown: the subject may or may not have been revoked; retrying is safe")
 	}
-	// Unlike a verified subject, this one may be a piece of a token that was pasted by mistake.
-	s.logger.InfoContext(ctx, "subject revoked", "subject", subscriptionlog.RedactText(req.GetSubject()), "until", until)
+	s.logger.InfoContext(ctx, "subject revoked", "subject", req.GetSubject(), "until", until)
 	return &fanfarev1.RevokeResponse{Until: timestampProto(until)}, nil
 }
 

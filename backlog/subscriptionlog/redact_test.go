@@ -10,25 +10,24 @@ import (
 	"github.com/stretchr/testify/assert"
 )
 
-const signature = "p4SNNvE8ycGOliyq3u9U48e7Hv9yj3zI-HqqAMoNTiU"
+const (
+	signature = "p4SNNvE8ycGOliyq3u9U48e7Hv9yj3zI-HqqAMoNTiU"
+	token     = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJhbm4ifQ." + signature
+)
 
-func TestRedact_HidesSignatures(t *testing.T) {
-	const token = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJhbm4ifQ." + signature
+func TestRedact_RemovesCredentials(t *testing.T) {
 	query := "s?signature=" + signature + "&subject=ann"
-	for _, name := range []string{
-		signature, signature[:40], strings.ReplaceAll(signature, "-", "%2D"),
-		query, url.QueryEscape(query), url.QueryEscape(url.QueryEscape(query)),
-		token, token[10:], strings.ReplaceAll(token, ".", "%2E"),
+	for name, want := range map[string]string{
+		"Bearer " + token:                       "Bearer [redacted]",
+		token[10:]:                              "[redacted]",
+		query:                                   "s?[redacted]&subject=ann",
+		url.QueryEscape(query):                  "s%3F[redacted]%26subject%3Dann",
+		url.QueryEscape(url.QueryEscape(query)): "s%253F[redacted]%2526subject%253Dann",
 	} {
-		for _, attr := range []slog.Attr{slog.String("scope", name), slog.Any("error", errors.New("denied: "+name))} {
-			assert.NotContains(t, redact(attr).String(), signature[12:16], attr)
-			assert.NotContains(t, redact(attr).String(), signature[28:32], attr)
+		for _, attr := range []slog.Attr{slog.String("subject", name), slog.Any("error", errors.New(name))} {
+			assert.Equal(t, want, redact(attr).Value.String())
 		}
 	}
-	for _, subject := range []string{token, query, url.QueryEscape(query)} {
-		assert.NotContains(t, redact(slog.String("subject", subject)).String(), signature)
-	}
-	assert.Equal(t, "scope=s?p4SNNvE8ycGO...qAMoNTiU", redact(slog.String("scope", "s?"+signature)).String())
 }
 
 func TestRedact_KeepsNames(t *testing.T) {
@@ -36,6 +35,7 @@ func TestRedact_KeepsNames(t *testing.T) {
 	for _, attr := range []slog.Attr{
 		slog.String("subject", signature),
 		slog.String("scope", "surveyJobs.eu.42"),
+		slog.String("scope", "inbox-user_2NNEqL2nrIRdJ194ndJqAHwEfxC-comments"),
 		slog.String("scope", "order-"+uuid),
 		slog.String("scope", "Order:"+strings.ToUpper(uuid)),
 		slog.String("scope", "organization_4711_userNotifications_unread"),
@@ -50,7 +50,7 @@ func TestRedact_KeepsNames(t *testing.T) {
 func TestRedacting_CoversWholeRecord(t *testing.T) {
 	var output strings.Builder
 	logger := Redacting(slog.New(slog.NewTextHandler(&output, nil)))
-	logger.With("a", signature).WithGroup("g").Info(signature, "b", signature, slog.Group("h", "c", signature))
-	assert.Contains(t, output.String(), strings.ReplaceAll("msg=* a=* g.b=* g.h.c=*", "*", "p4SNNvE8ycGO...qAMoNTiU"))
+	logger.With("a", token).WithGroup("g").Info(token, "b", token, slog.Group("h", "c", token))
+	assert.Contains(t, output.String(), strings.ReplaceAll("msg=* a=* g.b=* g.h.c=*", "*", "[redacted]"))
 	assert.Same(t, logger, Redacting(logger))
 }

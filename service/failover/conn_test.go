@@ -599,12 +599,12 @@ func TestConn_CloseInterruptsStartOnUnresponsiveDatabase(t *testing.T) {
 }
 
 func TestConn_LocalServerLogsNoSignature(t *testing.T) {
-	const signature = "p4SNNvE8ycGOliyq3u9U48e7Hv9yj3zI-HqqAMoNTiU"
+	const signature = "signature=p4SNNvE8ycGOliyq3u9U48e7Hv9yj3zI-HqqAMoNTiU"
 	logs := &testenv.Logs{}
 	w := newFixture(t).newWorker(failover.Config{Hub: failover.NoHub, Logger: logs.Logger()})
 	// The error for a disabled feed quotes the scope.
 	_, err := w.ReadFrames(w.ctx, &fanfarev1.ReadFramesRequest{Channel: backlog.FeedChannel, Scope: signature})
 	require.ErrorContains(t, err, signature)
-	require.Len(t, logs.Lines("grpc.method=ReadFrames", signature[:12]), 1)
+	require.Len(t, logs.Lines("grpc.method=ReadFrames", "[redacted]"), 1)
 	require.NotContains(t, logs.String(), signature)
 }

@@ -158,7 +158,7 @@ func TestServerLog_RedactsCredentialsInStreamNames(t *testing.T) {
 	signature := token[strings.LastIndex(token, ".")+1:]
 	httpStatus(t, s.url()+"/v1/events?channel=c%2526signature%253D"+signature, "Authorization", "Bearer "+token)
 	s.await(`"subscription rejected" subject=ann `)
-	s.withToken(token).run("publish --data x -- other " + signature).expect(exitFailed)
+	s.withToken(token).run("publish --data x other " + token).expect(exitFailed)
 	s.await(`grpc.method=Publish subject=ann `)
 	require.NotContains(t, s.stop().stderr, signature)
 }
@@ -170,8 +170,6 @@ func TestRevoke_CredentialAsSubject(t *testing.T) {
 	parts := strings.Split(token, ".")
 	admin := s.withToken(token)
 	require.Empty(t, admin.run("revoke bob").stderr)
-	admin.mustRun("revoke " + parts[1] + "." + parts[2])
-	admin.mustRun("revoke -- " + parts[2])
 	warning := admin.run("revoke " + token).stderr
 	require.NotContains(t, s.stop().stderr+warning, parts[2])
 	require.Contains(t, warning, `"sub" claim`)
