@@ -21,6 +21,7 @@ func RunFeeds(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) 
 		{"Disabling", testFeedDisabling},
 		{"Backlog", testFeedBacklog},
 		{"Age", testFeedAge},
+		{"RemovedOnlyIfDisabled", testFeedRemoval},
 		{"Policies", testFeedPolicies},
 	}, open, hooks)
 }
@@ -157,6 +158,25 @@ func testFeedAge(h *harness) {
 		h.hooks.SweepDue(h.T, h.Store)
 		equal(h, "floor with a limit", h.state(feed).Floor, 1)
 	}
+}
+
+func testFeedRemoval(h *harness) {
+	h.setPolicy(backlog.Policy{Channel: "quiet", FeedBacklog: new(uint64(100)), RetentionAge: new(time.Hour)})
+	feed := backlog.Feed("quiet")
+	h.publish(durable(streamName("quiet"), "old"))
+	h.awaitFeed(feed, 1)
+	headAfterAMonth := func() backlog.Position {
+		for range 2 { // the first sweep may only trim
+			h.hooks.Age(h.T, h.Store, feed, 15*24*time.Hour)
+			h.hooks.SweepDue(h.T, h.Store)
+		}
+		return h.state(feed).Head
+	}
+	head := h.state(feed).Head
+	equal(h, "head of the enabled feed", headAfterAMonth(), head)
+
+	h.setPolicy(backlog.Policy{Channel: "quiet"})
+	testenv.Eventually(h.T, "the disabled feed to be removed", func() bool { return headAfterAMonth().IsZero() })
 }
 
 func testFeedPolicies(h *harness) {

@@ -153,8 +153,8 @@ func (s *Store) commitPolicy(ctx context.Context, p backlog.Policy, set *policyS
 		if err := writePolicy(txCtx, conn, p); err != nil {
 			return err
 		}
-		// Any policy can change the age limit that a feed inherits.
-		if slices.ContainsFunc(set.all, func(p backlog.Policy) bool { return p.FeedBacklog != nil }) {
+		// Any policy can change the age limit that a feed inherits, and a disabled feed can expire.
+		if s.feedBacklog(p.Channel) != nil || slices.ContainsFunc(set.all, func(p backlog.Policy) bool { return p.FeedBacklog != nil }) {
 			if _, err := conn.ExecContext(txCtx, requestRescanSQL, backlog.FeedChannel, false); err != nil {
 				return err
 			}

@@ -120,7 +120,9 @@ func (j *janitor) scheduleOf(c *candidate) schedule {
 	if c.neverStored && !c.sealed && !j.store.reads.policies.set.Load().setsStreamRetention(c.name.Channel) {
 		bounds.StreamRetention = backlog.NeverStoredRetention
 	}
-	if (empty || c.sealed) && !c.hasMembers {
+	// Removing a quiet feed would give its consumers a gap.
+	enabledFeed := c.name.Channel == backlog.FeedChannel && j.store.feedBacklog(c.name.Scope) != nil
+	if (empty || c.sealed) && !c.hasMembers && !enabledFeed {
 		s.removeAt = c.idleSince() + bounds.StreamRetention.Microseconds() + 1
 	}
 	return s

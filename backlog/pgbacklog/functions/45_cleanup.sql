@@ -31,6 +31,8 @@ language sql stable as $$
                and (select true from rooms r
                      where r.channel = substr(s.channel, length('fanfare.presence.') + 1) and r.scope = s.scope)
               then null
+              -- Removing a quiet feed would give its consumers a gap.
+              when s.channel = 'fanfare.feed' and _feed_backlog(s.scope) is not null then null
               when s.sealed or s.floor = s.head
               then coalesce(s.closed_at, s.updated)
                    -- See backlog.NeverStoredRetention.
