@@ -69,7 +69,7 @@ func (s *Store) checkOriginMatchesListener(poolOrigin uint64) error {
 
 // reconnectAll reconnects the pools and the listener after an origin mismatch.
 func (s *Store) reconnectAll(listenOrigin uint64) {
-	s.resetPools()
+	s.resetPools("database origin changed or server is read-only", failoverResetInterval)
 	if s.listener != nil {
 		s.listener.RefreshOrigin(listenOrigin)
 	}

@@ -120,7 +120,7 @@ func TestPool_FailsWithoutConnections(t *testing.T) {
 	t.Parallel()
 	db := newFullDatabase(t)
 	execute(t, db.adminURL, "alter role "+db.role+" connection limit 0")
-	db.resetPools()
+	db.resetPools("test", 0)
 	_, err := db.OutboxStats(t.Context())
 	require.ErrorIs(t, err, backlog.ErrUnavailable)
 	requireCode(t, err, codeTooManyConnections)
@@ -209,5 +209,17 @@ func TestOpen_ReservedConnectionsHaveNoLifetime(t *testing.T) {
 		for _, reserved := range []*pool{s.publishPool, s.loadPool, s.revocationPool} {
 			assert.Equal(t, want, reserved.conns.Config().MaxConnLifetime, parameter)
 		}
+	}
+}
+
+func TestPing_MissingGrantResetsPoolsRarely(t *testing.T) {
+	t.Parallel()
+	fx := newTableCheckFixture(t)
+	pgtest.Exec(t, fx.conn, "revoke usage on schema fanfare from server; revoke execute on function _origin from server")
+	for elapsed, wantReset := range map[time.Duration]bool{2 * failoverResetInterval: false, deniedResetInterval: true} {
+		last := time.Now().Add(-elapsed)
+		fx.store.lastReset = last
+		requireCode(t, fx.store.Ping(t.Context()), codeInsufficientPrivilege)
+		require.Equal(t, wantReset, fx.store.lastReset.After(last), elapsed)
 	}
 }

@@ -291,11 +291,15 @@ func (s *Store) Ping(ctx context.Context) error {
 	if errors.Is(err, errReadOnly) || errors.Is(err, errStandby) || errors.Is(err, pgconn.ErrReadOnlyConnection) {
 		err = fmt.Errorf("%w: %w", backlog.ErrReadOnly, err)
 	}
+	if hasCode(err, codeInsufficientPrivilege) {
+		// The sessions of a dropped role stay open, whereas new ones may have new credentials.
+		s.resetPools("the database role has lost its privileges", deniedResetInterval)
+	}
 	if err != nil {
 		return readError(ctx, "ping", err)
 	}
 	if recovery || readOnly {
-		s.resetPools()
+		s.resetPools("the database server is read-only", failoverResetInterval)
 		return unavailable(backlog.ErrReadOnly)
 	}
 	if load := s.loadPool.stat(); load.IdleConns() == load.TotalConns() && !s.loadPool.limited() { // never wait behind a load
@@ -341,19 +345,23 @@ func (s *Store) Notify(ctx context.Context, notifyChannel, payload string) error
 	return nil
 }
 
-// minResetInterval is the minimum time between pool resets. Many reads can detect the same
-// failover, and each reset would discard the connections opened after the previous reset.
-const minResetInterval = time.Second
+const (
+	// Many reads can detect the same failover, and each reset would discard the connections opened
+	// after the previous reset.
+	failoverResetInterval = time.Second
+	// Reconnecting does not help a role that simply lacks a grant.
+	deniedResetInterval = 10 * time.Second
+)
 
-// resetPools reconnects all pools after a suspected failover.
-func (s *Store) resetPools() {
+// resetPools reconnects all pools, unless it has done so within minInterval.
+func (s *Store) resetPools(cause string, minInterval time.Duration) {
 	s.resetMu.Lock()
 	defer s.resetMu.Unlock()
-	if time.Since(s.lastReset) < minResetInterval {
+	if time.Since(s.lastReset) < minInterval {
 		return
 	}
 	s.lastReset = time.Now()
-	s.logger.Warn("database origin changed or server is read-only; resetting connection pools", "schema", s.cfg.Schema)
+	s.logger.Warn(cause+"; resetting connection pools", "schema", s.cfg.Schema)
 	for _, pool := range []*pool{s.publishPool, s.loadPool, s.pagePool, s.revocationPool} {
 		pool.conns.Reset()
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/require"
 
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
@@ -54,6 +55,32 @@ func TestCredentials_ReadForEachConnection(t *testing.T) {
 			sub.requirePayloads("rotated")
 		})
 	}
+}
+
+// Vault creates a new role and drops the old one, whose sessions stay open without privileges.
+func TestCredentials_RoleReplaced(t *testing.T) {
+	parallel(t)
+	db := servicetest.NewPostgreSQL(t)
+	admin := pgtest.Dial(t, db.URL)
+	require.NoError(t, pgbacklog.Migrate(t.Context(), db.URL, "", nil))
+	pgtest.Exec(t, admin, `create role server; grant usage on schema fanfare to server; grant execute on all functions in schema fanfare to server;
+		grant select, insert, update, delete on all tables in schema fanfare to server`)
+	file := filepath.Join(t.TempDir(), "credentials")
+	createRole := func(name string) {
+		pgtest.Exec(t, admin, "create role "+name+" login in role server")
+		require.NoError(t, os.WriteFile(file, []byte("[main]\nuser="+name+"\n"), 0o600))
+	}
+	createRole("v1")
+	db.URL = strings.Replace(db.URL, "postgres@", "", 1) + "&service=main&servicefile=" + file
+	fx := newFixture(t, db, noPeriodicResync)
+	sub := fx.subscribe(live(testStream))
+
+	createRole("v2")
+	pgtest.Exec(t, admin, "drop role v1")
+	pgtest.Exec(t, admin, "select fanfare.send($1, $2, 'during')", testStream.Channel, testStream.Scope)
+	sub.requirePayloads("during")
+	fx.publishWithRetry(durable(testStream, "after"))
+	sub.requirePayloads("after")
 }
 
 // Rotation replaces the CA too, so the old certificate and the old CA both stop working.
