@@ -50,7 +50,9 @@ func TestMigrationLocks_ListTheTablesThatMigrationsChange(t *testing.T) {
 			select distinct relation::regclass::text from pg_locks
 			 where pid = pg_backend_pid() and relation::regclass::text = any ($1)
 			   and mode not in ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock'))`, existing)
-		pgtest.Exec(t, conn, "commit")
+		// A migration can drop a trigger from functions/, which this test does not run.
+		pgtest.Exec(t, conn, `commit;
+			create or replace trigger fanfare_wake before update on outbox for each row execute function suppress_redundant_updates_trigger()`)
 		assert.ElementsMatch(t, locked, migrationLocks[version], "migrationLocks[%d]", version)
 	}
 }

@@ -2,6 +2,9 @@ package pgbacklog
 
 import (
 	"context"
+	"fmt"
+	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -147,4 +150,49 @@ func TestReplication_TimeoutLeavesNoBackend(t *testing.T) {
 	testenv.Eventually(t, "the abandoned commits to end", func() bool {
 		return pgtest.Query[bool](t, admin, `select not exists (select from pg_stat_activity where wait_event = 'SyncRep')`)
 	})
+}
+
+// This test follows "Upgrade PostgreSQL by logical replication" in docs/operations.
+func TestReplication_LogicalUpgrade(t *testing.T) {
+	t.Parallel()
+	server := pgtest.Start(t, "wal_level=logical", "max_prepared_transactions=5", "wal_retrieve_retry_interval=20ms")
+	sourceURL, targetURL := server.NewDatabase(t), server.NewDatabase(t)
+	source, target := pgtest.Dial(t, sourceURL), pgtest.Dial(t, targetURL)
+	pgtest.Exec(t, source, "create role shop login; grant create on database "+source.Config().Database+" to shop; grant create on schema public to shop")
+	app := pgtest.Dial(t, migrateDefaultSchema(t, withUser(t, sourceURL, "shop", "x")))
+	pgtest.Exec(t, app, `create table t (id int primary key); select fanfare.stream_table('t'), fanfare.enqueue('c', 'g', ''), fanfare.publish('c', '', '');
+		set search_path = public, fanfare; select pg_advisory_lock(_sender_lock()) -- makes every sender wake the sequencer`)
+
+	dump := filepath.Join(t.TempDir(), "dump")
+	server.RunClient(t, "pg_dump", "--schema-only", "--format=custom", "--file="+dump, sourceURL)
+	server.RunClient(t, "pg_restore", "--exit-on-error", "--dbname="+targetURL, dump)
+	pgtest.Exec(t, source, "create publication upgrade for all tables")
+	pgtest.Exec(t, source, "select pg_create_logical_replication_slot('upgrade', 'pgoutput')")
+	pgtest.Exec(t, target, "create subscription upgrade connection '"+sourceURL+"' publication upgrade with (create_slot = false)")
+	pgtest.Exec(t, target, "listen fanfare_fanfare_send")
+	await := func(condition string) {
+		testenv.Eventually(t, condition, func() bool { return pgtest.Query[bool](t, target, "select "+condition) })
+	}
+	await("bool_and(srsubstate = 'r') from pg_subscription_rel")
+
+	// These writes fire both triggers that are always enabled.
+	pgtest.Exec(t, app, "insert into t values (1); select fanfare.publish('c', '', ''), pg_sleep(0.11)")
+	await("count(*) = 1 from t")
+	require.False(t, notifiedBeforeMarker(t, target, "fanfare_fanfare_send"), "fanfare_wake fired, which stops a subscription from PostgreSQL 16")
+	require.Equal(t, 1, pgtest.Query[int](t, target, "select count(*) from fanfare.outbox"))
+
+	cfg := DiagnoseConfig{Store: Config{URL: withUser(t, targetURL, "shop", "x")}}
+	applyRemedy := func(check, evidence string) {
+		_, statement, _ := strings.Cut(requireFinding(t, cfg, check, VerdictFail, evidence).Remedy, "run ")
+		pgtest.Exec(t, target, statement)
+		requireFinding(t, cfg, check, VerdictOK, "")
+	}
+	requireFinding(t, cfg, "triggers", VerdictOK, "t (channel")
+	pgtest.Exec(t, target, fmt.Sprintf("alter table t enable always trigger %q", triggerName("t")))
+	applyRemedy("triggers", "sent twice")
+
+	pgtest.Exec(t, target, "drop subscription upgrade")
+	applyRemedy("sequences", "behind")
+	pgtest.Exec(t, target, "insert into t values (2); select fanfare.enqueue('c', 'g', ''), fanfare.publish('c', '', '')")
+	requirePayloads(t, openStoreOn(t, cfg.Store), "c", "", "", "")
 }

@@ -48,6 +48,9 @@ end $$;
 -- prepared transactions, the notification is therefore left to this deferred trigger,
 -- which skips it if the transaction is being prepared. The sequencer finds the rows of a
 -- prepared transaction by polling.
+--
+-- The trigger skips rows from logical replication, whose worker cannot run deferred triggers. Such
+-- a row has another server's transaction ID, which can match by chance, but is older.
 create or replace function _wake_unless_preparing() returns trigger
 language plpgsql security definer set search_path from current as $$
 begin
@@ -57,7 +60,8 @@ end $$;
 do $$ begin
   if not exists (select from pg_trigger where tgrelid = 'outbox'::regclass and tgname = 'fanfare_wake') then
     create constraint trigger fanfare_wake after update on outbox initially deferred
-      for each row execute function _wake_unless_preparing();
+      for each row when (new.xid = pg_current_xact_id() and new.created >= now())
+      execute function _wake_unless_preparing();
     alter table outbox enable always trigger fanfare_wake;
   end if;
 end $$;

@@ -14,6 +14,10 @@ copies(root, oid, relation, enabled) as (
   select oid, oid, relation, enabled from t
   union all
   select c.root, g.oid, g.tgrelid::regclass, g.tgenabled from copies c join pg_trigger g on g.tgparentid = c.oid),
+-- If the outbox is replicated too, the frames of replicated changes arrive through it.
+outbox(replicated) as (
+  select exists (select from pg_subscription_rel r join pg_class c on c.oid = r.srrelid
+                  where c.relnamespace = quote_ident($1::text)::regnamespace and c.relname = 'outbox')),
 -- One row for each table and channel.
 streamed as materialized (
   select t.relation, t.channel, c.relkind as kind, c.relispartition as is_partition,
@@ -81,18 +85,23 @@ problems(relation, channel, fatal, problem, remedy) as (
   -- Modes: O fires in ordinary sessions, R in a subscription's worker, A in both and D in neither.
   select relation, channel, false, 'a trigger is disabled',
          format('run ALTER TABLE %s ENABLE TRIGGER %s', relation, array_to_string(trigger_names, ', ENABLE TRIGGER '))
-    from streamed where not subscribed and not modes <@ '{O,A}'
+    from streamed, outbox where (replicated or not subscribed) and not modes <@ '{O,A}'
   union all
   select relation, channel, true, 'changes from logical replication send nothing',
          format('run ALTER TABLE %s ENABLE ALWAYS TRIGGER %s', relation, array_to_string(trigger_names, ', ENABLE ALWAYS TRIGGER '))
-    from streamed where subscribed and not modes <@ '{R,A}'
+    from streamed, outbox where subscribed and not replicated and not modes <@ '{R,A}'
+  union all
+  select relation, channel, true, 'changes from logical replication are sent twice, because the outbox is replicated too',
+         format('run ALTER TABLE %s ENABLE TRIGGER %s', relation, array_to_string(trigger_names, ', ENABLE TRIGGER '))
+    from streamed, outbox where subscribed and replicated and modes && '{R,A}'
   union all
   -- Partitions inherit only the row triggers.
   select s.relation, s.channel, false,
          format('a TRUNCATE from logical replication sends nothing for the partition %s', min(r.srrelid)::regclass),
          'copy the truncate trigger to each partition, or publish with publish_via_partition_root'
     from streamed s join pg_subscription_rel r on pg_partition_root(r.srrelid) = s.relation and r.srrelid <> s.relation
-   where not s.hand_written and not exists (select from t where t.relation = r.srrelid and t.channel = s.channel and t.type = 34)
+   where not s.hand_written and not (select replicated from outbox)
+     and not exists (select from t where t.relation = r.srrelid and t.channel = s.channel and t.type = 34)
    group by 1, 2
   union all
   select relation, channel, true, 'PUBLIC cannot execute the functions that triggers call, so writes can fail',
