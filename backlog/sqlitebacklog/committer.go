@@ -155,6 +155,6 @@ func (c *committer) write(ctx context.Context, conn *sql.Conn, q *commitqueue.Qu
 		if err := c.tx.trim(ctx); err != nil || q != c.claimUpdates {
 			return err
 		}
-		return c.store.limitGrowth(ctx, conn)
+		return c.store.limitGrowth(ctx, conn, updateShare)
 	})
 }

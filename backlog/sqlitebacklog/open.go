@@ -73,7 +73,9 @@ func open(ctx context.Context, cfg Config, clock clock) (_ *Store, err error) {
 	if err := s.initReads(ctx); err != nil {
 		return nil, s.wrapOpenError(ctx, err)
 	}
-	s.leaseExpiry.Observe(clock.now())
+	if err := s.initLeaseExpiry(ctx); err != nil {
+		return nil, s.wrapOpenError(ctx, err)
+	}
 	return s, nil
 }
 

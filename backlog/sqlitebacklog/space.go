@@ -15,13 +15,16 @@ import (
 // recover. While space is short, the store therefore:
 //
 //   - refuses new data that would use the reserve (spaceBudget.admit),
-//   - lets task and presence updates use only half of the reserve (limitGrowth),
+//   - lets task and presence updates use only a share of the reserve (limitGrowth),
 //   - extends the database before each commit, so that checkpoints need no space (allocateGrowth),
 //   - and keeps the WAL small (truncateWAL).
 const (
 	// The reserve is 1/reserveDivisor of the space that the store can use, up to maxReserveBytes.
 	reserveDivisor  = 5
 	maxReserveBytes = 64 << 20
+	// The shares of the reserve that updates may use. Operators cancel tasks to free space, so cancels
+	// must work when workers cannot. A cancel enlarges its row, so they too need a limit.
+	updateShare, cancelShare = 0.5, 0.75
 	// Space is short if less than ampleBytes might be free after a checkpoint.
 	ampleBytes = 4 * maxReserveBytes
 	// rowOverheadBytes estimates the fixed columns and index entries of a frame, task or stream.
@@ -119,11 +122,11 @@ func (s *Store) growth(ctx context.Context, conn *sql.Conn) (int64, error) {
 	return total - s.space.usage.database, err
 }
 
-// limitGrowth fails if the open transaction extends the database into the second half of the
-// reserve. Task errors and presence members could otherwise use all of it.
-func (s *Store) limitGrowth(ctx context.Context, conn *sql.Conn) error {
+// limitGrowth fails if the open transaction extends the database beyond a share of the reserve.
+// Task errors and presence members could otherwise use all of it.
+func (s *Store) limitGrowth(ctx context.Context, conn *sql.Conn, share float64) error {
 	growth, err := s.growth(ctx, conn)
-	if u := s.space.usage; err == nil && growth > 0 && u.headroom()-growth < u.reserve()/2 {
+	if u := s.space.usage; err == nil && growth > 0 && float64(u.headroom()-growth) < (1-share)*float64(u.reserve()) {
 		return errReserveReached
 	}
 	return err

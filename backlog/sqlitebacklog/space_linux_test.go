@@ -219,6 +219,12 @@ func TestFullVolume_TaskErrorsLeaveRoomForCleanup(t *testing.T) {
 	v.fill(t, "test", 3000)
 	failure := backlog.ClaimUpdate{Action: backlog.ActionFailPermanently, Error: strings.Repeat("x", backlog.MaxTaskErrorBytes)}
 	require.Positive(t, untilFull(t, func() error { return v.work(t, failure) }))
+	for id := range query[int64](t, v.runningStore, "select max(id) from tasks") {
+		if _, err := v.CancelTask(t.Context(), id+1); err != nil {
+			require.NotErrorIs(t, err, backlog.ErrDiskFull)
+		}
+	}
+	require.Zero(t, query[int](t, v.runningStore, "select count(*) from tasks where finished is null"))
 	require.NoError(t, errorOf(v.Revoke(t.Context(), "subject")))
 	require.NoError(t, errorOf(v.CloseStream(t.Context(), testStream, nil)))
 	v.requireRecovery(t, time.Minute)

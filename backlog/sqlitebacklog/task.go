@@ -68,8 +68,9 @@ func (s *Store) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate, don
 
 // withTaskTx runs fn in its own transaction, which commits even if fn rejects the request.
 // Unlike submitAndWait, it returns the result even if ctx ends during the transaction.
-// Otherwise, a task could be leased to a caller that never learns of the lease.
-func (s *Store) withTaskTx(ctx context.Context, fn taskFunc) error {
+// Otherwise, a task could be leased to a caller that never learns of the lease. For share, see
+// limitGrowth.
+func (s *Store) withTaskTx(ctx context.Context, share float64, fn taskFunc) error {
 	if err := s.taskTxSlot.acquire(ctx); err != nil {
 		return err
 	}
@@ -80,9 +81,21 @@ func (s *Store) withTaskTx(ctx context.Context, fn taskFunc) error {
 		if rejection, err = fn(ctx, taskTx{conn: conn, now: now, expireLeases: now.Before(s.leaseExpiry.Deadline())}); err != nil {
 			return err
 		}
-		return s.limitGrowth(ctx, conn)
+		return s.limitGrowth(ctx, conn, share)
 	})
 	return cmp.Or(err, rejection)
+}
+
+// initLeaseExpiry treats a start with running tasks as the end of an outage.
+func (s *Store) initLeaseExpiry(ctx context.Context) error {
+	var running bool
+	err := s.reader.QueryRowContext(ctx, `select exists (select 1 from tasks indexed by tasks_due where finished is null and state = 'running')`).Scan(&running)
+	if running {
+		s.leaseExpiry.ObserveRecovery(s.clock.now())
+	} else {
+		s.leaseExpiry.Observe(s.clock.now())
+	}
+	return err
 }
 
 // probeTasksSQL rewrites the index entry of one unfinished task, if there is one, so that the
@@ -103,7 +116,7 @@ func (s *Store) ClaimTasks(ctx context.Context, group backlog.GroupName, limit i
 	if err := backlog.ValidateClaimTasks(group, limit, lease); err != nil {
 		return nil, false, err
 	}
-	err = s.withTaskTx(ctx, func(ctx context.Context, tx taskTx) (_, err error) {
+	err = s.withTaskTx(ctx, updateShare, func(ctx context.Context, tx taskTx) (_, err error) {
 		claims, more, err = tx.claimDue(ctx, group, limit, lease)
 		return nil, err
 	})
@@ -115,12 +128,12 @@ func (s *Store) ClaimTasks(ctx context.Context, group backlog.GroupName, limit i
 
 // changeTask loads a task, including its payload and headers, and calls the change
 // function on it in the same transaction.
-func (s *Store) changeTask(ctx context.Context, id int64, change func(taskTx, context.Context, *taskRow) (rejection, err error)) (backlog.Claim, error) {
+func (s *Store) changeTask(ctx context.Context, id int64, share float64, change func(taskTx, context.Context, *taskRow) (rejection, err error)) (backlog.Claim, error) {
 	if err := backlog.ValidateTaskID(id); err != nil {
 		return backlog.Claim{}, err
 	}
 	var row taskRow
-	err := s.withTaskTx(ctx, func(ctx context.Context, tx taskTx) (rejection, err error) {
+	err := s.withTaskTx(ctx, share, func(ctx context.Context, tx taskTx) (rejection, err error) {
 		if found, err := tx.load(ctx, &row, taskSQL, id); err != nil || !found {
 			return backlog.ErrTaskNotFound, err
 		}
@@ -137,20 +150,20 @@ func (s *Store) ClaimTask(ctx context.Context, id int64, lease time.Duration) (b
 	if err := backlog.ValidateLease(lease); err != nil {
 		return backlog.Claim{}, err
 	}
-	return s.changeTask(ctx, id, func(tx taskTx, ctx context.Context, row *taskRow) (rejection, err error) {
+	return s.changeTask(ctx, id, updateShare, func(tx taskTx, ctx context.Context, row *taskRow) (rejection, err error) {
 		return tx.claim(ctx, row, lease)
 	})
 }
 
 // RequeueTask implements backlog.TaskStore.
 func (s *Store) RequeueTask(ctx context.Context, id int64) (backlog.Task, error) {
-	claim, err := s.changeTask(ctx, id, taskTx.requeue)
+	claim, err := s.changeTask(ctx, id, updateShare, taskTx.requeue)
 	return claim.Task, err
 }
 
 // CancelTask implements backlog.TaskStore.
 func (s *Store) CancelTask(ctx context.Context, id int64) (backlog.Task, error) {
-	claim, err := s.changeTask(ctx, id, taskTx.cancel)
+	claim, err := s.changeTask(ctx, id, cancelShare, taskTx.cancel)
 	return claim.Task, err
 }
 

@@ -110,3 +110,34 @@ func TestProbeTasks_WritesOnlyWithUnfinishedTasks(t *testing.T) {
 	size = walSizeAfterProbe()
 	require.Greater(t, walSizeAfterProbe(), size)
 }
+
+func TestTasks_WorkersCanReportAfterRestart(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := openRunning(t, fileConfig(t))
+		group := backlog.GroupName{Channel: "c", Group: "g"}
+		claim := func() []backlog.Claim {
+			claims, _, err := s.ClaimTasks(t.Context(), group, 10, time.Minute)
+			require.NoError(t, err)
+			return claims
+		}
+		for _, attempts := range []int{1, 2, 2} {
+			_, err := s.Enqueue(t.Context(), backlog.NewTask{Group: group, MaxAttempts: attempts})
+			require.NoError(t, err)
+		}
+		claims := claim()
+		s.stop()
+		time.Sleep(time.Hour)
+		s = s.reopen(t)
+		time.Sleep(10 * time.Second)
+		require.Empty(t, claim())
+		for _, c := range claims[:2] {
+			done := make(chan error, 1)
+			update := backlog.ClaimUpdate{Group: group, ID: c.ID, LeaseToken: c.LeaseToken, Action: backlog.ActionComplete}
+			s.UpdateClaim(t.Context(), update, func(_ backlog.ClaimResult, err error) { done <- err })
+			require.NoError(t, <-done)
+		}
+		time.Sleep(10 * time.Second)
+		require.Len(t, claim(), 1, "the abandoned task runs again")
+	})
+}

@@ -60,6 +60,14 @@ func (g *Guard) Observe(now time.Time) (recovered bool) {
 	return recovered
 }
 
+// ObserveRecovery records that an outage ended at the given time. A store that is the only way to
+// its database calls it at startup, because workers could not report while the store was down.
+func (g *Guard) ObserveRecovery(now time.Time) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.lastContact, g.graceEnd = now, now.Add(gracePeriod)
+}
+
 // Run calls probe every 2 s until ctx ends. probe returns the database's time, and must fail or
 // wait whenever storing a task's result would.
 //

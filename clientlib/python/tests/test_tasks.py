@@ -266,6 +266,10 @@ class ThreadedTest(unittest.TestCase):
         self.assertEqual([record.levelname for record in logs.records], ["INFO"])
 
     def test_reconnect_keeps_handlers_and_resends_results(self) -> None:
+        # A restart pauses lease expiry, so it would disturb the tests that share a server.
+        self.server = Server()
+        self.addCleanup(self.server.close)
+        self.setUp()
         self.enqueue()
         self.start_worker(self.blocking_handler, concurrency=2)
         self.started_tasks.get(timeout=TIMEOUT)
