@@ -284,9 +284,11 @@ $(TOOLS)/rails-%/ruby:
 		"$$(find '$(@D)' -type f -name 'ld-linux*')" >'$@'
 	chmod +x '$@'
 
-# The test frameworks in docs/guides/testing.md, and gevent. The directory name is a checksum of the versions.
-FRAMEWORKS_NPM := vitest@4.1.12
-FRAMEWORKS_PYPI := pytest==9.2.0 psycopg==3.3.10 psycopg-binary==3.3.10 gevent==26.9.0 grpcio==1.86.1 protobuf==7.37.1
+# The frameworks in docs/guides/testing.md and own-backend.md, and gevent. The directory name is a
+# checksum of the versions.
+FRAMEWORKS_NPM := vitest@4.1.12 @hono/node-server@2.2.0 eventsource@4.1.1 jose@6.3.1 esbuild@0.28.2
+FRAMEWORKS_PYPI := pytest==9.2.0 psycopg==3.3.10 psycopg-binary==3.3.10 gevent==26.9.0 grpcio==1.86.1 protobuf==7.37.1 \
+	aiohttp==3.14.5 pyjwt==2.15.1
 export FANFARE_TEST_FRAMEWORKS := $(TOOLS)/frameworks-$(firstword $(shell echo $(FRAMEWORKS_NPM) $(FRAMEWORKS_PYPI) | cksum))
 COMPAT_TOOLS += $(FANFARE_TEST_FRAMEWORKS)/installed
 

@@ -57,7 +57,7 @@ type deployment struct {
 func newDeployment(t *testing.T) *deployment {
 	d := &deployment{t: t, db: pgtest.Start(t), dir: t.TempDir(), grpcAddr: pgtest.FreeAddress(t)}
 	require.NoError(t, os.WriteFile(filepath.Join(d.dir, "secret"), []byte(strings.Repeat("secret", 6)), 0o600))
-	d.renewToken()
+	d.renewTokens()
 	for i := range d.instances {
 		d.addresses[i] = pgtest.FreeAddress(t)
 		d.startInstance(i)
@@ -75,14 +75,18 @@ func newDeployment(t *testing.T) *deployment {
 
 func (d *deployment) dial() *pgx.Conn { return pgtest.Dial(d.t, d.db.URL("postgres")) }
 
-// renewToken writes a token with the README's permissions.
-func (d *deployment) renewToken() {
-	cmd := servicetest.Command(d.t, strings.Fields(`token --jwt-secret-file secret --subject service:orders
-		--subscribe orders --subscribe fanfare.feed=orders --publish emails --work orders=emails`)...)
-	cmd.Dir = d.dir
-	token, err := cmd.Output()
-	require.NoError(d.t, err)
-	require.NoError(d.t, os.WriteFile(filepath.Join(d.dir, "token"), token, 0o600))
+// renewTokens writes tokens with the README's permissions.
+func (d *deployment) renewTokens() {
+	for file, flags := range map[string]string{
+		"token":       "--subject service:orders --subscribe fanfare.feed=orders --publish emails --work orders=emails",
+		"relay-token": "--subject service:relay --subscribe orders --quota-subscriptions 20000",
+	} {
+		cmd := servicetest.Command(d.t, strings.Fields("token --jwt-secret-file secret "+flags)...)
+		cmd.Dir = d.dir
+		token, err := cmd.Output()
+		require.NoError(d.t, err)
+		require.NoError(d.t, os.WriteFile(filepath.Join(d.dir, file), token, 0o600))
+	}
 }
 
 func (d *deployment) startFanfare() {
@@ -98,7 +102,8 @@ func (d *deployment) startInstance(i int) {
 	process := servicetest.Launch(d.t, exec.Command("java", "-XX:TieredStopAtLevel=1", "-jar", "target/example.jar", "--server.port="+port,
 		"--spring.datasource.url=jdbc:postgresql://"+db.Host+db.Path,
 		"--spring.datasource.username="+db.User.Username(), "--spring.datasource.password="+password,
-		"--fanfare.server="+d.grpcAddr, "--fanfare.token-file="+filepath.Join(d.dir, "token")))
+		"--fanfare.server="+d.grpcAddr, "--fanfare.token-file="+filepath.Join(d.dir, "token"),
+		"--fanfare.relay-token-file="+filepath.Join(d.dir, "relay-token")))
 	_, err = process.AwaitOutput(d.t.Context(), "Started Application")
 	require.NoError(d.t, err)
 	d.instances[i] = process
@@ -201,7 +206,7 @@ func TestExample_AppliesEachChangeOnceDespiteFailures(t *testing.T) {
 	d.startFanfare()
 	_, err := d.instances[0].AwaitOutput(t.Context(), "UNAUTHENTICATED")
 	require.NoError(t, err)
-	d.renewToken()
+	d.renewTokens()
 	d.awaitProgress("killing Fanfare and renewing the token")
 
 	d.db.Restart("immediate")

@@ -32,13 +32,13 @@ class EventController {
   @GetMapping(path = "/orders/{id}/events", produces = MediaType.TEXT_EVENT_STREAM_VALUE)
   SseEmitter events(@PathVariable long id, @RequestHeader(name = "Last-Event-ID", defaultValue = "") String token)
       throws IOException {
-    // The application's token can read every order. Check the user's access to this one here.
+    // The relay's token can read every order. Check the user's access to this one here.
     var request = SubscribeRequest.newBuilder().setChannel("orders").setScope(Long.toString(id)).setResumeToken(token);
     var emitter = new SseEmitter(0L); // No timeout.
     emitter.send(SseEmitter.event().reconnectTime(2000));
     var call = Context.current().withCancellation();
     emitter.onCompletion(call::close);
-    call.run(() -> fanfare.asyncStreams.subscribe(request.build(), new Relay(emitter)));
+    call.run(() -> fanfare.relay.subscribe(request.build(), new Relay(emitter)));
     return emitter;
   }
 

@@ -33,14 +33,15 @@ class Fanfare {
   private static final Logger log = LoggerFactory.getLogger(Fanfare.class);
 
   final FanfareServiceGrpc.FanfareServiceBlockingV2Stub streams;
-  final FanfareServiceGrpc.FanfareServiceStub asyncStreams;
+  /** Has a subject and a quota of its own, so that browsers cannot starve the consumer. */
+  final FanfareServiceGrpc.FanfareServiceStub relay;
   final TaskServiceGrpc.TaskServiceBlockingV2Stub tasks;
 
   private final ManagedChannel channel;
   private final ExecutorService loops = Executors.newCachedThreadPool();
 
-  Fanfare(@Value("${fanfare.server}") String server, @Value("${fanfare.token-file}") String tokenFile)
-      throws IOException {
+  Fanfare(@Value("${fanfare.server}") String server, @Value("${fanfare.token-file}") String tokenFile,
+      @Value("${fanfare.relay-token-file}") String relayTokenFile) throws IOException {
     channel = ManagedChannelBuilder.forTarget(server)
         .usePlaintext()
         .defaultServiceConfig(serviceConfig()) // Retries publishes.
@@ -49,7 +50,7 @@ class Fanfare {
         .build();
     var token = new TokenFile(Path.of(tokenFile));
     streams = FanfareServiceGrpc.newBlockingV2Stub(channel).withCallCredentials(token);
-    asyncStreams = FanfareServiceGrpc.newStub(channel).withCallCredentials(token);
+    relay = FanfareServiceGrpc.newStub(channel).withCallCredentials(new TokenFile(Path.of(relayTokenFile)));
     tasks = TaskServiceGrpc.newBlockingV2Stub(channel).withCallCredentials(token);
   }
 
