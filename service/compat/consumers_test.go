@@ -3,7 +3,9 @@
 package compat
 
 import (
+	"context"
 	"fmt"
+	"net/url"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -44,8 +46,14 @@ type consumerFixture struct {
 func newConsumerFixture(t *testing.T) *consumerFixture {
 	t.Parallel()
 	fx := &consumerFixture{t: t, url: migrateDatabase(t, pgtest.NewDatabase(t)), dir: t.TempDir()}
-	fx.conn, fx.pooler = pgtest.Dial(t, fx.url), startPgBouncer(t, "NEW", "transaction", fx.url)
-	pgtest.Exec(t, fx.conn, fx.block("-- consumers.sql"))
+	fx.conn = pgtest.Dial(t, fx.url)
+	role := fx.conn.Config().Database + "_shop"
+	pgtest.Exec(t, fx.conn, strings.ReplaceAll("create role shop login password 'x';"+fx.block("-- consumers.sql"), "shop", role))
+	t.Cleanup(func() { _, _ = fx.conn.Exec(context.Background(), "drop owned by "+role+"; drop role "+role) })
+	asRole, err := url.Parse(fx.url)
+	require.NoError(t, err)
+	asRole.User = url.UserPassword(role, "x")
+	fx.pooler = startPgBouncer(t, "NEW", "transaction", asRole.String())
 	_, fx.address = servicetest.Serve(t, "--store", fx.url)
 	require.NoError(t, os.Symlink(filepath.Join(testenv.Root(t), "proto"), filepath.Join(fx.dir, "proto")))
 	fx.write("connect.py", strings.ReplaceAll(guideBlock(t, "stubs.md", "insecure_channel"), "127.0.0.1:7420", fx.address))
@@ -152,6 +160,7 @@ func TestConsumersGuide_StopsOrRebuildsAtGap(t *testing.T) {
 	fx.requireHistory(1, "first")
 	instance.Kill()
 
+	pgtest.Exec(t, fx.conn, "grant delete on order_history to public")
 	fx.write("effects.py", fx.block("# effects.py")+"def handle_gap(db): db.execute('delete from order_history')\n")
 	fx.startInstance()
 	fx.requireHistory(0, "first", "second")
