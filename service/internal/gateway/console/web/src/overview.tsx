@@ -29,7 +29,7 @@ export function Overview({ compact }: { compact?: boolean }) {
         />
         <Tile label="Live" value={formatRate(receivedFrames.rate())} unit="/s" hint="frames received for fan-out" />
         <Tile label="Subscribers" value={status ? abbreviate(status.hub.subscribers) : '–'} hint="on this replica" />
-        <Tile label="Streams" value={status ? abbreviate(status.hub.streams) : '–'} hint="in memory" />
+        <Tile label="Active streams" value={status ? abbreviate(status.hub.streams) : '–'} hint="recently subscribed" />
         <Tile
           label="Frame cache"
           value={status ? formatBytes(status.hub.tail_bytes) : '–'}
