@@ -27,15 +27,15 @@ chat: build $(filter $(TOOLS)/%,$(FANFARE_TEST_NGINX)) ## Run examples/chat on t
 	$(BUILD) -o '$(BIN)/chat' ./examples/chat
 	@deploy/dev/postgres.sh run '$(BIN)/chat' demo --fanfare '$(BIN)/fanfare' $(CHAT)
 
-orders: build # Run examples/orders, a dashboard that shows live changes to a database table; pass flags in FLAGS
+orders: build ## Run examples/orders, a dashboard that shows live changes to a database table; pass flags in FLAGS
 	$(BUILD) -o '$(BIN)/orders' ./examples/orders
 	@deploy/dev/postgres.sh run '$(BIN)/orders' --fanfare '$(BIN)/fanfare' $(FLAGS)
 
-approvals: build # Run examples/approvals on three replicas
+approvals: build ## Run examples/approvals on three replicas
 	$(BUILD) -o '$(BIN)/approvals' ./examples/approvals
 	@deploy/dev/postgres.sh run '$(BIN)/approvals' --fanfare '$(BIN)/fanfare'
 
-llm-stream: build # Run examples/llm-stream, which streams generated text from Python to a page
+llm-stream: build ## Run examples/llm-stream, which streams generated text from Python to a page
 	@examples/llm-stream/run.sh '$(BIN)/fanfare'
 
 clean: ## Remove binaries and downloaded tools
