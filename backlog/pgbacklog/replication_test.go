@@ -152,7 +152,7 @@ func TestReplication_TimeoutLeavesNoBackend(t *testing.T) {
 	})
 }
 
-// This test follows "Upgrade PostgreSQL by logical replication" in docs/operations.
+// This test follows "Upgrade PostgreSQL by logical replication" in docs/operations/backups.md.
 func TestReplication_LogicalUpgrade(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t, "wal_level=logical", "max_prepared_transactions=5", "wal_retrieve_retry_interval=20ms")

@@ -135,10 +135,10 @@ func (a *application) write(primaryURL, value string) (completeSQL string) {
 	}
 }
 
-// This test runs the backup and restore commands of the deployment guide.
+// This test runs the commands of the backup guide.
 func TestFailover_DocumentedRestoreKeepsTriggers(t *testing.T) {
 	parallel(t)
-	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/operations/deployment.md"))
+	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/operations/backups.md"))
 	require.NoError(t, err)
 	scripts := regexp.MustCompile("(?s)```sh\n(pg_.*?)```").FindAllStringSubmatch(string(guide), -1)
 	require.Len(t, scripts, 3)
