@@ -21,7 +21,7 @@ var schemaVersion = embeddedSchema.version
 
 // oldestCompatibleBinary is the lowest schemaVersion that a Fanfare binary needs in order
 // to use the newest schema. Migrations that only add objects leave it unchanged.
-const oldestCompatibleBinary = 3
+const oldestCompatibleBinary = 4
 
 // minServerVersion is the oldest supported PostgreSQL version, in the format of
 // server_version_num.

@@ -248,7 +248,7 @@ func TestSQL_AcceptsAnyCollation(t *testing.T) {
 		for _, call := range calls {
 			from := "generate_series(1, 2)"
 			if strings.HasPrefix(call, "complete_task") {
-				from = "_claim_tasks('Name', 'Name', 1, 1, '1 hour')"
+				from = "_claim_tasks('Name', 'Name', 1, 1, '1 hour', 'infinity')"
 			}
 			require.NotEmpty(t, pgtest.Query[int](t, conn, "with calls as materialized (select "+call+" from t, "+from+") select count(*) from calls"))
 		}

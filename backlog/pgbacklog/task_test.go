@@ -194,7 +194,7 @@ func TestTaskSQL_DuplicateDefersClaim(t *testing.T) {
 	claims, _, err := s.ClaimTasks(ctx, testGroup, 1, time.Hour)
 	require.NoError(t, err)
 	require.Empty(t, claims)
-	_, err = pgtest.Dial(t, s.url).Exec(ctx, `select fanfare._change_task($1, 'claim', '1 hour')`, id)
+	_, err = pgtest.Dial(t, s.url).Exec(ctx, `select fanfare._change_task($1, 'claim', '1 hour', 'infinity')`, id)
 	requireCode(t, err, "55P03") // lock_not_available
 
 	// The commit wakes the workers that skipped the task.
@@ -224,7 +224,7 @@ func TestTaskSQL_EnqueueDuringClaim(t *testing.T) {
 	testenv.Eventually(t, "the enqueue to wait for the claim", func() bool {
 		return query[bool](t, s.url, `select pg_blocking_pids($1) <> '{}'`, appConn.PgConn().PID())
 	})
-	pgtest.Exec(t, replicaConn, `select fanfare._claim_tasks('c', 'g', 1, 1, '1 hour'); commit`)
+	pgtest.Exec(t, replicaConn, `select fanfare._claim_tasks('c', 'g', 1, 1, '1 hour', 'infinity'); commit`)
 	require.NoError(t, <-enqueueDone)
 	require.Equal(t, id, s.claimOne(t).ID)
 }

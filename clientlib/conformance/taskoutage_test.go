@@ -74,7 +74,7 @@ func testTaskOutage(t *testing.T, commands map[string][]string, outage func(*pgt
 		return all
 	})
 	pgtest.Exec(t, conn, `select fanfare.enqueue('tasks', 'dead worker', '', max_attempts => 1);
-		select fanfare._claim_tasks('tasks', 'dead worker', 1, 1, '30 s')`)
+		select fanfare._claim_tasks('tasks', 'dead worker', 1, 1, '30 s', 'infinity')`)
 	assert.Zero(t, count("state <> 'running'"), "handlers finished before the outage")
 
 	outage(server, d.nodes)

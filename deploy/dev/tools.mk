@@ -124,8 +124,8 @@ $(FANFARE_TEST_WEB_GUIDES)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(WEB_GUIDES_NPM)
 	deploy/dev/venv.sh '$(@D)' $(WEB_GUIDES_PYPI)
 
-# The release from which test-upgrade and test-deploy upgrade: 0.3.0.
-PREVIOUS_RELEASE := acd75ecc
+# The release from which test-upgrade and test-deploy upgrade: 0.4.0.
+PREVIOUS_RELEASE := 2744098c
 export FANFARE_TEST_PREVIOUS_SOURCE ?= $(TOOLS)/source-$(PREVIOUS_RELEASE)
 
 $(TOOLS)/source-%/bin/fanfare:
