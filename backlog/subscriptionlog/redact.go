@@ -8,7 +8,7 @@ import (
 
 // credential matches a JWT, or the signature of a URL. The shortest signature that Fanfare accepts
 // has 43 characters of base64url.
-var credential = regexp.MustCompile(`([\w-]*\.[\w-]{15,}\.|signature[=%])[\w-]{43,}`)
+var credential = regexp.MustCompile(`([\w-]*(\.[\w-]{15,})+\.|signature[=%])[\w-]{43,}`)
 
 // Redacting returns a logger that writes to logger, and replaces each JWT and each signature parameter
 // in a message, a string or an error with "[redacted]".

@@ -13,12 +13,14 @@ import (
 const (
 	signature = "p4SNNvE8ycGOliyq3u9U48e7Hv9yj3zI-HqqAMoNTiU"
 	token     = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJhbm4ifQ." + signature
+	longToken = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJhbm4iLCJpYXQiOjE3OTg1MzgxMDIsImV4cCI6MTc5ODU0MTcwMn0." + signature
 )
 
 func TestRedact_RemovesCredentials(t *testing.T) {
 	query := "s?signature=" + signature + "&subject=ann"
 	for name, want := range map[string]string{
 		"Bearer " + token:                       "Bearer [redacted]",
+		"inbox." + longToken:                    "[redacted]",
 		token[10:]:                              "[redacted]",
 		query:                                   "s?[redacted]&subject=ann",
 		url.QueryEscape(query):                  "s%3F[redacted]%26subject%3Dann",
