@@ -40,7 +40,7 @@ func newOwnBackend(t *testing.T, file string) *ownBackend {
 	} {
 		require.NoError(t, os.WriteFile(filepath.Join(b.dir, name), []byte(content), 0o600))
 	}
-	b.run(block("service:relay") + `fanfare token --jwt-secret-file secret --admin --publish orders > token
+	b.run(block("service:relay") + `fanfare token --jwt-secret-file secret --publish orders --seal orders > token
 		"$0/clientlib/typescript/setup.sh"
 		mkdir -p node_modules/@fanfare
 		ln -s "$0/clientlib/typescript" node_modules/@fanfare/client
@@ -98,11 +98,14 @@ func TestOwnBackendGuide(t *testing.T) {
 			t.Parallel()
 			b := newOwnBackend(t, file)
 
-			// The browsers come before Fanfare.
-			backend, browsers := b.start(), b.openBrowsers(users)
+			// One browser comes before Fanfare.
+			backend, browsers := b.start(), b.openBrowsers(1)
 			b.await(browsers, "status 200")
 			servicetest.Serve(t, "--store", "sqlite::memory:", "--grpc", b.grpcAddr, "--http", b.httpAddr,
 				"--jwt-secret-file", filepath.Join(b.dir, "secret"), "--backlog", "4")
+			b.await(browsers, "subscribed 1")
+			browsers.Kill()
+			browsers = b.openBrowsers(users)
 			b.await(browsers, "subscribed 1")
 
 			// The backend restarts before the first frame, and then during a trim.

@@ -3,7 +3,7 @@ import { readFileSync } from 'node:fs';
 import { Client } from '@fanfare/client';
 import { SignJWT } from 'jose';
 
-export const client = new Client({ targets: process.env.FANFARE_GRPC, token: readFileSync('relay-token', 'utf8') });
+export const client = new Client({ targets: process.env.FANFARE_GRPC, token: () => readFileSync('relay-token', 'utf8') });
 
 export async function authorize(request) {
   const url = new URL(request.url);

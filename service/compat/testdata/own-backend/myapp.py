@@ -8,7 +8,7 @@ import jwt
 
 from fanfare import aio
 
-client = aio.Client(os.environ["FANFARE_GRPC"], token=pathlib.Path("relay-token").read_text())
+client = aio.Client(os.environ["FANFARE_GRPC"], token=lambda refresh: pathlib.Path("relay-token").read_text())
 
 
 async def authorize(request):
