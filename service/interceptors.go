@@ -73,7 +73,7 @@ func limitUnreadResponses(ctx context.Context, req any, info *grpc.UnaryServerIn
 	if size := proto.Size(req.(proto.Message)); size > maxQueryBytes {
 		return nil, toRPCError(&backlog.LimitError{Field: "request", Message: fmt.Sprintf("is %d bytes; the limit is %d", size, maxQueryBytes)})
 	}
-	return conn.LimitUnread(ctx, auth.FromContext(ctx).QuotaOwner().ID, req, handler, retainQuota(ctx))
+	return conn.LimitUnread(ctx, auth.FromContext(ctx).QuotaOwner().ID, req, handler, func() func() { return retainQuota(ctx) })
 }
 
 func disableCompressionUnary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {

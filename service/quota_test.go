@@ -78,6 +78,28 @@ func TestQuota_CoversEveryMethod(t *testing.T) {
 	})
 }
 
+type slowLoadStore struct{ backlog.Store }
+
+func (s slowLoadStore) Load(ctx context.Context, origin uint64, requests []backlog.LoadRequest) (backlog.LoadResult, error) {
+	time.Sleep(10 * time.Millisecond)
+	return s.Store.Load(ctx, origin, requests)
+}
+
+func TestQuota_CountsWaitingReadsOnce(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const method, calls = fanfarev1.FanfareService_GetStream_FullMethodName, 8
+		fx, ctx := newQuotaFixture(t, limits.Quota{Calls: calls}), tenantContext(t, "alice")
+		fx.Server.store = slowLoadStore{fx.Server.store}
+		var wg sync.WaitGroup
+		for range calls {
+			wg.Go(func() { assert.Equal(t, "ok", fx.callOutcome(t, ctx, method)) })
+			synctest.Wait()
+		}
+		wg.Wait()
+	})
+}
+
 // Backend instances often share a subject, so a frozen instance must not delay the others.
 func TestQuota_StalledCallsDoNotDelayIdentity(t *testing.T) {
 	t.Parallel()

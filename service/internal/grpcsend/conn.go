@@ -93,27 +93,27 @@ func (c *Conn) Done() <-chan struct{} { return c.closed }
 // LimitUnread waits for one of identity's [MaxUnreadResponses] slots, then runs a
 // unary handler. It returns the response as a *[Message], which holds the slot until
 // grpc-go has written or dropped the message. It returns an error if the handler fails or
-// if ctx ends before a slot is free. In every case, onRelease is called once, when the
-// call no longer holds or awaits a slot.
-func (c *Conn) LimitUnread(ctx context.Context, identity string, req any, handler grpc.UnaryHandler, onRelease func()) (message any, err error) {
+// if ctx ends before a slot is free. It calls retain when the handler has succeeded, and
+// retain's result when the response no longer holds the slot.
+func (c *Conn) LimitUnread(ctx context.Context, identity string, req any, handler grpc.UnaryHandler, retain func() (release func())) (message any, err error) {
 	releaseSlot, err := c.responseSlots.acquire(ctx, identity)
 	if err != nil {
-		onRelease()
 		return nil, err
 	}
-	release := sync.OnceFunc(func() {
-		releaseSlot()
-		onRelease()
-	})
 	defer func() {
 		if message == nil { // the handler failed or panicked
-			release()
+			releaseSlot()
 		}
 	}()
 	response, err := handler(ctx, req)
 	if err != nil {
 		return nil, err
 	}
+	releaseRetained := retain()
+	release := sync.OnceFunc(func() {
+		releaseSlot()
+		releaseRetained()
+	})
 	tracker := NewTracker(c)
 	tracker.onWritesDone.Store(&release)
 	// grpc-go may drop the message without freeing it, and an outer interceptor may

@@ -30,9 +30,11 @@ func isClosed(c *Conn) bool {
 	}
 }
 
+func retainNothing() func() { return func() {} }
+
 // encodedResponse runs a unary call through LimitUnread and returns the encoded response.
 func encodedResponse(ctx context.Context, c *Conn, text string) (mem.BufferSlice, error) {
-	response, err := c.LimitUnread(ctx, "a", nil, func(context.Context, any) (any, error) { return wrapperspb.String(text), nil }, func() {})
+	response, err := c.LimitUnread(ctx, "a", nil, func(context.Context, any) (any, error) { return wrapperspb.String(text), nil }, retainNothing)
 	if err != nil {
 		return nil, err
 	}
@@ -69,7 +71,7 @@ func TestConn_LimitUnreadReleasesSlot(t *testing.T) {
 	}
 	_, err := encodedResponse(t.Context(), c, "\xff")
 	require.Error(t, err, "invalid UTF-8 cannot be encoded")
-	_, err = c.LimitUnread(t.Context(), "a", nil, func(context.Context, any) (any, error) { return nil, assert.AnError }, func() {})
+	_, err = c.LimitUnread(t.Context(), "a", nil, func(context.Context, any) (any, error) { return nil, assert.AnError }, retainNothing)
 	require.ErrorIs(t, err, assert.AnError)
 	require.Empty(t, c.responseSlots.identities)
 }
@@ -80,7 +82,7 @@ func TestConn_LimitUnreadReleasesDroppedResponses(t *testing.T) {
 	_, err := encodedResponse(t.Context(), c, "x")
 	require.NoError(t, err)
 	// Simulate an outer interceptor that inspects a response and then discards it.
-	response, err := c.LimitUnread(t.Context(), "a", nil, func(context.Context, any) (any, error) { return wrapperspb.String("x"), nil }, func() {})
+	response, err := c.LimitUnread(t.Context(), "a", nil, func(context.Context, any) (any, error) { return wrapperspb.String("x"), nil }, retainNothing)
 	require.NoError(t, err)
 	require.True(t, proto.Equal(wrapperspb.String("x"), response.(proto.Message)))
 
