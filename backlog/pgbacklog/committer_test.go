@@ -138,30 +138,39 @@ func TestCommitter_QueueByteLimit(t *testing.T) {
 
 func TestCommitter_OverloadRefusesNearDeadlines(t *testing.T) {
 	const slow, fast = 250 * time.Millisecond, time.Millisecond
+	three := []string{"a1", "a2", "a3"}
 	for name, tt := range map[string]struct {
 		commits []time.Duration
-		// The first frame has this much time left when a batch is formed; 0 means no deadline.
+		// rate is the number of frames that arrive during each commit but the last. A batch holds two.
+		rate int
+		// The first waiting frame has this much time left when a batch is formed; 0 means no deadline.
 		left    time.Duration
-		waiting []string
+		waiting []string // arrive during the last commit
 		refused bool
 	}{
-		"overloaded":          {[]time.Duration{slow, slow}, 2*slow - 1, []string{"a1", "a2", "a3"}, true},
-		"overloaded in bytes": {[]time.Duration{slow, slow}, 2*slow - 1, []string{"a1", "a2" + strings.Repeat("x", 100)}, true},
-		"enough time":         {[]time.Duration{slow, slow}, 2 * slow, []string{"a1", "a2", "a3"}, false},
-		"no deadline":         {[]time.Duration{slow, slow}, 0, []string{"a1", "a2", "a3"}, false},
-		"only one batch":      {[]time.Duration{slow, slow}, slow, []string{"a1", "a2"}, false},
-		"one slow commit":     {[]time.Duration{fast, slow}, slow, []string{"a1", "a2", "a3"}, false},
-		"recovered":           {[]time.Duration{slow, slow, fast}, slow, []string{"a1", "a2", "a3"}, false},
+		"overloaded":          {[]time.Duration{slow, slow}, 3, 2*slow - 1, three, true},
+		"overloaded in bytes": {[]time.Duration{slow, slow}, 3, 2*slow - 1, []string{"a1", "a2" + strings.Repeat("x", 100)}, true},
+		"enough time":         {[]time.Duration{slow, slow}, 3, 2 * slow, three, false},
+		"no deadline":         {[]time.Duration{slow, slow}, 3, 0, three, false},
+		"one burst":           {[]time.Duration{slow, slow}, 2, slow, three, false},
+		"one burst, too late": {[]time.Duration{slow, slow}, 2, slow - 1, three, true},
+		"only one batch":      {[]time.Duration{slow, slow}, 2, slow - 1, three[:2], false},
+		"one slow commit":     {[]time.Duration{fast, slow}, 3, slow - 1, three, false},
+		"recovered":           {[]time.Duration{slow, slow, fast}, 2, slow - 1, three, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c, f := startFakeCommitter(t, committerConfig{MaxBatchFrames: 2, MaxBatchBytes: 100})
 				p := newTestPublisher(t, c)
+				p.publish(t.Context(), "d1")
 				for i, d := range tt.commits {
-					p.publish(t.Context(), fmt.Sprint("b", i))
 					tx := f.next()
 					time.Sleep(d)
-					if i == len(tt.commits)-1 {
+					if i < len(tt.commits)-1 {
+						for j := range tt.rate {
+							p.publish(t.Context(), fmt.Sprintf("b%d%d", i, j))
+						}
+					} else {
 						ctx, cancel := context.WithTimeout(t.Context(), tt.left)
 						defer cancel()
 						if tt.left == 0 {
@@ -170,6 +179,7 @@ func TestCommitter_OverloadRefusesNearDeadlines(t *testing.T) {
 						p.publish(ctx, tt.waiting[0])
 						p.publish(t.Context(), tt.waiting[1:]...)
 					}
+					synctest.Wait()
 					tx.commit()
 				}
 				tx := f.next()

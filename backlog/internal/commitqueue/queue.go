@@ -48,6 +48,10 @@ type Queue[T Item[T]] struct {
 	// takenAt is when the latest batch was taken from Waiting. Only the committing goroutine uses it.
 	takenAt time.Time
 	commits Estimate
+	// arrived is the size of the items submitted to Waiting since takenAt. overloadRounds counts the
+	// batches since an overload began; see beginRoundLocked.
+	arrived        Size
+	overloadRounds int
 }
 
 // New returns a queue whose waiting and in-flight items may occupy up to limit.
@@ -85,6 +89,7 @@ func (q *Queue[T]) enqueueLocked(ctx context.Context, item T) error {
 	q.Used.Add(e.Size())
 	if !e.Waiting() {
 		q.Waiting.PushBack(item)
+		q.arrived.Add(e.Size())
 		q.Wake()
 	}
 	return nil
@@ -195,9 +200,9 @@ func (q *Queue[T]) Take(limit Size) []T {
 func (q *Queue[T]) TakeLocked(completed *Completions[T], l *List[T], limit Size) []T {
 	batch := make([]T, 0, min(limit.Count, l.len))
 	var size Size
-	shared := l == &q.Waiting
+	shared, margin := l == &q.Waiting, 0
 	if shared {
-		q.takenAt = time.Now()
+		margin = q.beginRoundLocked(limit)
 	}
 	for l.len > 0 {
 		item := l.front
@@ -206,7 +211,7 @@ func (q *Queue[T]) TakeLocked(completed *Completions[T], l *List[T], limit Size)
 			q.FinishLocked(completed, item, e.ErrOrUnknown(e.ctx.Err()))
 			continue
 		}
-		if overloaded := shared && !size.fitsAll(l.size, limit); overloaded && e.isRefusable() && q.commits.TooLate(e.ctx, CommitMargin) {
+		if overloaded := shared && !size.fitsAll(l.size, limit); overloaded && e.isRefusable() && q.commits.TooLate(e.ctx, margin) {
 			q.FinishLocked(completed, item, backlog.ErrPublishQueueFull)
 			continue
 		}
@@ -222,6 +227,27 @@ func (q *Queue[T]) TakeLocked(completed *Completions[T], l *List[T], limit Size)
 		}
 	}
 	return batch
+}
+
+// beginRoundLocked notes that a batch is being taken from Waiting, and returns the number of
+// predicted commits for which an item must have time.
+//
+// The backlog of one burst or one slow commit drains by itself, so it is no reason to refuse an item
+// that can still succeed. The full margin applies once more than a batch has arrived twice in a row,
+// and until the backlog is gone.
+func (q *Queue[T]) beginRoundLocked(limit Size) (margin int) {
+	const sustained = 2
+	var empty Size
+	if empty.fitsAll(q.Waiting.size, limit) || q.overloadRounds < sustained && empty.fitsAll(q.arrived, limit) {
+		q.overloadRounds = 0
+	} else {
+		q.overloadRounds++
+	}
+	q.takenAt, q.arrived = time.Now(), Size{}
+	if q.overloadRounds < sustained {
+		return 1
+	}
+	return CommitMargin
 }
 
 // RecordCommit notes that the latest batch from Waiting has just committed.
