@@ -29,7 +29,10 @@ const (
 	janitorTxTimeout = 30 * time.Second
 	// janitorBeginSQL uses READ COMMITTED, so that a concurrently updated row is rechecked instead
 	// of causing a serialization failure. The lock timeout skips a step whose table is locked.
-	janitorBeginSQL = beginInteractiveSQL + "; set local lock_timeout = '500ms'; " + plannerSettingsSQL
+	//
+	// The commit does not wait for the disk or a standby, because cleanup can be repeated. That wait
+	// would keep streams locked, and each of them would then need a slow commit of its own in a lane.
+	janitorBeginSQL = beginInteractiveSQL + "; set local lock_timeout = '500ms'; set local synchronous_commit = off; " + plannerSettingsSQL
 )
 
 type janitorStatements struct {

@@ -152,6 +152,20 @@ func TestReplication_TimeoutLeavesNoBackend(t *testing.T) {
 	})
 }
 
+// Cleanup locks streams, so a slow commit would delay their publishers.
+func TestReplication_CleanupDoesNotWait(t *testing.T) {
+	t.Parallel()
+	url := startWithoutStandby(t)
+	admin, s := pgtest.Dial(t, url), startStore(t, url)
+	pgtest.Exec(t, admin, "alter role current_user set synchronous_commit = on")
+	s.resetPools("the role's settings changed", 0)
+	pgtest.Exec(t, admin, "select fanfare.publish('c', 's', ''); update fanfare.streams set cleanup_at = now(); set local synchronous_commit = local")
+	testenv.Eventually(t, "the stream to be visited", func() bool {
+		require.NoError(t, s.janitor.sweep(t.Context()))
+		return pgtest.Query[bool](t, admin, "select cleanup_at is null from fanfare.streams")
+	})
+}
+
 // This test follows "Upgrade PostgreSQL by logical replication" in docs/operations/backups.md.
 func TestReplication_LogicalUpgrade(t *testing.T) {
 	t.Parallel()

@@ -125,6 +125,8 @@ func BenchmarkOverloadedDatabase(b *testing.B) {
 		b.Run(c.name, func(b *testing.B) {
 			db := startSlowDatabase(b)
 			call := c.start(b, db)
+			// Cleanup visits full streams regularly, and locks them against their publishers.
+			pgtest.Exec(b, db.conn, "select fanfare.set_policy('bench', backlog => 50)")
 			healthy := capacity(b, call, min(c.callers, callers))
 			time.Sleep(15 * time.Second) // lets the members of those calls leave
 			c.slowDown(db, true)
