@@ -63,6 +63,15 @@ func requireMessages(t *testing.T, page *browsertest.Page, lastSequence int) {
 	require.GreaterOrEqual(t, len(got), min(lastSequence, historyLength))
 }
 
+// awaitFinalConnection waits until the page has replaced its first connection with one that also
+// follows the members. A replica that dies during that replacement causes no failover notice.
+func (d *demo) awaitFinalConnection(t *testing.T, page *browsertest.Page, room string) {
+	t.Helper()
+	page.Wait("the list of members", `document.querySelector("#people").textContent.includes("Ann")`)
+	d.join(t, room, "Ben")
+	page.Wait("a change of members", `document.querySelector("#people").textContent.includes("Ben")`)
+}
+
 func connectedReplica(page *browsertest.Page) string {
 	_, name, _ := strings.Cut(page.Text("#status"), "replica ")
 	return name
@@ -238,6 +247,7 @@ func TestChat_HiddenPageFailsOver(t *testing.T) {
 	page := d.open(t, "lobby", "Ann")
 	d.post(t, "lobby", "while visible")
 	requireMessages(t, page, 1)
+	d.awaitFinalConnection(t, page, "lobby")
 	page.Hide()
 	killedReplica := connectedReplica(page)
 	d.kill(t, killedReplica)
@@ -300,6 +310,7 @@ func TestChat_Screenshots(t *testing.T) {
 	page := d.open(t, "lobby", "Ann")
 	page.SetViewport(1100, 720, false)
 	page.EmulateMedia("prefers-color-scheme", "light")
+	d.awaitFinalConnection(t, page, "lobby")
 	killButtonJS := fmt.Sprintf(`document.querySelector(".replica[data-name=%s] button")`, connectedReplica(page))
 	page.Wait("the Kill button", killButtonJS+" !== null")
 	page.Run(killButtonJS + ".click()") // a real click would leave a hover effect
@@ -311,7 +322,7 @@ func TestChat_Screenshots(t *testing.T) {
 	d.post(t, "kitchen", "Lunch is here.")
 	d.post(t, "engine-room", "Upgrade started.", "One replica done.")
 	requireMessages(t, page, 6)
-	for _, name := range []string{"Ben", "Cleo", "Dmitri"} {
+	for _, name := range []string{"Cleo", "Dmitri"} {
 		d.join(t, "lobby", name)
 	}
 	d.postTyping(t, "lobby", "Dmitri")
