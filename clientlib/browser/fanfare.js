@@ -187,6 +187,9 @@ var FanfareError = class _FanfareError extends Error {
   }
 };
 Object.defineProperty(FanfareError.prototype, "name", { value: "FanfareError" });
+function isFatal(error, accepted) {
+  return error.final && !(accepted && error.status === 404 && !error.reason);
+}
 async function errorFromResponse(response, codes) {
   const body = await response.text().catch(() => "");
   let details = {};
@@ -830,6 +833,8 @@ var denialMs = 5e3;
 var Credentials = class {
   /** The number of credentials requested so far. */
   requests = 0;
+  /** True once Fanfare has accepted a request, which shows that its address is right. */
+  accepted = false;
   #env;
   #clock;
   #options;
@@ -940,7 +945,9 @@ var Credentials = class {
    */
   async fetchJSON(credential, url, init) {
     try {
-      return await readJSON(await this.#env.fetch(url, init));
+      const body = await readJSON(await this.#env.fetch(url, init));
+      this.accepted = true;
+      return body;
     } catch (error) {
       if (error.status === 401) {
         this.reject(credential, error.retryIn);
@@ -2256,7 +2263,7 @@ function memberSource(env, credentials, stream) {
   const priorCredentials = credentials.requests;
   const source = {
     field: "members",
-    isPermanent: (error) => error.final && error.status !== 401,
+    isPermanent: (error) => isFatal(error, credentials.accepted) && error.status !== 401,
     async load(signal) {
       const invalid = findInvalidField({ stream });
       if (invalid) {
@@ -2565,6 +2572,7 @@ var Client = class {
   #promote(connection) {
     [this.#draining, this.#current, this.#next] = [this.#current, connection, void 0];
     this.#draining?.closeTimer.set(maxDrainMs, () => this.#endDrain(false));
+    this.#credentials.accepted = true;
     this.#backoff.reset();
     this.#rejected = false;
   }
@@ -2649,7 +2657,8 @@ var Client = class {
       this.#dropNext();
     }
     const rejected = error.status === 401 && error.retryIn === void 0 && !this.#current;
-    const permanent = error.status === 401 ? rejected && this.#rejected : error.final && !this.#current;
+    const fatal = isFatal(error, this.#credentials.accepted);
+    const permanent = error.status === 401 ? rejected && this.#rejected : fatal && !this.#current;
     this.#rejected = rejected;
     if (permanent) {
       this.#finish(error);

@@ -2,7 +2,7 @@ import { Backoff, notify, Timer } from './async.js';
 import { Connection } from './connection.js';
 import { Credentials } from './credentials.js';
 import { browser } from './env.js';
-import { checkResult, FanfareError } from './errors.js';
+import { checkResult, FanfareError, isFatal } from './errors.js';
 import { checkClientOptions, checkQueryOptions, checkSubscribeOptions, presencePrefix, toStream } from './options.js';
 import { PageMonitor } from './page.js';
 import { publish } from './publish.js';
@@ -332,6 +332,7 @@ export class Client {
   #promote(connection) {
     [this.#draining, this.#current, this.#next] = [this.#current, connection, undefined];
     this.#draining?.closeTimer.set(maxDrainMs, () => this.#endDrain(false));
+    this.#credentials.accepted = true;
     this.#backoff.reset();
     this.#rejected = false;
   }
@@ -429,7 +430,8 @@ export class Client {
     }
     // A 401 with a retry time follows a revocation, and a later token may be accepted.
     const rejected = error.status === 401 && error.retryIn === undefined && !this.#current;
-    const permanent = error.status === 401 ? rejected && this.#rejected : error.final && !this.#current;
+    const fatal = isFatal(error, this.#credentials.accepted);
+    const permanent = error.status === 401 ? rejected && this.#rejected : fatal && !this.#current;
     this.#rejected = rejected;
     if (permanent) {
       this.#finish(error);

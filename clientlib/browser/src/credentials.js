@@ -17,6 +17,8 @@ const denialMs = 5_000;
 export class Credentials {
   /** The number of credentials requested so far. */
   requests = 0;
+  /** True once Fanfare has accepted a request, which shows that its address is right. */
+  accepted = false;
   #env;
   #clock;
   #options;
@@ -137,7 +139,9 @@ export class Credentials {
    */
   async fetchJSON(credential, url, init) {
     try {
-      return await readJSON(await this.#env.fetch(url, init));
+      const body = await readJSON(await this.#env.fetch(url, init));
+      this.accepted = true;
+      return body;
     } catch (error) {
       if (error.status === 401) {
         this.reject(credential, error.retryIn);

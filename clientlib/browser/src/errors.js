@@ -53,6 +53,15 @@ export class FanfareError extends Error {
 Object.defineProperty(FanfareError.prototype, 'name', { value: 'FanfareError' });
 
 /**
+ * Reports whether an error ends a long-lived call. A proxy may answer 404 while Fanfare is being replaced.
+ * @param {FanfareError} error
+ * @param {boolean} accepted whether Fanfare has accepted an earlier request
+ */
+export function isFatal(error, accepted) {
+  return error.final && !(accepted && error.status === 404 && !error.reason);
+}
+
+/**
  * Converts a non-200 response. Fanfare sends a JSON body; a proxy may send anything.
  * @param {Response} response
  * @param {Record<number, string>} [codes] overrides for grpcCodeByStatus

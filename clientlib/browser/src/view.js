@@ -2,7 +2,7 @@
 
 import { Backoff, notify, onAbort, sleep, Timer, withTimeout } from './async.js';
 import { Clock } from './clock.js';
-import { FanfareError, readResult, withSetupHint } from './errors.js';
+import { FanfareError, isFatal, readResult, withSetupHint } from './errors.js';
 import { Position } from './frame.js';
 import { findInvalidField } from './options.js';
 import { StatusTracker } from './status.js';
@@ -338,7 +338,7 @@ export function memberSource(env, credentials, stream) {
   /** @type {Source} */
   const source = {
     field: 'members',
-    isPermanent: (error) => error.final && error.status !== 401,
+    isPermanent: (error) => isFatal(error, credentials.accepted) && error.status !== 401,
     async load(signal) {
       const invalid = findInvalidField({ stream });
       if (invalid) {

@@ -47,6 +47,35 @@ test('retries transient responses and stops on permanent ones', async () => {
   }
 });
 
+test("retries a proxy's 404 once the client has worked, even after a pause", async () => {
+  for (const interrupt of [(env) => env.lastRequest().end(), (env) => env.fire('pagehide').then(() => env.fire('pageshow'))]) {
+    const { env, server, client, errors, open } = setup();
+    const table = client.liveRows({ channel: 't' }, { snapshot: () => ({ rows: [], position: '7-0' }) });
+    const query = client.liveQuery({ channel: 'a' }, () => server.position('a'));
+    const a = await open('a');
+    server.reject = () => [404, '<html>'];
+    await interrupt(env);
+    await env.advance(15_000);
+    assert.deepEqual([a.status.state, a.status.error.status, a.status.retryIn], ['waiting', 404, 5000]);
+    server.publish('a');
+    server.publish('t', { op: 'insert', new: { id: 1 } });
+    server.reject = undefined;
+    await env.advance(10_000);
+    assert.deepEqual([a.position, query.state.data, table.state.rows, errors], ['7-1', '7-1', [{ id: 1 }], []]);
+  }
+});
+
+test('a client that has worked still stops on other permanent responses', async () => {
+  for (const response of [[403], [404, { reason: 'STREAM_NOT_FOUND' }]]) {
+    const { env, server, client, open } = setup();
+    await open('a');
+    server.reject = () => response;
+    await env.lastRequest().end();
+    await env.advance(100);
+    assert.equal(client.status.state, 'ended');
+  }
+});
+
 test('reconnects after the idle timeout', async () => {
   for (const [maxSilence, interval, timeout] of [[undefined, 15_000, 45_000], [undefined, 1000, 3000], [undefined, -1, 45_000], [1, 1000, 2000], [60_000, 1000, 60_000]]) {
     const { env, server, open } = setup({ maxSilence });

@@ -196,6 +196,32 @@ test('presence renews its signed URL after a 401, and gives up after a 403', asy
   assert.deepEqual([room.state.loading, room.state.error.status, env.pendingTimers], [false, 403, 0]);
 });
 
+test("presence retries a proxy's 404 only once the client has worked", async () => {
+  for (const [worked, status, members] of [[false, 'ended', 0], [true, 'open', 1]]) {
+    const { env, client, open } = setup();
+    if (worked) {
+      await open('a');
+    }
+    const room = client.presence({ channel: 'room' });
+    await env.settle();
+    await env.lastRequest().respond(404);
+    await env.advance(100);
+    assert.equal(room.state.error.status, 404);
+    await answerSnapshot(env, 'ann');
+    assert.deepEqual([room.state.status, room.state.members.length], [status, members]);
+  }
+});
+
+test("presence retries a proxy's 404 between its snapshot and its subscription", async () => {
+  const { env, server, client } = setup();
+  server.reject = () => [404];
+  const room = client.presence({ channel: 'room' });
+  await answerSnapshot(env, 'ann');
+  server.reject = undefined;
+  await env.advance(1000);
+  assert.equal(room.state.status, 'open');
+});
+
 test('an insert of a known row reloads only if the key is deferrable', async () => {
   for (const [deferrable, loads, rows] of [[true, 3, [{ id: 1 }]], [undefined, 2, []]]) {
     const { env, server, table, live } = await followTable([]);
