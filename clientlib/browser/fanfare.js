@@ -375,6 +375,10 @@ var EventStreamParser = class {
     this.#on = on;
     this.#id = lastEventId;
   }
+  // Keeps Vue from wrapping instances in a Proxy, which cannot access private fields.
+  get [Symbol.toStringTag]() {
+    return "EventStreamParser";
+  }
   /** @param {Uint8Array} bytes */
   push(bytes) {
     const text = this.#decoder.decode(bytes, { stream: true });
@@ -1654,6 +1658,10 @@ var Frame = class {
     this.#text = body.payload;
     this.#base64 = body.payload_base64;
   }
+  // Keeps Vue from wrapping instances in a Proxy, which cannot access private fields.
+  get [Symbol.toStringTag]() {
+    return "Frame";
+  }
   get text() {
     return this.#text ?? new TextDecoder("utf-8", { ignoreBOM: true }).decode(this.payload);
   }
@@ -2338,6 +2346,10 @@ var Client = class {
     this.#credentials = new Credentials(env, options, this.#lifetime.signal, (error) => this.#finish(error));
     this.#backoff = new Backoff(env);
     this.#retryTimer = new Timer(env);
+  }
+  // Keeps Vue from wrapping instances in a Proxy, which cannot access private fields.
+  get [Symbol.toStringTag]() {
+    return "Client";
   }
   get status() {
     return this.#status;

@@ -73,6 +73,11 @@ export class Client {
     this.#retryTimer = new Timer(env);
   }
 
+  // Keeps Vue from wrapping instances in a Proxy, which cannot access private fields.
+  get [Symbol.toStringTag]() {
+    return 'Client';
+  }
+
   get status() {
     return this.#status;
   }

@@ -56,6 +56,11 @@ export class Frame {
     this.#base64 = body.payload_base64;
   }
 
+  // Keeps Vue from wrapping instances in a Proxy, which cannot access private fields.
+  get [Symbol.toStringTag]() {
+    return 'Frame';
+  }
+
   get text() {
     // A byte-order mark is part of the payload.
     return this.#text ?? new TextDecoder('utf-8', { ignoreBOM: true }).decode(this.payload);

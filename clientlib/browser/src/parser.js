@@ -32,6 +32,11 @@ export class EventStreamParser {
     this.#id = lastEventId;
   }
 
+  // Keeps Vue from wrapping instances in a Proxy, which cannot access private fields.
+  get [Symbol.toStringTag]() {
+    return 'EventStreamParser';
+  }
+
   /** @param {Uint8Array} bytes */
   push(bytes) {
     const text = this.#decoder.decode(bytes, { stream: true });
