@@ -61,6 +61,7 @@ type conn struct {
 	// http2 is true for HTTP/2 and later, where an expired write deadline resets the
 	// stream even between writes.
 	http2   bool
+	webKit  webKitWorkaround
 	wakeup  chan struct{}
 	cursors []*cursor
 	// memberships has one element per requested stream, which is nil unless it is joined.
@@ -120,6 +121,7 @@ func (h *Handler) newConn(w http.ResponseWriter, r *http.Request, req streamRequ
 	return &conn{
 		handler: h, request: req, grant: g, writer: w, output: responseOutput{w, http.NewResponseController(w)},
 		http2: r.ProtoMajor > 1, wakeup: make(chan struct{}, 1), id: id, memberships: make([]Membership, len(id)),
+		webKit: newWebKitWorkaround(r, req),
 	}
 }
 
@@ -443,6 +445,7 @@ func (c *conn) respondWithReconnectMessage(reason, message string) {
 
 // writeAndFlush reports whether p was sent.
 func (c *conn) writeAndFlush(p []byte) bool {
+	c.webKit.scheduleComments()
 	if !c.write(p) {
 		return false
 	}
@@ -480,7 +483,7 @@ func (c *conn) writePending(ctx context.Context) bool {
 		if !c.writeErrorEvents() {
 			return false
 		}
-		if !c.heartbeatIfDue() {
+		if !c.heartbeatIfDue() || !c.webKitCommentIfDue() {
 			return false
 		}
 		if c.reachedMaxAge(b.paused) {
@@ -546,7 +549,7 @@ func (c *conn) heartbeatIfDue() bool {
 	}
 	// A line that starts with a colon is an SSE comment. No blank line follows it, because
 	// some clients would report an empty event.
-	return c.writeAndFlush(c.appendHeartbeatEvent([]byte(":\n")))
+	return c.write(c.appendHeartbeatEvent([]byte(":\n"))) && c.flush()
 }
 
 // nextHeartbeat returns when a heartbeat is due. Heartbeat comments keep proxies from
@@ -564,6 +567,9 @@ func (c *conn) nextHeartbeat() time.Time {
 // armTimer schedules a wake-up for the next heartbeat, pause check, cursor timeout or maximum age.
 func (c *conn) armTimer(paused bool) {
 	next := c.nextHeartbeat()
+	if due, ok := c.nextWebKitComment(); ok && due.Before(next) {
+		next = due
+	}
 	if paused && time.Until(next) > pauseCheckInterval {
 		next = time.Now().Add(pauseCheckInterval)
 	}

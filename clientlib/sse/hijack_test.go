@@ -26,6 +26,7 @@ func TestHijack(t *testing.T) {
 		TestHandler_MaxConnections, TestHandler_Drain, TestHandler_Close, TestHandler_Model,
 		TestBudget_BoundsPagesOfStalledClients, TestBudget_BoundsRingEntriesOfStalledClients, TestBudget_IdentityShare,
 		TestBudget_ReleasedOnDisconnect, TestBudget_StalledHeartbeat, TestPerStream_Failures, TestRelay_StopsWithLastClient,
+		TestWebKit_CommentsFollowEvents,
 	} {
 		t.Run(path.Ext(runtime.FuncForPC(reflect.ValueOf(test).Pointer()).Name())[1:], test)
 	}
