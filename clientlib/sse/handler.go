@@ -495,10 +495,9 @@ func withCORS(allowedOrigins []string, next http.Handler) http.Handler {
 	return cors.New(cors.Options{
 		AllowedOrigins: allowedOrigins,
 		AllowedMethods: []string{http.MethodGet, http.MethodHead},
-		AllowedHeaders: []string{
-			"Accept", "Authorization", "Cache-Control", "Last-Event-ID",
-			"HX-Current-URL", "HX-Request", "HX-Request-Type", "HX-Source", "HX-Target", // sent by htmx
-		},
+		// Tracing libraries and frameworks such as htmx add their own headers to a page's requests.
+		// Access depends on the origin and the credential, so any header is allowed.
+		AllowedHeaders:   []string{"*"},
 		AllowCredentials: !slices.Contains(allowedOrigins, "*"),
 		MaxAge:           preflightMaxAgeSeconds,
 	}).Handler(next)

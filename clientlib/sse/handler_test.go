@@ -254,7 +254,7 @@ func TestCORS_Origins(t *testing.T) {
 		{[]string{appOrigin, "*"}, appOrigin, "*"},
 	} {
 		h := sse.New(nil, sse.Config{AllowedOrigins: c.allowed})
-		const headers = "authorization,cache-control,last-event-id"
+		const headers = "authorization,baggage,cache-control,hx-request,last-event-id,sentry-trace,traceparent,tracestate"
 		preflight := recordResponse(h, http.MethodOptions, streamPath, "Origin", c.origin, "Access-Control-Request-Method", "GET", "Access-Control-Request-Headers", headers)
 		if c.want != "" {
 			require.Equal(t, headers, preflight.Header().Get("Access-Control-Allow-Headers"))

@@ -250,7 +250,7 @@ func get(t *testing.T, url string, options ...requestOption) response {
 func preflight(t *testing.T, url, method, origin string) response {
 	t.Helper()
 	return get(t, url, withMethod(http.MethodOptions), withHeader("Origin", origin),
-		withHeader("Access-Control-Request-Method", method), withHeader("Access-Control-Request-Headers", "authorization"))
+		withHeader("Access-Control-Request-Method", method), withHeader("Access-Control-Request-Headers", "authorization,baggage,sentry-trace,traceparent"))
 }
 
 // field asserts that the status is 200 and returns a value from the JSON body. keys is

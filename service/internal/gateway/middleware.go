@@ -123,11 +123,8 @@ func corsMiddleware(allowed []string, allowCookies bool) func(http.Handler) http
 	return cors.New(cors.Options{
 		AllowedOrigins: allowed,
 		AllowedMethods: []string{http.MethodGet, http.MethodPost, http.MethodPatch},
-		AllowedHeaders: []string{
-			"Authorization", "Content-Type", "Content-Encoding", "Idempotency-Key", "X-Server-Timeout", "Traceparent", "Tracestate",
-			"Connect-Protocol-Version", "Connect-Timeout-Ms", "Connect-Content-Encoding", "Connect-Accept-Encoding",
-			"Grpc-Timeout", "X-Grpc-Web", "X-User-Agent",
-		},
+		// As for event streams, allow any header, because tracing libraries add their own.
+		AllowedHeaders:   []string{"*"},
 		ExposedHeaders:   []string{"Grpc-Status", "Grpc-Message", "Grpc-Status-Details-Bin", "Retry-After"},
 		AllowCredentials: allowCookies && !slices.Contains(allowed, "*"),
 		MaxAge:           600, // seconds
