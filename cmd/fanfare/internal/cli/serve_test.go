@@ -168,12 +168,13 @@ func TestServeOptions_RemoteAccess(t *testing.T) {
 
 func TestCheckOrigin(t *testing.T) {
 	t.Parallel()
-	for _, origin := range []string{"*", "https://app.example.com", "http://localhost:3000", "https://*.example.com", "https://*.example.com:8443"} {
+	for _, origin := range []string{"*", "https://app.example.com", "http://localhost:3000", "https://*.example.com", "https://*.example.com:8443", "capacitor://localhost"} {
 		require.NoError(t, checkOrigin(origin))
 	}
 	for _, origin := range []string{
 		"app.example.com", "https://*", "https://app*.example.com", "https://*example.com", "https://app.example.com:*",
 		"https://app.example.*", "*://app.example.com", "https://*.*.example.com",
+		"//localhost", "localhost:3000", "null", "file://", "capacitor://localhost/", "https://app.example.com?", "http://localhost:port",
 	} {
 		require.Error(t, checkOrigin(origin), origin)
 	}
@@ -181,7 +182,7 @@ func TestCheckOrigin(t *testing.T) {
 
 func TestServe_HTTPFlagsReachGateway(t *testing.T) {
 	t.Parallel()
-	const origin = "https://app.example.com"
+	const origin = "capacitor://localhost"
 	s := startServer(t, "--jwt-secret-file", tempFile(t, testSecret), "--http-cookie", "session",
 		"--http-allowed-origin", origin, "--http-retry", "20m", "--http-max-connections", "1")
 	url, cookie := s.url()+"/v1/events/c/s", "session="+signToken(t, "--subscribe c")

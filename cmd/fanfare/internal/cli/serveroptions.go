@@ -172,12 +172,12 @@ func checkOrigin(origin string) error {
 	if origin == "*" {
 		return nil
 	}
-	if sse.CheckOrigins([]string{origin}) != nil && strings.Contains(origin, "*") {
+	valid := sse.CheckOrigins([]string{origin}) == nil
+	if !valid && strings.Contains(origin, "*") {
 		return usagef("invalid wildcard in --http-allowed-origin %q: use \"*\" for any origin, or https://*.example.com for subdomains", origin)
 	}
 	// Replace the wildcard with an arbitrary host label, and validate the result as a URL.
-	u, err := url.Parse(strings.Replace(origin, "*", "any", 1))
-	if err != nil || !isOrigin(u) || strings.Contains(u.Host, "*") {
+	if _, err := url.Parse(strings.Replace(origin, "*", "any", 1)); err != nil || !valid {
 		return usagef("invalid --http-allowed-origin %q: use an origin such as https://app.example.com", origin)
 	}
 	return nil
@@ -277,11 +277,4 @@ func httpURL(address, path string, secure bool) string {
 		return "https://" + address + path
 	}
 	return "http://" + address + path
-}
-
-// isOrigin reports whether u consists of only an HTTP scheme, a host and an optional port.
-func isOrigin(u *url.URL) bool {
-	isHTTP := u.Scheme == "http" || u.Scheme == "https"
-	hasOtherParts := u.User != nil || u.Path != "" || u.RawQuery != "" || u.Fragment != ""
-	return isHTTP && u.Host != "" && !hasOtherParts
 }
