@@ -92,6 +92,10 @@ test-existing-application: $(FANFARE_TEST_APPLICATION)/installed $(FANFARE_TEST_
 test-sse-clients: $(FANFARE_TEST_SSE_CLIENTS)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Test third-party SSE clients over interrupted connections
 	$(GO_TEST) -tags e2e,compat -count 1 -run '^TestThirdPartyClients$$' ./clientlib/browser
 
+.PHONY: test-browsers
+test-browsers: $(filter $(TOOLS)/%,$(FANFARE_TEST_FIREFOX)) $(FANFARE_TEST_WEBKIT)/run # Test fanfare.js in Firefox and WebKit
+	$(GO_TEST) -tags e2e,compat -count 1 -v -run '^TestSelfTest_' ./clientlib/browser
+
 .PHONY: test-react
 test-react: $(FANFARE_TEST_REACT)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Run the page of the React guide; set REACT_VERSION to 18 or 19
 	$(WITH_POSTGRES) $(GO_TEST) -tags e2e -count 1 ./clientlib/browser/e2e
@@ -120,7 +124,7 @@ test-compat: $(COMPAT_TOOLS) test-metrics test-existing-application test-sse-cli
 	$(GO_TEST) -tags e2e,compat -count 1 -timeout 10m -run '^TestDNSName$$' ./clientlib/conformance
 
 POSTGRES_VERSIONS := 15 16 17 18
-SUITES := test-long test-balancing test-upgrade test-compat test-cluster chaos chaos-tasks test-deploy test-containers
+SUITES := test-long test-balancing test-upgrade test-compat test-browsers test-cluster chaos chaos-tasks test-deploy test-containers
 
 .PHONY: nightly
 nightly: ## Run the long SUITES on each of POSTGRES_VERSIONS, and print a summary (takes hours)

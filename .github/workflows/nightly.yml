@@ -16,7 +16,7 @@ env:
 jobs:
   nightly:
     name: PostgreSQL ${{ matrix.postgres }}
-    # This image includes Chrome, nginx, Node.js, Python, Java, Maven, Helm, Docker and conda.
+    # This image includes Chrome, Firefox, nginx, Node.js, Python, Java, Maven, Helm, Docker and conda.
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     strategy:
@@ -33,7 +33,7 @@ jobs:
           go-version-file: go.mod
       # The tests verify HAProxy and PgBouncer packages from Debian.
       - run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
-      # test-cluster needs unprivileged user namespaces.
+      # test-cluster and test-browsers need unprivileged user namespaces.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: make nightly POSTGRES_VERSIONS=${{ matrix.postgres }}
       - if: ${{ !success() }}

@@ -90,6 +90,18 @@ $(TOOLS)/nginx/nginx:
 	printf '#!/bin/sh\nexec "$(@D)/run" "$(@D)/usr/sbin/nginx" "$$@"\n' >'$@'
 	chmod +x '$@'
 
+# The browsers for test-browsers. Ubuntu has no firefox-esr package, so Firefox must be installed there.
+export FANFARE_TEST_FIREFOX ?= $(or $(shell command -v firefox-esr || command -v firefox),$(TOOLS)/firefox/firefox)
+export FANFARE_TEST_WEBKIT := $(TOOLS)/webkit
+
+$(TOOLS)/firefox/firefox:
+	deploy/dev/debian.sh '$(@D)' firefox-esr fonts-dejavu-core
+	printf '#!/bin/sh\nexec "$(@D)/run" "$(@D)/usr/lib/firefox-esr/firefox-esr" "$$@"\n' >'$@'
+	chmod +x '$@'
+
+$(FANFARE_TEST_WEBKIT)/run:
+	deploy/dev/debian.sh '$(@D)' libwebkit2gtk-4.1-0 xvfb fonts-dejavu-core
+
 # deploy/haproxy needs HAProxy 3.1 or later, which Debian 12 and 13 and Ubuntu 24.04 lack. Unless
 # one is installed, it comes from Debian 14 (forky), and starts in the same way as PgBouncer below.
 INSTALLED_HAPROXY := $(shell PATH="$$PATH:/usr/sbin"; haproxy -cc 'version_atleast(3.1)' &>/dev/null && command -v haproxy)
