@@ -253,7 +253,7 @@ func (r *readyReplica) recordError(e *Error) {
 	case e.Reason == ReasonMaxCallAge:
 		// The servers also end connections at this age, which is no reason to back off.
 		r.replicas.reconnectAll()
-	case e.Code == codes.Unavailable, e.mayHaveStored() && e.Code != codes.Canceled, e.Reason == ReasonPublishQueueFull:
+	case e.Code == codes.Unavailable, e.mayHaveStored() && e.Code != codes.Canceled, e.Reason == ReasonPublishQueueFull, e.isMissingRoute():
 		r.replicas.startCooldown(r.address)
 	}
 }

@@ -55,7 +55,7 @@ func newClient(conn grpc.ClientConnInterface, cfg config) *Client {
 		taskStub: fanfarev1.NewTaskServiceClient(conn),
 		closing:  make(chan struct{}), cancels: map[uint64]context.CancelCauseFunc{},
 	}
-	c.tokenCache = newTokenCache(c.tokenSource)
+	c.tokenCache = newTokenCache(c.tokenSource, min(maxTokenWait, c.idleTimeout))
 	if c.multiplexed {
 		c.session = newSession(c)
 	}

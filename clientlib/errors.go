@@ -148,8 +148,10 @@ func (e *Error) GRPCStatus() *status.Status { return status.New(e.Code, e.Messag
 // toError converts an RPC error to an *Error. Errors without a status, such as context
 // errors, get the code that grpc-go would assign.
 func toError(err error) *Error {
-	var existing *Error
-	if errors.As(err, &existing) {
+	if _, ok := err.(*tokenError); ok { //nolint:errorlint // an *Error that wraps it is already converted
+		return &Error{Code: codes.Unknown, Message: err.Error(), cause: err} // any status inside is not Fanfare's
+	}
+	if existing, ok := errors.AsType[*Error](err); ok {
 		return existing
 	}
 	st, ok := status.FromError(err)
@@ -230,6 +232,10 @@ func (e *Error) isPermanent() bool {
 	}
 }
 
+// isMissingRoute reports whether the error may be a proxy's 404, which gRPC reports as
+// UNIMPLEMENTED. Some proxies answer that way while their backend is being replaced.
+func (e *Error) isMissingRoute() bool { return e.Code == codes.Unimplemented && e.Reason == "" }
+
 // retryableWithoutKey reports whether the error is transient and nothing was stored, so a
 // retry needs no idempotency key.
 func (e *Error) retryableWithoutKey() bool {
@@ -262,7 +268,7 @@ func (e *Error) mayHaveStored() bool {
 // mayBeCausedByOneFrame reports whether a single frame may have aborted a PublishPipeline
 // call, for example by exceeding the gRPC message size limit.
 func (e *Error) mayBeCausedByOneFrame() bool {
-	return e.Code != codes.Unauthenticated && !e.unsent && !e.retryableWithoutKey() && !e.mayHaveStored()
+	return e.Code != codes.Unauthenticated && !e.isMissingRoute() && !e.unsent && !e.retryableWithoutKey() && !e.mayHaveStored()
 }
 
 // provesNotStored reports whether e proves that the frame was not stored, either by this

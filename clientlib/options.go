@@ -21,7 +21,8 @@ const (
 )
 
 // TokenSource returns a bearer token. The client calls it before each RPC, so it should
-// cache the token. Calls are never concurrent. ctx is canceled when the RPC ends.
+// cache the token. After 30 s, or the idle timeout if that is shorter, the client cancels ctx
+// and treats the call as failed. Calls are never concurrent, except with such an abandoned one.
 //
 // refresh is true if a new token is needed because the previous one:
 //
@@ -35,8 +36,8 @@ const (
 // called with refresh set to false. If it returns a different token, the session
 // switches to that token.
 //
-// If the source returns an error or a token that is not printable ASCII, [Client.Publish]
-// fails immediately. Subscriptions and publishers retry with backoff.
+// If the source fails, panics or returns a token that is not printable ASCII, [Client.Publish]
+// fails immediately. Subscriptions, watches, workers and publishers retry with backoff.
 type TokenSource func(ctx context.Context, refresh bool) (string, error)
 
 // Option configures a [Client].
@@ -103,7 +104,7 @@ func WithAttemptTimeout(d time.Duration) Option {
 // WithIdleTimeout sets how long a streaming RPC may be silent before the client
 // reconnects. Zero or less selects the default, 2 min.
 //
-// For subscriptions, the timeout must span several server heartbeats, which are 15 s apart
+// For subscriptions and workers, it must span several server heartbeats, which are 15 s apart
 // by default. Time spent waiting for the consumer does not count. For a [Publisher], the
 // timeout applies only while frames await acknowledgment. The server can take up to 30 s
 // to acknowledge a frame.

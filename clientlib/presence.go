@@ -88,7 +88,7 @@ func (c *Client) loadPresence(ctx context.Context, stream Stream) (memberSet, Po
 // Iteration stops after the first error. Errors and retries are as for [Client.Subscribe].
 func (c *Client) WatchPresence(ctx context.Context, stream Stream, options ...SubscribeOption) iter.Seq2[PresenceUpdate, error] {
 	return func(yield func(PresenceUpdate, error) bool) {
-		w := presenceWatch{client: c, stream: stream, options: options, backoff: c.newBackoff()}
+		w := presenceWatch{client: c, stream: stream, options: options, retry: c.newRetryPolicy()}
 		defer w.unsubscribe()
 		var previous memberSet
 		for {
@@ -109,7 +109,7 @@ type presenceWatch struct {
 	client  *Client
 	stream  Stream
 	options []SubscribeOption
-	backoff retryBackoff
+	retry   retryPolicy
 
 	members memberSet
 	// changes delivers the changes to members. It is nil until the first load.
@@ -123,15 +123,22 @@ func (w *presenceWatch) advance(ctx context.Context) error {
 	}
 	event, err := w.changes.Next(ctx)
 	if err != nil {
-		return err
+		// The watch has worked, so it outlasts a 404 even if this subscription has not.
+		if !toError(err).isMissingRoute() {
+			return err
+		}
+		if err := w.awaitRetry(ctx, err); err != nil {
+			return err
+		}
+		return w.reload(ctx)
 	}
 	switch e := event.(type) {
 	case *Frame:
-		w.backoff.reset()
+		w.retry.onProgress()
 		return w.members.apply(e.Payload)
 	case *Gap, *Closed:
 		// All watchers of a stream get the same event, so spread out their reloads.
-		if !sleep(ctx, w.backoff.next(0)) {
+		if !sleep(ctx, w.retry.backoff.next(0)) {
 			return context.Cause(ctx)
 		}
 		return w.reload(ctx)
@@ -146,18 +153,30 @@ func (w *presenceWatch) reload(ctx context.Context) error {
 	for {
 		members, position, err := w.client.loadPresence(ctx, w.stream)
 		if err == nil {
+			w.retry.onAccepted()
 			w.unsubscribe()
 			w.members = members
 			w.changes = w.client.Subscribe(ctx, Stream{Channel: presencePrefix + w.stream.Channel, Scope: w.stream.Scope}, After(position), w.options...)
 			return nil
 		}
-		if errors.Is(err, ErrClosed) || toError(err).isPermanent() {
+		if err := w.awaitRetry(ctx, err); err != nil {
 			return err
 		}
-		if !sleep(ctx, w.backoff.next(0)) {
-			return context.Cause(ctx)
-		}
 	}
+}
+
+// awaitRetry waits out the backoff after err, or returns the error that ends the watch.
+func (w *presenceWatch) awaitRetry(ctx context.Context, err error) error {
+	e := toError(err)
+	delay, permanent := w.retry.onFailure(e)
+	if permanent || errors.Is(err, ErrClosed) {
+		return err
+	}
+	if ctx.Err() == nil {
+		w.retry.logFailure("presence watch interrupted", e, delay, "stream", w.stream.String())
+		sleep(ctx, delay)
+	}
+	return context.Cause(ctx)
 }
 
 func (w *presenceWatch) unsubscribe() {

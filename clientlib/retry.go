@@ -62,7 +62,8 @@ type retryPolicy struct {
 	// failures counts consecutive RPCs that failed. onProgress resets it.
 	failures int
 	// acceptedAt is when the server accepted the current RPC, or zero.
-	acceptedAt time.Time
+	acceptedAt   time.Time
+	everAccepted bool
 	// resumeOn is the address of the replica for the next RPC, or empty for any.
 	resumeOn string
 	// refusedBy lists the replicas that tryOtherReplica has left since the last delay.
@@ -78,6 +79,7 @@ func (r *retryPolicy) onAccepted() {
 	if r.acceptedAt.IsZero() {
 		r.acceptedAt = time.Now()
 	}
+	r.everAccepted = true
 	r.auth.onAccepted()
 }
 
@@ -101,8 +103,9 @@ func (r *retryPolicy) onFailure(e *Error) (delay time.Duration, permanent bool) 
 	}
 	r.acceptedAt = time.Time{}
 	r.failures++
-	// An authentication error is not permanent if a new token might fix it.
-	if !r.auth.requestRefresh(e) && e.isPermanent() {
+	// A new token might fix an authentication error, and a route that has worked might return.
+	mayRecover := r.auth.requestRefresh(e) || r.everAccepted && e.isMissingRoute()
+	if e.isPermanent() && !mayRecover {
 		return 0, true
 	}
 	return r.backoff.next(e.RetryIn), false

@@ -408,9 +408,7 @@ func (s *session) runCall(ctx context.Context, r *retryPolicy) *Error {
 		tasks.Wait()
 	}()
 	for {
-		idle.start()
-		response, err := call.Recv()
-		idle.stop()
+		response, err := recvWithin(idle, call.Recv)
 		if err != nil {
 			return toError(recvError(ctx, err))
 		}

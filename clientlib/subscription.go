@@ -40,7 +40,8 @@ type Subscription struct {
 // The following errors end the subscription and are returned by [Subscription.Next]:
 //
 //   - An *[Error] with the code INVALID_ARGUMENT, NOT_FOUND, PERMISSION_DENIED,
-//     FAILED_PRECONDITION, UNIMPLEMENTED or ALREADY_EXISTS.
+//     FAILED_PRECONDITION or ALREADY_EXISTS.
+//   - UNIMPLEMENTED, which includes a proxy's 404, before the first [Subscribed] event.
 //   - RESOURCE_EXHAUSTED with the reason LIMIT_REACHED and no RetryIn.
 //   - UNAUTHENTICATED, after one token refresh if there is a token source.
 //   - [ErrNotContiguous], if the server skips the same frame on five consecutive attempts.
@@ -239,9 +240,7 @@ func (s *Subscription) runCall(ctx context.Context, retry *retryPolicy) error {
 		return err
 	}
 	for {
-		idleTimer.start()
-		response, err := call.Recv()
-		idleTimer.stop()
+		response, err := recvWithin(idleTimer, call.Recv)
 		if err != nil {
 			return recvError(ctx, err)
 		}
@@ -303,3 +302,10 @@ func newWatchdog(timeout time.Duration, onTimeout func()) watchdog {
 func (w watchdog) start() { w.timer.Reset(w.timeout) }
 
 func (w watchdog) stop() { w.timer.Stop() }
+
+// recvWithin runs the watchdog only while recv waits, so that time spent elsewhere does not count.
+func recvWithin[T any](w watchdog, recv func() (T, error)) (T, error) {
+	w.start()
+	defer w.stop()
+	return recv()
+}

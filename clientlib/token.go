@@ -1,11 +1,13 @@
 package clientlib
 
 import (
+	"cmp"
 	"context"
 	"encoding/base64"
 	"encoding/json"
 	"fmt"
 	"math"
+	"runtime/debug"
 	"strings"
 	"time"
 
@@ -17,17 +19,21 @@ import (
 // expires sooner is refreshed first.
 const expiryMargin = 10 * time.Second
 
+// maxTokenWait is how long a token source may run, unless the idle timeout is shorter.
+const maxTokenWait = 30 * time.Second
+
 // tokenCache remembers the latest token, so that RPCs rejected at the same time share
 // one refresh.
 type tokenCache struct {
-	source TokenSource // may be nil
+	source  TokenSource // may be nil
+	timeout time.Duration
 	// lock is a cancelable mutex that guards latestToken and serializes calls to source.
 	lock        chan struct{}
 	latestToken string
 }
 
-func newTokenCache(source TokenSource) tokenCache {
-	return tokenCache{source: source, lock: make(chan struct{}, 1)}
+func newTokenCache(source TokenSource, timeout time.Duration) tokenCache {
+	return tokenCache{source: source, timeout: timeout, lock: make(chan struct{}, 1)}
 }
 
 // tokenError wraps a TokenSource failure.
@@ -42,25 +48,55 @@ func (e *tokenError) Unwrap() error { return e.err }
 func (c *tokenCache) get(ctx context.Context, rejectedToken string) (string, error) {
 	select {
 	case c.lock <- struct{}{}:
-		defer func() { <-c.lock }()
 	case <-ctx.Done():
 		return "", &tokenError{context.Cause(ctx)}
 	}
-	if rejectedToken != "" && c.latestToken != rejectedToken {
-		return c.latestToken, nil // another RPC has already replaced the rejected token
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	// If another RPC has replaced the rejected token, ask the source for its current one. The
+	// replacement may have expired too.
+	refresh := rejectedToken != "" && rejectedToken == c.latestToken
+	// The source may ignore ctx. It keeps the lock until it returns or times out.
+	result := make(chan tokenResult, 1)
+	timer := time.AfterFunc(c.timeout, func() {
+		<-c.lock
+		result <- tokenResult{err: &tokenError{fmt.Errorf("the token source did not return within %s", c.timeout)}}
+	})
+	go func() {
+		if token, err := c.fetch(ctx, refresh); timer.Stop() {
+			c.latestToken = cmp.Or(token, c.latestToken)
+			<-c.lock
+			result <- tokenResult{token, err}
+		}
+	}()
+	select {
+	case r := <-result:
+		return r.token, r.err
+	case <-ctx.Done():
+		return "", &tokenError{context.Cause(ctx)}
 	}
-	token, err := c.source(ctx, rejectedToken != "")
-	if err == nil && rejectedToken == "" && expiresSoon(token) {
+}
+
+type tokenResult struct {
+	token string
+	err   error
+}
+
+// fetch calls the source. It recovers a panic, because the application cannot on this goroutine.
+func (c *tokenCache) fetch(ctx context.Context, refresh bool) (token string, err error) {
+	defer func() {
+		if value := recover(); value != nil {
+			token, err = "", &tokenError{fmt.Errorf("panic: %v\n\n%s", value, debug.Stack())}
+		}
+	}()
+	token, err = c.source(ctx, refresh)
+	if err == nil && !refresh && expiresSoon(token) {
 		token, err = c.source(ctx, true)
 	}
-	if err == nil {
-		token = strings.TrimSpace(token) // a token from a file ends with a newline
-		err = checkToken(token)
-	}
-	if err != nil {
+	token = strings.TrimSpace(token) // a token from a file ends with a newline
+	if err = cmp.Or(err, checkToken(token)); err != nil {
 		return "", &tokenError{err}
 	}
-	c.latestToken = token
 	return token, nil
 }
 

@@ -24,7 +24,7 @@ func TestAuthState_ConcurrentRejectionsShareOneRefresh(t *testing.T) {
 				refreshes++
 			}
 			return fmt.Sprint("token-", refreshes), nil
-		})
+		}, maxTokenWait)
 		var states [100]authState
 		for i := range states {
 			states[i].tokens = &cache
@@ -74,7 +74,7 @@ func TestTokenCache_RefreshesExpiringJWT(t *testing.T) {
 		cache := newTokenCache(func(_ context.Context, refresh bool) (string, error) {
 			refreshArgs = append(refreshArgs, refresh)
 			return test.token, nil
-		})
+		}, maxTokenWait)
 		_, err := cache.get(t.Context(), "")
 		require.NoError(t, err)
 		// The cache refreshes a token by calling the source a second time, with refresh set.
@@ -82,12 +82,40 @@ func TestTokenCache_RefreshesExpiringJWT(t *testing.T) {
 	}
 }
 
+func TestTokenCache_AbandonsHungSource(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		start := time.Now()
+		cache := newTokenCache(func(context.Context, bool) (string, error) {
+			if time.Since(start) > 0 {
+				return "new", nil
+			}
+			time.Sleep(time.Minute)
+			return "late", nil
+		}, maxTokenWait)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, err := cache.get(ctx, "")
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		_, err = cache.get(t.Context(), "")
+		require.NoError(t, err)
+		require.Equal(t, maxTokenWait, time.Since(start), "calls may overlap only after the timeout")
+		time.Sleep(time.Minute)
+		require.Equal(t, "new", cache.latestToken)
+	})
+}
+
+func TestTokenCache_ReportsPanic(t *testing.T) {
+	cache := newTokenCache(func(context.Context, bool) (string, error) { panic("no key") }, maxTokenWait)
+	_, err := cache.get(t.Context(), "")
+	require.ErrorContains(t, err, "no key")
+}
+
 func TestTokenCache_WaitHonorsContext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cache := newTokenCache(func(ctx context.Context, _ bool) (string, error) {
 			<-ctx.Done()
 			return "", ctx.Err()
-		})
+		}, maxTokenWait)
 		blockingCtx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		go func() { _, _ = cache.get(blockingCtx, "") }()

@@ -284,6 +284,8 @@ func (w *worker) runCall(ctx context.Context, retry *retryPolicy) error {
 	if err != nil {
 		return err
 	}
+	idle := newWatchdog(w.client.idleTimeout, func() { cancel(errIdle) })
+	defer idle.stop()
 	ctx, movable := w.client.newMovableCall(ctx, cancel, retry.resumeOn)
 	defer movable.close()
 	call, err := openCall(ctx, cancel, w.client, func() (fanfarev1.TaskService_WorkClient, error) {
@@ -295,7 +297,7 @@ func (w *worker) runCall(ctx context.Context, retry *retryPolicy) error {
 	w.beginCall()
 	sendClosed := make(chan bool)
 	go func() { sendClosed <- w.send(ctx, call) }()
-	err = w.receive(call, movable, retry)
+	err = w.receive(call, idle, movable, retry)
 	cancel(nil)
 	if <-sendClosed && errors.Is(err, io.EOF) {
 		return nil
@@ -374,9 +376,9 @@ func (w *worker) takeRequests() (requests []*fanfarev1.WorkRequest, last bool) {
 	return requests, w.stopping && len(w.claims) == 0
 }
 
-func (w *worker) receive(call fanfarev1.TaskService_WorkClient, movable *movableCall, retry *retryPolicy) error {
+func (w *worker) receive(call fanfarev1.TaskService_WorkClient, idle watchdog, movable *movableCall, retry *retryPolicy) error {
 	for {
-		response, err := call.Recv()
+		response, err := recvWithin(idle, call.Recv)
 		if err != nil {
 			return err
 		}

@@ -39,6 +39,7 @@ type agent struct {
 	t        *testing.T
 	command  *exec.Cmd
 	stdin    io.WriteCloser
+	stderr   testenv.Logs
 	features []string
 
 	mu      sync.Mutex           // guards the fields below
@@ -67,8 +68,7 @@ func startAgent(t *testing.T, command []string, targets []string, session bool, 
 func launchAgent(t *testing.T, command []string, connect message) *agent {
 	t.Helper()
 	a := &agent{t: t, command: exec.Command(command[0], command[1:]...), events: make(map[string][]message), changed: make(chan struct{})}
-	var stderr testenv.Logs
-	a.command.Stderr = &stderr
+	a.command.Stderr = &a.stderr
 	stdin, err := a.command.StdinPipe()
 	require.NoError(t, err)
 	a.stdin = stdin
@@ -83,7 +83,7 @@ func launchAgent(t *testing.T, command []string, connect message) *agent {
 	t.Cleanup(func() {
 		a.quit(outputDone)
 		if t.Failed() {
-			t.Logf("agent ended with %s; stderr:\n%s", a.command.ProcessState, &stderr)
+			t.Logf("agent ended with %s; stderr:\n%s", a.command.ProcessState, &a.stderr)
 		}
 	})
 	a.send(connect)

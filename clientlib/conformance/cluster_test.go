@@ -163,7 +163,7 @@ func signToken(t *testing.T, subject string, lifetime time.Duration) string {
 		"exp": time.Now().Add(lifetime).Unix(),
 		"fanfare": map[string]any{
 			"subscribe": allStreams, "publish": allStreams, "seal": allStreams, "presence": allStreams, "work": allStreams,
-			"admin": true, "edge": true,
+			"enqueue": allStreams, "admin": true, "edge": true,
 		},
 	}).SignedString([]byte(jwtSecret))
 	require.NoError(t, err)

@@ -16,8 +16,10 @@ import os
 import sys
 import threading
 import time
+import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Callable, Optional, Union
 
@@ -45,6 +47,7 @@ from fanfare import (
     Subscribed,
     Subscription,
     Task,
+    Worker,
     aio,
 )
 
@@ -82,12 +85,29 @@ class Tokens:
 
     def __init__(self) -> None:
         self.remaining: list[str] = []
+        self.url: Optional[str] = None
+        self.timeout: Optional[float] = None
 
     def get(self, refresh: bool) -> str:
         """Returns the current token. If refresh is true, first advances to the next token, if any."""
+        if self.url:
+            try:
+                with urllib.request.urlopen(self.url, timeout=self.timeout) as response:
+                    return str(response.read(), "ascii")
+            except OSError as error:  # raise an error that a server could also have sent
+                raise FanfareError(grpc.StatusCode.PERMISSION_DENIED, str(error))
         if refresh and len(self.remaining) > 1:
             self.remaining.pop(0)
         return self.remaining[0]
+
+
+def client_options(command: Message, token: Callable[[bool], object]) -> dict[str, Any]:
+    options: dict[str, Any] = {"credentials": CREDENTIALS}
+    if command.get("tokens") or command.get("token_url"):
+        options["token"] = token
+    if "idle_timeout_ms" in command:
+        options["idle_timeout"] = command["idle_timeout_ms"] / 1000
+    return options
 
 
 class Agent:
@@ -112,8 +132,9 @@ class Agent:
     def handle(self, command: Message) -> None:
         op, id = command["op"], command.get("id", "")
         if op == "connect":
-            token = self.tokens.get if command.get("tokens") else None
-            self.client = Client(command["targets"], credentials=CREDENTIALS, token=token)
+            self.tokens.url = command.get("token_url")
+            self.tokens.timeout = 3.0  # the blocking client cannot interrupt its callback
+            self.client = Client(command["targets"], **client_options(command, self.tokens.get))
             self.publisher = self.client.publisher()
             emit("connected", language="python", features=[])
         elif op == "tokens":
@@ -129,7 +150,8 @@ class Agent:
             self.subscriptions[id], self.readers[id] = subscription, reader
             reader.start()
         elif op == "work":
-            self.client.work(command["channel"], command["group"], lambda task: handle_task(command, task))
+            worker = self.client.work(command["channel"], command["group"], lambda task: handle_task(command, task))
+            threading.Thread(target=emit_worker_error, args=(id, worker)).start()
         elif op == "unsubscribe":
             self.subscriptions[id].close()  # the reader thread emits "ended"
         else:
@@ -164,6 +186,13 @@ def emit_events(id: str, subscription: Union[Subscription, PresenceWatch]) -> No
         emit("ended", id=id)
 
 
+def emit_worker_error(id: str, worker: Worker) -> None:
+    try:
+        worker.wait()
+    except FanfareError as error:
+        emit_error(error, id=id)
+
+
 class AioAgent:
     """Drives the asyncio client."""
 
@@ -187,8 +216,8 @@ class AioAgent:
     async def handle(self, command: Message) -> None:
         op, id = command["op"], command.get("id", "")
         if op == "connect":
-            token = self.token if command.get("tokens") else None
-            self.client = aio.Client(command["targets"], credentials=CREDENTIALS, token=token)
+            self.tokens.url = command.get("token_url")
+            self.client = aio.Client(command["targets"], **client_options(command, self.token))
             self.publisher = self.client.publisher()
             emit("connected", language="python", features=[])
         elif op == "tokens":
@@ -203,18 +232,25 @@ class AioAgent:
             self.subscriptions[id] = subscription
             self.tasks.append(asyncio.create_task(self.emit_events(id, subscription)))
         elif op == "work":
-            self.client.work(command["channel"], command["group"], lambda task: self.handle_task(command, task))
+            worker = self.client.work(command["channel"], command["group"], partial(self.handle_task, command))
+            self.tasks.append(asyncio.create_task(self.emit_worker_error(id, worker)))
         elif op == "unsubscribe":
             self.subscriptions[id].close()
         else:
             emit("error", id=id, code="UNIMPLEMENTED", reason="")
 
     async def token(self, refresh: bool) -> str:
-        return self.tokens.get(refresh)
+        return await asyncio.to_thread(self.tokens.get, refresh) if self.tokens.url else self.tokens.get(refresh)
 
     async def handle_task(self, command: Message, task: Task) -> None:
         emit_task(command["id"], task)
         await asyncio.sleep(command.get("handler_ms", 0) / 1000)
+
+    async def emit_worker_error(self, id: str, worker: aio.Worker) -> None:
+        try:
+            await worker.wait()
+        except FanfareError as error:
+            emit_error(error, id=id)
 
     async def run_command(self, command: Message) -> None:
         try:

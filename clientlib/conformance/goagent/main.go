@@ -11,7 +11,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"maps"
+	"net/http"
 	"os"
 	"strconv"
 	"strings"
@@ -131,7 +133,10 @@ func (a *agent) connect(ctx context.Context, c command) (err error) {
 	if a.client != nil {
 		return errors.New("already connected")
 	}
-	var options []clientlib.Option
+	options := []clientlib.Option{
+		clientlib.WithLogger(slog.Default()),
+		clientlib.WithIdleTimeout(time.Duration(c.IdleMillis) * time.Millisecond),
+	}
 	if file := os.Getenv("FANFARE_CONFORMANCE_CA_FILE"); file != "" {
 		ca, err := os.ReadFile(file)
 		if err != nil {
@@ -146,6 +151,9 @@ func (a *agent) connect(ctx context.Context, c command) (err error) {
 	}
 	if c.Tokens.enabled {
 		options = append(options, clientlib.WithTokenSource(a.token))
+	}
+	if c.TokenURL != "" {
+		options = append(options, clientlib.WithTokenSource(func(context.Context, bool) (string, error) { return fetchToken(c.TokenURL) }))
 	}
 	if a.client, err = clientlib.Dial(strings.Join(c.Targets, ","), options...); err != nil {
 		return err
@@ -169,12 +177,26 @@ func (a *agent) token(_ context.Context, refresh bool) (string, error) {
 	return a.tokens[0], nil
 }
 
+// fetchToken has no timeout, and fails with an error that a server could also have sent.
+func fetchToken(url string) (string, error) {
+	response, err := http.Get(url)
+	if err != nil {
+		return "", err
+	}
+	defer response.Body.Close()
+	if response.StatusCode != http.StatusOK {
+		return "", status.Error(codes.PermissionDenied, response.Status)
+	}
+	token, err := io.ReadAll(response.Body)
+	return string(token), err
+}
+
 // work reports each task of a group and completes it, until the agent quits.
 func (a *agent) work(ctx context.Context, c command) {
-	err := a.client.Work(ctx, c.Channel, c.Group, func(_ context.Context, task *clientlib.Task) error {
+	err := a.client.Work(ctx, c.Channel, c.Group, func(ctx context.Context, task *clientlib.Task) error {
 		a.emit(map[string]any{"event": "task", "id": c.ID, "payload": task.Payload})
 		time.Sleep(time.Duration(c.HandlerMillis) * time.Millisecond)
-		return nil
+		return ctx.Err()
 	}, clientlib.WorkOptions{})
 	if ctx.Err() == nil {
 		a.respond(c.ID, nil, err)
@@ -296,6 +318,8 @@ type command struct {
 	Targets       []string    `json:"targets"`
 	Session       bool        `json:"session"`
 	Tokens        tokensField `json:"tokens"`
+	TokenURL      string      `json:"token_url"`
+	IdleMillis    int         `json:"idle_timeout_ms"`
 	Subject       string      `json:"subject"`
 	Group         string      `json:"group"`
 	HandlerMillis int         `json:"handler_ms"`

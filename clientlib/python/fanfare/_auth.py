@@ -18,25 +18,6 @@ Metadata = tuple[tuple[str, str], ...]
 T = TypeVar("T")
 
 
-class TokenCache:
-    """Holds the latest token, so that concurrent calls can share one refresh.
-
-    The caller must hold the client's token lock.
-    """
-
-    def __init__(self) -> None:
-        self._latest_token = ""
-
-    def replacement_for(self, rejected_token: str) -> Optional[str]:
-        """Returns the cached token if another call has replaced ``rejected_token``."""
-        if rejected_token and self._latest_token != rejected_token:
-            return self._latest_token
-        return None
-
-    def store(self, token: str) -> None:
-        self._latest_token = token
-
-
 class AuthState:
     """Tracks the token of one publish or subscription across its attempts."""
 
@@ -44,17 +25,22 @@ class AuthState:
         self._has_token = has_token
         self._sent_token = ""
         # The token that the server rejected, until a replacement is sent.
-        self.rejected_token = ""
+        self._rejected_token = ""
         # Set when the server rejects a token and cleared when it accepts a token. If the
         # refreshed token is rejected too, the call fails without another retry.
         self._refresh_attempted = False
+        self.ever_accepted = False
+
+    def needs_refresh(self, latest_token: str) -> bool:
+        """Returns the callback's argument. It is false if another call has replaced the rejected token."""
+        return bool(self._rejected_token) and self._rejected_token == latest_token
 
     def metadata(self, token: Optional[str]) -> Metadata:
         """Returns the metadata for the next attempt."""
         if token is None:
             return ()
         self._sent_token = token
-        self.rejected_token = ""
+        self._rejected_token = ""
         return (("authorization", "Bearer " + token),)
 
     def try_refresh(self, error: Optional[FanfareError]) -> bool:
@@ -68,13 +54,14 @@ class AuthState:
             return False
         if not self._has_token or (self._refresh_attempted and not error.retry_in):
             return False
-        self.rejected_token = self._sent_token
+        self._rejected_token = self._sent_token
         self._refresh_attempted = not error.retry_in
         return True
 
     def mark_accepted(self) -> None:
         """Records that the server accepted the token."""
         self._refresh_attempted = False
+        self.ever_accepted = True
 
 
 def clean_token(token: object) -> str:
@@ -93,11 +80,6 @@ def token_callback(token: Union[str, Callable[[bool], T], None]) -> Optional[Cal
         return token
     fixed = clean_token(token)
     return (lambda _refresh: fixed) if fixed else None
-
-
-def token_error(cause: Exception) -> FanfareError:
-    """Wraps an exception raised by the token callback."""
-    return FanfareError(grpc.StatusCode.UNKNOWN, f"get token: {cause}")
 
 
 def expires_soon(token: str) -> bool:

@@ -16,13 +16,14 @@ from typing import Any, Callable, Generic, Optional, TypeVar, Union
 
 import grpc
 
-from ._auth import AuthState, TokenCache
+from ._auth import AuthState
 from ._dns import Name, Options, parse_name
+from ._pipeline import Batch
 from ._presence import PresenceTracker
 from ._publisher import PublisherBase
 from ._requests import check_join, check_stream, frames_in_request
-from ._resumption import BufferedEvent, Resumption, SequenceError, logger
-from ._retry import Backoff, RetryState
+from ._resumption import BufferedEvent, Resumption, SequenceError
+from ._retry import Backoff, RetryState, logger
 from ._route import Outage, Outages, Route
 from .errors import FanfareError
 from .events import Event, Gap, GapError, GapReason
@@ -340,7 +341,7 @@ class ClientBase(abc.ABC, Generic[Connection]):
         self._backoff = backoff
         self._publish_affinity = publish_affinity
         self._has_token = has_token
-        self._token_cache = TokenCache()
+        self._latest_token = ""  # guarded by the token lock
         self._active_publishers: set[PublisherBase] = set()
 
     @abc.abstractmethod
@@ -379,6 +380,7 @@ class ClientBase(abc.ABC, Generic[Connection]):
             Backoff(*self._backoff),
             generated_key=has_generated_key,
             read_only=read_only,
+            ever_accepted=isinstance(request, Batch) and request.ever_accepted,
         )
 
     def _new_resumption(self, channel: str, scope: str, start: Start, join: Optional[Member]) -> Resumption:
@@ -449,10 +451,6 @@ class SubscriptionBase(Generic[Connection]):
             return
         if response.HasField("status"):
             self._route.handle_status(response.status.listening, self._call)
-
-    def _idle_error(self, timeout: float) -> FanfareError:
-        error = FanfareError(grpc.StatusCode.UNAVAILABLE, f"idle timeout: no frame or heartbeat for {timeout:g} s")
-        return error if self._resumption.subscribed else self._targets.explain_timeout(error, self._route.group)
 
     def _handle_end(self, error: Optional[FanfareError]) -> None:
         """Handles the end of the current call."""

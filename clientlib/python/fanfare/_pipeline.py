@@ -29,10 +29,13 @@ MAX_CALL_BYTES = 1 << 20
 class Batch:
     """The frames that a publisher has in flight, and their results across attempts."""
 
-    def __init__(self, frames: Sequence[pb.FrameInput], size: int, idempotent: bool) -> None:
+    def __init__(
+        self, frames: Sequence[pb.FrameInput], size: int, idempotent: bool, ever_accepted: bool = False
+    ) -> None:
         self.frames = frames
         self.size = size
         self.idempotent = idempotent
+        self.ever_accepted = ever_accepted  # whether an earlier batch of the publisher succeeded
         self.unpublished = list(range(len(frames)))  # indexes into frames, as are the keys below
         # The current attempt's responses, and the error of its call if any are missing.
         self.responses: dict[int, pb.PublishPipelineResponse] = {}

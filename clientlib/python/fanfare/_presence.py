@@ -7,7 +7,7 @@ import time
 from typing import Optional
 
 from ._requests import check_join, presence_request
-from ._retry import Backoff
+from ._retry import Backoff, logger
 from .errors import FanfareError, is_permanent
 from .events import Closed, Event, Gap
 from .frames import Frame, Start, position_from_proto
@@ -40,10 +40,11 @@ class PresenceTracker:
         self.reload_at = None
         return self._update({member.name: member.info for member in response.members})
 
-    def handle_load_error(self, error: FanfareError) -> None:
+    def handle_error(self, error: FanfareError) -> None:
         """Schedules another load, or raises the error if it is permanent."""
-        if is_permanent(error):
+        if is_permanent(error, ever_accepted=self._members is not None):
             raise error
+        logger.warning("presence watch on channel %r, scope %r: %s; retrying", self.request.channel, self.scope, error)
         self._schedule_reload()
 
     def handle_event(self, event: Event) -> Optional[PresenceUpdate]:

@@ -34,6 +34,7 @@ class PublisherBase(abc.ABC):
         self._queue: deque[_QueuedFrame] = deque()
         self._bytes = 0
         self._sending = False
+        self._ever_accepted = False
         self._last_future: Optional[Future[Published]] = None
         self._failure: Optional[Exception] = None
 
@@ -95,7 +96,7 @@ class PublisherBase(abc.ABC):
                 has_own_key = queued.idempotent and not queued.frame.generated_key
                 if has_own_key or queued.frame.HasField("expected_sequence"):
                     break
-            return Batch(frames, size, idempotent)
+            return Batch(frames, size, idempotent, self._ever_accepted)
 
     def _finish(self, batch: Batch, error: Optional[Exception]) -> None:
         """Reports the results of a batch. If a frame failed, stops the publisher."""
@@ -104,6 +105,7 @@ class PublisherBase(abc.ABC):
             finished = [self._queue.popleft() for _ in range(count)]
             self._bytes -= sum(queued.size for queued in finished)
             results = batch.results(count, error)
+            self._ever_accepted |= not batch.failed
             if batch.failed:
                 self._failure = next(result for result in results if isinstance(result, Exception))
         for queued, result in zip(finished, results):

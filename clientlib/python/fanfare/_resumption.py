@@ -6,7 +6,6 @@ may see an older position, which advances only as events are yielded.
 
 from __future__ import annotations
 
-import logging
 import time
 from dataclasses import replace
 from typing import Any, Callable, NamedTuple, Optional
@@ -14,14 +13,12 @@ from typing import Any, Callable, NamedTuple, Optional
 import grpc
 
 from ._requests import subscribe_request
-from ._retry import Backoff
-from .errors import FanfareError, is_permanent
+from ._retry import Backoff, logger
+from .errors import FanfareError, IdleTimeout, is_permanent
 from .events import CaughtUp, Closed, Event, Gap, GapReason, Interrupted, Status, Subscribed, gap_from_proto
 from .frames import Position, Start, frame_from_proto, position_from_proto
 from .presence import Member
 from .v1 import fanfare_pb2 as pb
-
-logger = logging.getLogger("fanfare")
 
 # If the server skips frames without a Gap in this many consecutive Subscribe calls, it
 # is assumed to be faulty and the subscription fails.
@@ -225,14 +222,14 @@ class Resumption:
             self._sequence_errors += 1
             if self._sequence_errors >= MAX_SEQUENCE_ERRORS:
                 raise error
-        elif is_permanent(error) and not refreshing_token:
+        elif is_permanent(error, self._interrupted or self._subscribed) and not refreshing_token:
             raise error
         if self._subscribed and self._clock() - self._started_at >= BACKOFF_RESET_SECONDS:
             self._backoff.reset()
         requested_delay = error.retry_in if self._retry_in is None else self._retry_in
         retry_in = 0.0 if at_once else self._backoff.next(requested_delay)
         self._interrupted = self._interrupted or self._subscribed
-        if not self._subscribed:
+        if not self._subscribed or isinstance(error, IdleTimeout):
             self._log_failure(error, retry_in)
         return Interrupted(error, retry_in)
 

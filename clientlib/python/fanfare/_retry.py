@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 import random
 import time
 from typing import Callable, Optional
 
 import grpc
 
-from .errors import FanfareError, OutcomeUnknown, never_sent, outcome_unknown
+from .errors import FanfareError, OutcomeUnknown, TokenError, is_missing_route, never_sent, outcome_unknown
+
+logger = logging.getLogger("fanfare")
 
 # The server keeps a generated idempotency key for 15 minutes, after which a retry could
 # store the frame again. Retries stop after 10 minutes to leave a safety margin.
@@ -78,7 +81,8 @@ class RetryState:
     ``attempt_timeout`` seconds. Other calls are retried only if they definitely had no
     effect; otherwise they fail with `OutcomeUnknown`. If the client generated the call's
     idempotency key (``generated_key``), retries stop after 10 minutes at the latest. Time
-    during which the system was suspended counts toward that limit.
+    during which the system was suspended counts toward that limit. A publisher that has worked
+    (``ever_accepted``) also retries after a proxy's 404 or a failure of the token callback.
     """
 
     def __init__(
@@ -90,11 +94,13 @@ class RetryState:
         clock: Callable[[], float] = time.monotonic,
         generated_key: bool = False,
         read_only: bool = False,
+        ever_accepted: bool = False,
     ) -> None:
         if generated_key:
             timeout = min(timeout, GENERATED_KEY_RETRY_SECONDS)
         self._generated_key = generated_key
         self._read_only = read_only
+        self._ever_accepted = ever_accepted
         self._start_time = clock()
         self._start_wall_time = time.time()  # unlike clock, this advances during a suspend
         self._idempotent = idempotent
@@ -135,6 +141,9 @@ class RetryState:
         """Returns the seconds to wait before retrying, or raises the call's final error."""
         if refreshing_token or retryable_without_effect(error):
             retry = True
+        elif isinstance(error, TokenError) or is_missing_route(error):
+            if retry := self._ever_accepted:
+                logger.warning("publisher interrupted: %s", error)
         elif error.code in _AMBIGUOUS_CODES:
             self._maybe_executed = not self._read_only
             retry = self._idempotent

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Callable, Generic, Optional, TypeVar
 
 import grpc
 
-from .errors import FanfareError, should_fail_over
+from .errors import FanfareError, IdleTimeout, should_fail_over
 
 if TYPE_CHECKING:
     from ._base import Targets
@@ -68,6 +68,10 @@ class Route(Generic[Connection]):
             self._outages.remove(self)
         else:
             self._outages.add(self, call)
+
+    def idle_error(self, timeout: float, answered: bool) -> FanfareError:
+        error = IdleTimeout(grpc.StatusCode.UNAVAILABLE, f"idle timeout: no frame or heartbeat for {timeout:g} s")
+        return error if answered else self._targets.explain_timeout(error, self.group)
 
     def handle_end(self, error: Optional[FanfareError]) -> tuple[Optional[FanfareError], bool]:
         """Handles the end of a call. Returns the error to report, and whether to resume without a delay."""

@@ -10,12 +10,10 @@ import traceback
 from dataclasses import dataclass
 from typing import Any, Callable, Optional
 
-import grpc
-
 from ._base import ClientBase
 from ._requests import complete_request, extend_request, fail_request, task_from_proto
-from ._resumption import BACKOFF_RESET_SECONDS, logger
-from ._retry import Backoff
+from ._resumption import BACKOFF_RESET_SECONDS
+from ._retry import Backoff, logger
 from .errors import FanfareError, from_proto_error, is_permanent
 from .tasks import PermanentFailure, RetryAfter, Task
 from .v1 import fanfare_pb2 as pb
@@ -311,16 +309,12 @@ class WorkerBase(abc.ABC):
         for lease in list(self._leases):
             self._drop_lease(lease)
 
-    def _start_timeout_error(self) -> FanfareError:
-        error = FanfareError(grpc.StatusCode.UNAVAILABLE, "idle timeout: the server did not answer the Work call")
-        return self._targets.explain_timeout(error, self._route.group)
-
     def _retry_delay(self, error: Optional[FanfareError], call_seconds: float) -> float:
         """Returns the seconds to wait before the next call, or raises a permanent error."""
         error, at_once = self._route.handle_end(error)
         if error is None:
             return 0.0 if self._stopping else self._backoff.next()
-        if is_permanent(error) and not self._auth.try_refresh(error):
+        if is_permanent(error, self._auth.ever_accepted) and not self._auth.try_refresh(error):
             raise error
         if call_seconds >= BACKOFF_RESET_SECONDS:
             self._backoff.reset()

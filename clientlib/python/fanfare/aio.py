@@ -22,7 +22,7 @@ from typing import Any, Callable, NamedTuple, Optional, Union
 import grpc
 import grpc.aio
 
-from ._auth import AuthState, Metadata, clean_token, expires_soon, token_callback, token_error
+from ._auth import AuthState, Metadata, clean_token, expires_soon, token_callback
 from ._base import ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_non_connection_errors
 from ._dns import Options
 from ._pipeline import Batch, Call, PipelineBase
@@ -50,13 +50,16 @@ from ._requests import (
 from ._resumption import Resumption
 from ._route import CHECK_TIMEOUT_SECONDS, STABLE_REQUEST, Outage
 from ._worker import Lease, WorkerBase
-from .errors import AttemptFailed, FanfareError, from_rpc_error, should_fail_over
+from .errors import AttemptFailed, FanfareError, TokenError, from_rpc_error, should_fail_over
 from .events import Event
 from .frames import Frame, FrameInput, Payload, Position, Published, Start, position_from_proto
 from .presence import Member, PresenceUpdate
 from .streams import Page, StreamState, page_from_proto, state_from_proto
 from .tasks import Enqueued, Task
 from .v1.task_pb2 import WorkRequest, WorkStart
+
+# How long a token callback may run, unless the idle timeout is shorter.
+_MAX_TOKEN_SECONDS = 30.0
 
 
 class _Connection(NamedTuple):
@@ -68,8 +71,8 @@ class Client(ClientBase[_Connection]):
     """The asyncio version of `fanfare.Client`, with the same arguments.
 
     Methods that block in `fanfare.Client` are coroutines here, and ``token`` may be a
-    coroutine function. A client is bound to the event loop in which it is first used,
-    and raises `RuntimeError` in any other.
+    coroutine function. It is canceled after 30 seconds, or ``idle_timeout`` if that is shorter. A
+    client is bound to the event loop in which it is first used, and raises `RuntimeError` in any other.
     """
 
     def __init__(
@@ -354,6 +357,10 @@ class Client(ClientBase[_Connection]):
                         await _await_response(connection.stub.check_health(b"", timeout=retries.timeout()))
                 call = getattr(connection.stub, method)(request, timeout=retries.timeout(), metadata=metadata)
                 return await _await_response(call)
+            except TokenError as token_error:
+                error = token_error
+                if self._closed:
+                    raise retries.final_error(error)
             except FanfareError as error_before_send:
                 raise retries.final_error(error_before_send)
             except (grpc.RpcError, AttemptFailed) as rpc_error:
@@ -370,7 +377,7 @@ class Client(ClientBase[_Connection]):
             refreshing_token = auth.try_refresh(error)
             if refreshing_token and not error.retry_in:
                 continue
-            if should_fail_over(error):
+            if not isinstance(error, TokenError) and should_fail_over(error):
                 self._targets.fail_over(target)
             await asyncio.sleep(retries.record_failure(error, refreshing_token))
 
@@ -409,19 +416,27 @@ class Client(ClientBase[_Connection]):
         """Returns the authorization metadata. Raises `FanfareError` if the callback fails."""
         if self._token is None:
             return auth.metadata(None)
-        if self._token_lock is None:
-            self._token_lock = asyncio.Lock()
+        timeout = min(_MAX_TOKEN_SECONDS, self._idle_timeout)
+        try:
+            return auth.metadata(await _await_response(self._get_token(auth, timeout)))
+        except _CallCanceled:
+            raise TokenError(f"the callback did not return within {timeout:g} s, or was canceled") from None
+        except Exception as cause:
+            raise TokenError(cause) from cause
+
+    async def _get_token(self, auth: AuthState, timeout: float) -> str:
+        """Must run in a task of its own, which it cancels after the timeout."""
+        task: Any = asyncio.current_task()
+        self._token_lock = self._token_lock or asyncio.Lock()
         async with self._token_lock:
-            token = self._token_cache.replacement_for(auth.rejected_token)
-            if token is None:
-                try:
-                    token = await self._fetch_token(bool(auth.rejected_token))
-                    if not auth.rejected_token and expires_soon(token):
-                        token = await self._fetch_token(True)
-                    self._token_cache.store(token)
-                except Exception as cause:
-                    raise token_error(cause) from cause
-        return auth.metadata(token)
+            timer = task.get_loop().call_later(timeout, task.cancel)
+            task.add_done_callback(lambda _: timer.cancel())
+            refresh = auth.needs_refresh(self._latest_token)
+            token = await self._fetch_token(refresh)
+            if not refresh and expires_soon(token):
+                token = await self._fetch_token(True)
+            self._latest_token = token
+            return token
 
     async def _fetch_token(self, refresh: bool) -> str:
         assert self._token is not None
@@ -432,7 +447,7 @@ class Client(ClientBase[_Connection]):
 
 
 class _CallCanceled(Exception):
-    """The call was canceled by closing the client."""
+    """The call was canceled, for example by closing the client, but the task that awaits it was not."""
 
 
 async def _await_response(call: Any) -> Any:
@@ -574,17 +589,9 @@ class Subscription(SubscriptionBase[_Connection]):
         self._client = client
         self._closing = asyncio.Event()
         self._read: Optional[asyncio.Future[Any]] = None
-        self._timed_out = False
         self._starting: Optional[asyncio.Future[None]] = None
-        # Start the call now unless it needs a token. A constructor cannot await the token
-        # callback, so in that case __anext__ starts the call.
-        if client._token is not None:
-            return
-        if self._targets.needs_lookup():
-            # If grpc resolved the name, the client would not know which replica has the call.
-            self._starting = asyncio.ensure_future(self._start_call())
-        else:
-            self._open_call(auth.metadata(None))
+        with contextlib.suppress(RuntimeError):  # without a running loop, __anext__ starts the call
+            self._starting = asyncio.get_running_loop().create_task(self._start_call())
 
     def close(self) -> None:
         """Ends the subscription and wakes a waiting iterator."""
@@ -614,11 +621,13 @@ class Subscription(SubscriptionBase[_Connection]):
                 break
             if self._starting is not None:
                 await asyncio.wait((self._starting,))  # leaves it running if this task is canceled
-                self._starting = None
+                started, self._starting = self._starting, None
+                if not started.cancelled():
+                    started.result()
             elif self._call is not None:
                 await self._receive()
             elif not await self._wait_for_close(self._resume_at):
-                await self._start_call()
+                self._starting = asyncio.create_task(self._start_call())
         raise StopAsyncIteration
 
     async def __aenter__(self) -> Subscription:
@@ -635,34 +644,30 @@ class Subscription(SubscriptionBase[_Connection]):
         return True
 
     async def _start_call(self) -> None:
+        request = self._resumption.next_request()
         try:
             await self._client._refresh_targets()
             metadata = await self._client._auth_metadata(self._auth)
         except FanfareError as error:
-            self._resumption.next_request()  # called only to reset the state of the previous call
             self._schedule_retry(error)
             return
         if not self._closing.is_set():
-            self._open_call(metadata)
-
-    def _open_call(self, metadata: Metadata) -> None:
-        self._read = None
-        self._timed_out = False
-        connection = self._route.connect()
-        self._call = connection.stub.Subscribe(self._resumption.next_request(), metadata=metadata)
+            self._call = self._route.connect().stub.Subscribe(request, metadata=metadata)
 
     async def _receive(self) -> None:
         if self._read is None:
             self._read = asyncio.ensure_future(self._call.read())
             self._route.reading = True
-            self._start_idle_timer(self._read)
+            # The idle timeout applies even while no task is awaiting the read.
+            self._idle = _IdleTimer(self._client._idle_timeout, self._read.cancel)
+            self._read.add_done_callback(self._on_read_done)
         # Canceling a read would cancel the whole call. asyncio.wait leaves the read
         # running when this task is canceled.
         await asyncio.wait((self._read,))
         read, self._read = self._read, None
         if read.cancelled():
-            if self._timed_out:
-                self._handle_end(self._idle_error(self._client._idle_timeout))
+            if self._idle.expired:
+                self._handle_end(self._route.idle_error(self._client._idle_timeout, self._resumption.subscribed))
             elif not self._closing.is_set():
                 self._handle_end(FanfareError(grpc.StatusCode.CANCELLED, "the call was canceled"))
             return
@@ -676,28 +681,30 @@ class Subscription(SubscriptionBase[_Connection]):
         else:
             self._handle_response(response)
 
-    def _start_idle_timer(self, read: asyncio.Future[Any]) -> None:
-        """Applies the idle timeout to a read, even while no task is awaiting it."""
+    def _on_read_done(self, read: asyncio.Future[Any]) -> None:
+        self._route.reading = False
+        self._idle.cancel()
+        if not read.cancelled():
+            read.exception()  # avoids asyncio's "exception was never retrieved"
+
+
+class _IdleTimer:
+    """Cancels a read after the idle timeout."""
+
+    def __init__(self, timeout: float, cancel_read: Callable[[], bool]) -> None:
+        def start_grace_period() -> None:
+            # A message may already have arrived that a busy event loop has not processed yet.
+            self._timer = loop.call_later(min(1.0, timeout / 10), expire)
+
+        def expire() -> None:
+            self.expired = cancel_read()
+
         loop = asyncio.get_running_loop()
-        timeout = self._client._idle_timeout
+        self.expired = False
+        self._timer = loop.call_later(timeout, start_grace_period)
 
-        def on_timeout() -> None:
-            # Wait a little longer before canceling. A message may already have arrived that
-            # a busy event loop has not processed yet.
-            if not read.done():
-                loop.call_later(min(1.0, timeout / 10), cancel_read)
-
-        def cancel_read() -> None:
-            self._timed_out = read.cancel()
-
-        def done(_: Any) -> None:
-            self._route.reading = False
-            timer.cancel()
-            if not read.cancelled():
-                read.exception()  # avoids asyncio's "exception was never retrieved"
-
-        timer = loop.call_later(timeout, on_timeout)
-        read.add_done_callback(done)
+    def cancel(self) -> None:
+        self._timer.cancel()
 
 
 class PresenceWatch:
@@ -724,8 +731,11 @@ class PresenceWatch:
     async def __anext__(self) -> PresenceUpdate:
         try:
             while not self._closing.is_set():
-                if (update := await self._advance()) is not None:
-                    return update
+                try:
+                    if (update := await self._advance()) is not None:
+                        return update
+                except FanfareError as error:
+                    self._tracker.handle_error(error)
         except ClientClosed:
             pass
         except FanfareError:
@@ -747,11 +757,7 @@ class PresenceWatch:
         with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self._closing.wait(), tracker.reload_at - time.monotonic())
             return None
-        try:
-            response = await self._client._call("GetPresence", tracker.request, True, None)
-        except FanfareError as error:
-            tracker.handle_load_error(error)
-            return None
+        response = await self._client._call("GetPresence", tracker.request, True, None)
         if self._closing.is_set():
             return None
         update = tracker.handle_snapshot(response)
@@ -874,28 +880,28 @@ class Worker(WorkerBase):
         requests.put_nowait(self._start_request)
         writer = asyncio.create_task(_write_requests(call, requests.get))
         reader = _ResponseReader(call)
-        read = asyncio.create_task(reader.read())
+        idle = _IdleTimer(self._client._idle_timeout, call.cancel)
+        response = None
         try:
-            # For a Work call, the idle timeout applies only to the first response.
-            await asyncio.wait((read,), timeout=self._client._idle_timeout)
-            if not read.done():
-                raise self._start_timeout_error()
-            response = read.result()
-            while response is not None:
+            while (response := await reader.read()) is not None:
+                if not idle.expired:  # otherwise the next read reports the cancellation
+                    idle.cancel()
+                    idle = _IdleTimer(self._client._idle_timeout, call.cancel)
                 self._auth.mark_accepted()
                 if response.HasField("status"):
                     self._route.handle_status(response.status.listening, call)
                 self._handle_response(response, requests.put_nowait)
                 self._state_changed.set()
-                response = await reader.read()
         except grpc.RpcError as rpc_error:
             raise from_rpc_error(rpc_error) from rpc_error
         except asyncio.CancelledError:
-            # grpc also raises this error if the client canceled the call in order to move.
+            # grpc also raises this error if the client canceled the call, because it was idle or in order to move.
+            if idle.expired:
+                raise self._route.idle_error(self._client._idle_timeout, answered=response is not None)
             if self._closed or self._route.moved_to is None:
                 raise
         finally:
-            for pending in (call, read, writer):
+            for pending in (call, idle, writer):
                 pending.cancel()
 
 

@@ -18,7 +18,7 @@ from typing import Any, Callable, NamedTuple, Optional, Union
 
 import grpc
 
-from ._auth import AuthState, Metadata, clean_token, expires_soon, token_callback, token_error
+from ._auth import AuthState, Metadata, clean_token, expires_soon, token_callback
 from ._base import ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_non_connection_errors
 from ._dns import Options
 from ._pipeline import Batch, Call, PipelineBase
@@ -46,7 +46,7 @@ from ._requests import (
 from ._resumption import Resumption
 from ._route import CHECK_TIMEOUT_SECONDS, STABLE_REQUEST, Outage
 from ._worker import Lease, WorkerBase
-from .errors import AttemptFailed, FanfareError, from_rpc_error, should_fail_over
+from .errors import AttemptFailed, FanfareError, TokenError, from_rpc_error, should_fail_over
 from .events import Event
 from .frames import Frame, FrameInput, Payload, Position, Published, Start, position_from_proto
 from .presence import Member, PresenceUpdate
@@ -113,7 +113,7 @@ class Client(ClientBase[_Connection]):
         timeout: Seconds allowed for a unary call, including retries. A publish with a
             generated idempotency key is retried for at most 10 minutes.
         attempt_timeout: Seconds allowed for each attempt of an idempotent call.
-        idle_timeout: Seconds a subscription waits for a message before it reconnects.
+        idle_timeout: Seconds a subscription or worker waits for a message before it reconnects.
             Servers send a heartbeat every 15 seconds.
         backoff: (initial, maximum), in seconds. Each retry waits for a random time up to a
             limit, which grows from the initial value to the maximum.
@@ -122,7 +122,8 @@ class Client(ClientBase[_Connection]):
             should cache its result. Its argument is true if a new token is needed: the
             server rejected the last token, or that token is a JWT with under 10 seconds left.
             If the new token is also rejected, the call fails. If the callback raises an
-            exception, a publish fails, whereas a subscription retries.
+            exception, a publish fails, whereas long-lived calls retry. The client cannot interrupt
+            the callback, so give it a timeout.
         publish_affinity: If true, publishes go to the first target in sorted order, so
             that all clients use the same replica and it can commit their frames in large
             batches. If false, publishes use the same target as other calls.
@@ -479,6 +480,8 @@ class Client(ClientBase[_Connection]):
                     with suppress_non_connection_errors():
                         connection.stub.check_health(b"", timeout=retries.timeout())
                 return getattr(connection.stub, method)(request, timeout=retries.timeout(), metadata=metadata)
+            except TokenError as token_error:
+                error = token_error
             except FanfareError as error_before_send:
                 raise retries.final_error(error_before_send)
             except (grpc.RpcError, AttemptFailed) as rpc_error:
@@ -493,7 +496,7 @@ class Client(ClientBase[_Connection]):
             refreshing_token = auth.try_refresh(error)
             if refreshing_token and not error.retry_in:
                 continue
-            if should_fail_over(error):
+            if not isinstance(error, TokenError) and should_fail_over(error):
                 self._targets.fail_over(target)
             self._wait_for_retry(retries.record_failure(error, refreshing_token), affinity)
             if self._closing.is_set():
@@ -542,15 +545,14 @@ class Client(ClientBase[_Connection]):
         if self._token is None:
             return auth.metadata(None)
         with self._token_lock:
-            token = self._token_cache.replacement_for(auth.rejected_token)
-            if token is None:
-                try:
-                    token = clean_token(self._token(bool(auth.rejected_token)))
-                    if not auth.rejected_token and expires_soon(token):
-                        token = clean_token(self._token(True))
-                    self._token_cache.store(token)
-                except Exception as cause:
-                    raise token_error(cause) from cause
+            refresh = auth.needs_refresh(self._latest_token)
+            try:
+                token = clean_token(self._token(refresh))
+                if not refresh and expires_soon(token):
+                    token = clean_token(self._token(True))
+            except Exception as cause:
+                raise TokenError(cause) from cause
+            self._latest_token = token
         return auth.metadata(token)
 
 
@@ -748,21 +750,19 @@ class Subscription(SubscriptionBase[_Connection]):
                 self._call = connection.stub.subscribe_bidirectional(iter([request]), metadata=metadata)
 
     def _receive(self) -> None:
-        watchdog = self._client._watchdog
-        timed_out = False
         try:
-            watchdog.begin(self._call)
             self._route.reading = True
             try:
-                response = next(self._call)
+                response = self._client._watchdog.read(self._call)
             finally:
                 self._route.reading = False
-                timed_out = watchdog.end(self._call)
         except StopIteration:
             self._handle_end(None)
+        except _ReadTimeout:
+            self._handle_end(self._route.idle_error(self._client._idle_timeout, self._resumption.subscribed))
         except grpc.RpcError as rpc_error:
             if not self._closing.is_set():
-                self._handle_end(self._idle_error(watchdog.timeout) if timed_out else from_rpc_error(rpc_error))
+                self._handle_end(from_rpc_error(rpc_error))
         else:
             self._handle_response(response)
 
@@ -794,8 +794,11 @@ class PresenceWatch:
     def __next__(self) -> PresenceUpdate:
         try:
             while not self._closing.is_set():
-                if (update := self._advance()) is not None:
-                    return update
+                try:
+                    if (update := self._advance()) is not None:
+                        return update
+                except FanfareError as error:
+                    self._tracker.handle_error(error)
         except ClientClosed:
             pass
         except FanfareError:
@@ -817,11 +820,7 @@ class PresenceWatch:
             return tracker.handle_event(next(self._changes))
         if self._closing.wait(tracker.reload_at - time.monotonic()):
             return None
-        try:
-            response = self._client._call("GetPresence", tracker.request, True, None)
-        except FanfareError as error:
-            tracker.handle_load_error(error)
-            return None
+        response = self._client._call("GetPresence", tracker.request, True, None)
         update = tracker.handle_snapshot(response)
         # The old subscription stays open until now, so that a caller who has joined does not
         # leave during a slow reload.
@@ -940,8 +939,7 @@ class Worker(WorkerBase):
         """Runs one Work call and returns its error."""
         requests: queue.SimpleQueue[Optional[WorkRequest]] = queue.SimpleQueue()
         requests.put(self._start_request)
-        watchdog = self._client._watchdog
-        timed_out = False
+        response = None
         try:
             self._client._refresh_targets()
             metadata = self._client._auth_metadata(self._auth)
@@ -950,23 +948,20 @@ class Worker(WorkerBase):
                     return None
                 connection = self._route.connect()
                 self._call = connection.stub.Work(iter(requests.get, None), metadata=metadata)
-            # For a Work call, the idle timeout applies only to the first response.
-            watchdog.begin(self._call)
-            try:
-                response = next(self._call, None)
-            finally:
-                timed_out = watchdog.end(self._call)
-            while response is not None:
+            while True:
+                response = self._client._watchdog.read(self._call)
                 self._auth.mark_accepted()
                 if response.HasField("status"):
                     self._route.handle_status(response.status.listening, self._call)
                 self._events.put(partial(self._handle_response, response, requests.put))
-                response = next(self._call, None)
+        except StopIteration:
             return None
+        except _ReadTimeout:
+            return self._route.idle_error(self._client._idle_timeout, answered=response is not None)
         except FanfareError as token_failure:
             return token_failure
         except grpc.RpcError as rpc_error:
-            return self._start_timeout_error() if timed_out else from_rpc_error(rpc_error)
+            return from_rpc_error(rpc_error)
         finally:
             requests.put(None)
             self._events.put(self._handle_disconnect)
@@ -978,10 +973,14 @@ def _start_thread(name: str, target: Callable[[], None]) -> threading.Thread:
     return thread
 
 
+class _ReadTimeout(Exception):
+    """The watchdog canceled the call."""
+
+
 class _IdleWatchdog:
     """Cancels calls that wait more than ``timeout`` seconds for a message.
 
-    One thread serves all of a client's subscriptions. The thread exits when no call is waiting.
+    One thread serves all of a client's subscriptions and workers. The thread exits when no call is waiting.
     """
 
     def __init__(self, timeout: float) -> None:
@@ -992,18 +991,23 @@ class _IdleWatchdog:
         self._waiting: dict[Any, float] = {}
         self._thread: Optional[threading.Thread] = None
 
-    def begin(self, call: Any) -> None:
-        """Records that a call started waiting for a message."""
+    def read(self, call: Any) -> Any:
+        """Returns ``next(call)``, or raises `_ReadTimeout`."""
         with self._lock:
             self._waiting[call] = time.monotonic()
             if self._thread is None and not self._closed.is_set():
                 self._thread = threading.Thread(target=self._run, name="fanfare-idle", daemon=True)
                 self._thread.start()
-
-    def end(self, call: Any) -> bool:
-        """Records the end of a wait, and reports whether it timed out."""
-        with self._lock:
-            return self._waiting.pop(call, None) is None
+        try:
+            return next(call)
+        except grpc.RpcError:
+            with self._lock:
+                if call not in self._waiting:
+                    raise _ReadTimeout from None
+            raise
+        finally:
+            with self._lock:
+                self._waiting.pop(call, None)
 
     def close(self) -> None:
         """Stops the thread."""

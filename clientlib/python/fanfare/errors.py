@@ -117,6 +117,17 @@ class AttemptFailed(Exception):
         self.error = error
 
 
+class IdleTimeout(FanfareError):
+    """A streaming call went silent."""
+
+
+class TokenError(FanfareError):
+    """The application's token callback failed, so no request was sent."""
+
+    def __init__(self, cause: object) -> None:
+        super().__init__(grpc.StatusCode.UNKNOWN, f"get token: {str(cause) or repr(cause)}")
+
+
 def from_proto_error(error: pb.Error) -> FanfareError:
     """Converts an error that the server sent inside a response rather than as a gRPC status."""
     known = error.reason and error.reason in pb.ErrorReason.values()
@@ -180,6 +191,7 @@ def should_fail_over(error: FanfareError) -> bool:
         grpc.StatusCode.UNKNOWN,
         grpc.StatusCode.INTERNAL,
         grpc.StatusCode.CANCELLED,
+        grpc.StatusCode.UNIMPLEMENTED,
     )
 
 
@@ -196,8 +208,15 @@ _PERMANENT_CODES = frozenset(
 )
 
 
-def is_permanent(error: FanfareError) -> bool:
-    """Reports whether subscribing again would fail with the same error."""
+def is_missing_route(error: FanfareError) -> bool:
+    """Reports whether the error may be a 404, which some proxies send while their backend is being replaced."""
+    return error.code is grpc.StatusCode.UNIMPLEMENTED and not error.reason
+
+
+def is_permanent(error: FanfareError, ever_accepted: bool = False) -> bool:
+    """Reports whether reconnecting would fail with the same error. A route that has worked may return."""
+    if is_missing_route(error):
+        return not ever_accepted
     return error.code in _PERMANENT_CODES or (error.reason == "LIMIT_REACHED" and error.retry_in is None)
 
 

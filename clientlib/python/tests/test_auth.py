@@ -19,7 +19,7 @@ from fanfare.v1 import fanfare_pb2 as pb
 from fanfare.v1 import fanfare_pb2_grpc as rpc
 
 from . import test_aio
-from .helpers import TIMEOUT, reject, serve
+from .helpers import TIMEOUT, eventually, reject, serve
 from .test_client import next_event
 from .test_resumption import frames, subscribed
 
@@ -143,7 +143,7 @@ class TokenTest(unittest.TestCase):
         for subscription in subscriptions:
             self.assertEqual(next_event(subscription, Interrupted).error.reason, "TOKEN_EXPIRED")
             self.assertEqual(next_event(subscription, Frame).payload, b"2")
-        self.assertEqual(source.refresh_args, [False] * 5 + [True])
+        self.assertEqual(source.refresh_args, [False] * 5 + [True] + [False] * 4)
         self.assertEqual(self.server.auth_headers, ["Bearer token 1"] * 5 + ["Bearer token 2"] * 5)
 
     def test_subscription_retries_failed_callback(self) -> None:
@@ -231,7 +231,7 @@ class AioTokenTest(unittest.IsolatedAsyncioTestCase):
             self.server.expire()
             for frame in await asyncio.gather(*(test_aio.next_event(s, Frame) for s in subscriptions)):
                 self.assertEqual(frame.payload, b"2")
-        self.assertEqual(tokens.refresh_args, [False] * 6 + [True])
+        self.assertEqual(tokens.refresh_args, [False] * 6 + [True] + [False] * 4)
 
     async def test_second_rejection_fails_publish(self) -> None:
         # The callback may also be a plain function.
@@ -247,6 +247,18 @@ class AioTokenTest(unittest.IsolatedAsyncioTestCase):
             with self.assertRaises(FanfareError) as raised:
                 await test_aio.next_event(client.subscribe("c"), Frame)
             self.assertEqual((raised.exception.code, source.refresh_args), (UNAUTHENTICATED, [False, True]))
+
+    async def test_subscription_starts_before_first_read(self) -> None:
+        async with aio.Client(self.target, token="token 1") as client, client.subscribe("c"):
+            await asyncio.to_thread(eventually, "the server has the call", lambda: bool(self.server.auth_headers))
+
+    async def test_callback_may_raise_cancelled_error(self) -> None:
+        async def source(refresh: bool) -> str:
+            raise asyncio.CancelledError
+
+        async with aio.Client(self.target, token=source) as client:
+            with self.assertRaisesRegex(FanfareError, "get token"):
+                await client.publish("c")
 
     async def test_canceled_fetch_is_retried(self) -> None:
         token_ready = asyncio.Event()

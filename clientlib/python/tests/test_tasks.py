@@ -338,6 +338,18 @@ class AsyncioTest(ThreadedTest):
         worker.close()
         worker.wait()
 
+    def test_own_cancelled_error_fails_attempt(self) -> None:
+        async def handler(task: Task) -> None:
+            raise asyncio.CancelledError
+
+        self.capture_logs()
+        self.enqueue(max_attempts=1)
+        worker = self.client.work("c", self.group, handler)
+        self.addCleanup(worker.wait)
+        self.addCleanup(worker.close)
+        self.wait_for_states("DEAD 1")
+        self.assertIn("CancelledError", self.stored_tasks()[0].last_error)
+
     def test_stop_cancels_coroutine(self) -> None:
         async def handler(task: Task) -> None:
             self.started_tasks.put(task)

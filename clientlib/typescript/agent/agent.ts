@@ -31,6 +31,8 @@ interface Command extends FrameCommand {
   group: string;
   handler_ms?: number;
   tokens?: boolean | string[];
+  token_url?: string;
+  idle_timeout_ms?: number;
   frames: FrameCommand[];
   after?: string;
   limit?: number;
@@ -66,6 +68,8 @@ async function run(command: Command): Promise<void> {
         credentials: caFile ? credentials.createSsl(readFileSync(caFile)) : undefined,
         channelOptions: { 'grpc.enable_http_proxy': 0 },
         ...(command.tokens && { token: currentToken }),
+        ...(command.token_url && { token: () => fetchToken(command.token_url!) }),
+        idleTimeout: command.idle_timeout_ms,
       });
       emit('connected', undefined, { language: 'typescript', features: [] });
       break;
@@ -132,6 +136,15 @@ function currentToken(refresh: boolean): string {
     tokens.shift();
   }
   return tokens[0]!;
+}
+
+/** Has no timeout, and fails with an error that a server could also have sent. */
+async function fetchToken(url: string): Promise<string> {
+  const response = await fetch(url);
+  if (!response.ok) {
+    throw new FanfareError('PERMISSION_DENIED', response.statusText);
+  }
+  return response.text();
 }
 
 function requireClient(): Client {

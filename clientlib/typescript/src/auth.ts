@@ -1,18 +1,20 @@
 import { Metadata } from '@grpc/grpc-js';
 
-import { FanfareError } from './errors.js';
+import { FanfareError, TokenError } from './errors.js';
 import { onAbort } from './signals.js';
 
 /**
  * Returns a bearer token. The function is called before every RPC, never concurrently,
  * and should cache its result. `refresh` is true if a new token is needed, either because
  * the server rejected the previous token or because that token is a JWT that expires
- * within 10 seconds.
+ * within 10 seconds. A call that takes 30 seconds, or `idleTimeout` if that is shorter, counts
+ * as failed, and may then overlap later calls.
  */
 export type TokenSource = (refresh: boolean) => string | Promise<string>;
 
 // A token that expires within this margin is refreshed before the call.
 const expiryMarginSeconds = 10;
+const maxTokenWaitMs = 30_000;
 
 /**
  * Holds a client's latest token. If the server rejects the same token in several RPCs,
@@ -20,12 +22,16 @@ const expiryMarginSeconds = 10;
  */
 export class TokenCache {
   readonly #source: TokenSource;
+  readonly #timeout: number;
+  readonly #clientClosed: AbortSignal;
   #latestToken: string | undefined;
   /** Serializes calls to the token source. */
   #queue: Promise<unknown> = Promise.resolve();
 
   /** Throws a TypeError if `source` is neither a function nor a valid token. */
-  constructor(source: TokenSource | string) {
+  constructor(source: TokenSource | string, idleTimeout: number, clientClosed: AbortSignal) {
+    this.#timeout = Math.min(maxTokenWaitMs, idleTimeout);
+    this.#clientClosed = clientClosed;
     if (typeof source === 'function') {
       this.#source = source;
     } else {
@@ -38,26 +44,34 @@ export class TokenCache {
    * Returns a token. If `rejectedToken` is still the latest token, a new token is
    * requested. If the token source fails, the promise rejects with a FanfareError.
    */
-  get(rejectedToken: string | undefined): Promise<string> {
-    const token = this.#queue.then(() => this.#fetchToken(rejectedToken));
+  get(rejectedToken: string | undefined, signal: AbortSignal): Promise<string> {
+    const token = this.#queue.then(() => signal.throwIfAborted()).then(() => this.#fetchToken(rejectedToken));
     this.#queue = token.catch(() => {});
-    return token;
+    return abortable(token, signal);
   }
 
   async #fetchToken(rejectedToken: string | undefined): Promise<string> {
-    if (rejectedToken !== undefined && this.#latestToken !== undefined && this.#latestToken !== rejectedToken) {
-      return this.#latestToken;
-    }
+    // If another call has replaced the rejected token, still ask: the replacement may have expired too.
+    const refresh = rejectedToken !== undefined && rejectedToken === this.#latestToken;
     try {
-      let token = cleanToken(await this.#source(rejectedToken !== undefined));
-      if (rejectedToken === undefined && expiresSoon(token)) {
-        token = cleanToken(await this.#source(true));
+      let token = await this.#callSource(refresh);
+      if (!refresh && expiresSoon(token)) {
+        token = await this.#callSource(true);
       }
       this.#latestToken = token;
       return token;
     } catch (cause) {
-      throw new FanfareError('UNKNOWN', `get token: ${cause instanceof Error ? cause.message : String(cause)}`, { cause });
+      throw new TokenError('UNKNOWN', `get token: ${cause instanceof Error ? cause.message : String(cause)}`, { cause });
     }
+  }
+
+  async #callSource(refresh: boolean): Promise<string> {
+    const token = this.#source(refresh);
+    let timer: NodeJS.Timeout;
+    const timeout = new Promise((_, reject) => {
+      timer = setTimeout(() => reject(new Error(`the callback did not return within ${this.#timeout} ms`)), this.#timeout);
+    });
+    return cleanToken(await abortable(Promise.race([token, timeout]), this.#clientClosed).finally(() => clearTimeout(timer)));
   }
 }
 
@@ -107,7 +121,7 @@ export class AuthState {
   async metadata(signal: AbortSignal): Promise<Metadata> {
     const metadata = new Metadata();
     if (this.#tokens !== undefined) {
-      this.#sentToken = await abortable(this.#tokens.get(this.#rejectedToken), signal);
+      this.#sentToken = await this.#tokens.get(this.#rejectedToken, signal);
       this.#rejectedToken = undefined;
       metadata.set('authorization', `Bearer ${this.#sentToken}`);
     }
@@ -142,7 +156,7 @@ export class AuthState {
 
 function abortable<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
   return new Promise((resolve, reject) => {
-    const unregister = onAbort(signal, () => reject(new FanfareError('CANCELLED', 'the call was canceled')));
+    const unregister = onAbort(signal, () => reject(new FanfareError('CANCELLED', 'the call was canceled or timed out before it had a token')));
     promise.finally(() => unregister()).then(resolve, reject);
   });
 }

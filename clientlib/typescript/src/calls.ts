@@ -3,7 +3,7 @@ import type { Readable, Writable } from 'node:stream';
 import { fromBinary, toBinary, type DescMessage, type DescMethodBiDiStreaming, type DescMethodServerStreaming, type DescMethodUnary, type MessageShape } from '@bufbuild/protobuf';
 import type { Client, ClientReadableStream, Metadata, ServiceError } from '@grpc/grpc-js';
 
-import { toFanfareError, FanfareError } from './errors.js';
+import { toFanfareError, FanfareError, IdleTimeoutError } from './errors.js';
 import { maxTimerMs } from './retry.js';
 import { onAbort } from './signals.js';
 
@@ -81,13 +81,10 @@ export async function* callServerStreaming<I extends DescMessage, O extends Desc
 ): AsyncGenerator<MessageShape<O>, void, undefined> {
   const call = client.makeServerStreamRequest<Buffer, MessageShape<O>>(
     methodPath(method), passThrough, (bytes) => decode(method.output, bytes), request, options.metadata);
-  yield* readResponses(call, options, idleTimeout, true);
+  yield* readResponses(call, options, idleTimeout);
 }
 
-/**
- * Makes a bidirectional call from a stream of encoded requests. Throws a FanfareError if
- * the call fails or if the first response takes more than idleTimeout milliseconds.
- */
+/** Makes a bidirectional call from a stream of encoded requests. Errors are as for {@link callServerStreaming}. */
 export async function* callBidiStreaming<I extends DescMessage, O extends DescMessage>(
   client: Client,
   method: DescMethodBiDiStreaming<I, O>,
@@ -98,10 +95,10 @@ export async function* callBidiStreaming<I extends DescMessage, O extends DescMe
   const call = client.makeBidiStreamRequest<Buffer, MessageShape<O>>(
     methodPath(method), passThrough, (bytes) => decode(method.output, bytes), options.metadata);
   requests.pipe<Writable>(call);
-  yield* readResponses<MessageShape<O>>(call, options, idleTimeout, false);
+  yield* readResponses<MessageShape<O>>(call, options, idleTimeout);
 }
 
-async function* readResponses<T>(call: ClientReadableStream<T>, { signal, onEnd }: CallOptions, idleTimeout: number, timeoutOnEveryRead: boolean): AsyncGenerator<T, void, undefined> {
+async function* readResponses<T>(call: ClientReadableStream<T>, { signal, onEnd }: CallOptions, idleTimeout: number): AsyncGenerator<T, void, undefined> {
   const cancel = () => call.cancel();
   // The iterator reports errors only while it is being read. Without this listener, a
   // later cancellation error would crash the process.
@@ -112,8 +109,8 @@ async function* readResponses<T>(call: ClientReadableStream<T>, { signal, onEnd 
   let hint = `; ${http2StreamLimitHint}`;
   try {
     const responses = call[Symbol.asyncIterator]() as AsyncIterator<T>;
-    for (let first = true; ; first = false) {
-      let timer = !first && !timeoutOnEveryRead ? undefined : setTimeout(() => {
+    for (;;) {
+      let timer = setTimeout(() => {
         // Wait a little longer before canceling. If this process was busy or suspended,
         // messages may have arrived that it has not read yet.
         timer = setTimeout(() => {
@@ -130,7 +127,7 @@ async function* readResponses<T>(call: ClientReadableStream<T>, { signal, onEnd 
     }
   } catch (thrown) {
     if (timedOut) {
-      throw new FanfareError('UNAVAILABLE', `idle timeout: no frame or heartbeat for ${idleTimeout} ms${hint}`);
+      throw new IdleTimeoutError('UNAVAILABLE', `idle timeout: no frame or heartbeat for ${idleTimeout} ms${hint}`);
     }
     throw toFanfareError(thrown);
   } finally {

@@ -48,7 +48,7 @@ export interface ClientOptions {
   /** Milliseconds to wait for a connection before the next target is tried. Default 5,000. */
   connectTimeout?: number | undefined;
   /**
-   * Milliseconds a subscription waits for a message before it reconnects. Must exceed
+   * Milliseconds a subscription or worker waits for a message before it reconnects. Must exceed
    * the server's 15-second heartbeat interval. Default 60,000.
    */
   idleTimeout?: number | undefined;
@@ -56,7 +56,7 @@ export interface ClientOptions {
    * The bearer token for every call, or a function that returns it. Surrounding whitespace is
    * ignored. A rejected token is refreshed once; if the
    * new token is also rejected, the call fails. If the callback throws, a publish fails,
-   * whereas a subscription retries. Default: no token.
+   * whereas long-lived calls retry. Default: no token.
    */
   token?: TokenSource | string | undefined;
   /** `@grpc/grpc-js` channel options. They override this library's defaults. */
@@ -134,8 +134,8 @@ export class Client {
     this.#publishAffinity = options.publishAffinity ?? true;
     this.#timeout = options.timeout ?? 30_000;
     this.#attemptTimeout = options.attemptTimeout ?? 10_000;
-    this.#tokens = options.token ? new TokenCache(options.token) : undefined;
     this.#idleTimeout = options.idleTimeout ?? 60_000;
+    this.#tokens = options.token ? new TokenCache(options.token, this.#idleTimeout, this.#closed.signal) : undefined;
   }
 
   /**
@@ -168,12 +168,15 @@ export class Client {
   /** Returns a publisher that keeps frames in order. The options apply to each of its requests. */
   publisher(options: PublishOptions = {}): Publisher {
     checkDurations({ timeout: options.timeout });
-    return new Publisher(this.#activePublishers, (frames, attempt) => {
+    let everAccepted = false;
+    return new Publisher(this.#activePublishers, async (frames, attempt) => {
       const idempotent = isIdempotent(frames);
       const timeout = idempotent ? this.#attemptTimeout : options.timeout ?? this.#timeout;
       const send = ({ pipeline }: Connection, call: CallOptions) =>
         attempt((unpublished, bytes) => pipeline.send(unpublished, bytes, call, timeout));
-      return this.#retry(send, idempotent, options, frames);
+      const result = await this.#retry(send, idempotent, { ...options, everAccepted }, frames);
+      everAccepted = true;
+      return result;
     });
   }
 
@@ -379,7 +382,7 @@ export class Client {
   #retry<T>(
     send: (connection: Connection, call: CallOptions) => Promise<T>,
     idempotent: boolean,
-    options: PublishOptions & { readOnly?: boolean },
+    options: PublishOptions & { readOnly?: boolean; everAccepted?: boolean },
     frames: readonly { generatedKey: boolean }[],
   ): Promise<T> {
     const auth = new AuthState(this.#tokens);
@@ -404,6 +407,7 @@ export class Client {
     return withRetries(attempt, {
       idempotent,
       readOnly: options.readOnly ?? false,
+      everAccepted: options.everAccepted ?? false,
       generatedKey: frames.some(({ generatedKey }) => generatedKey),
       tryRefresh: (error) => auth.tryRefresh(error),
       backoff: new Backoff(this.#backoff),
@@ -480,7 +484,7 @@ export class Client {
    * client canceled: CANCELLED counts as a failure, because HAProxy ends broken calls with it.
    */
   #recordFailure(replica: Replica, error: FanfareError): void {
-    if (!isPermanent(error) && error.code !== 'ABORTED' && error.reason !== 'SLOW_SUBSCRIBER' && error.reason !== 'MAX_CALL_AGE') {
+    if (!isPermanent(error, true) && error.code !== 'ABORTED' && error.reason !== 'SLOW_SUBSCRIBER' && error.reason !== 'MAX_CALL_AGE') {
       this.#replicas.startCooldown(replica);
     }
   }

@@ -1,4 +1,4 @@
-import dns from 'node:dns';
+import * as dns from 'node:dns';
 
 import type { ChannelOptions } from '@grpc/grpc-js';
 

@@ -97,6 +97,12 @@ export class OutOfOrderError extends FanfareError {
 }
 Object.defineProperty(OutOfOrderError.prototype, 'name', { value: 'OutOfOrderError', configurable: true, writable: true });
 
+/** The application's token callback failed, so no request was sent. */
+export class TokenError extends FanfareError {}
+
+/** A streaming call went silent. */
+export class IdleTimeoutError extends FanfareError {}
+
 // Matches an unpaired UTF-16 surrogate. Strings that contain one are rejected, because
 // UTF-8 encoding would silently replace the surrogate with U+FFFD.
 const loneSurrogate = /\p{Surrogate}/u;

@@ -1,9 +1,9 @@
-import { toFanfareError } from './errors.js';
+import { FanfareError } from './errors.js';
 import { positionFromProto } from './events.js';
 import type { GetPresenceResponse } from './gen/fanfare/v1/fanfare_pb.js';
 import { isPermanent, sleep, type Backoff } from './retry.js';
 import { onAbort } from './signals.js';
-import type { SubscribeOptions, Subscription } from './subscription.js';
+import { interruptionLogger, type SubscribeOptions, type Subscription } from './subscription.js';
 
 /** A user who is present on a stream. */
 export interface Member {
@@ -62,30 +62,34 @@ async function* followMembers(options: WatchPresenceOptions, deps: WatchDeps, si
   let changes: Subscription | undefined;
   // All watchers of a stream get the same gap, so the delay spreads out their reloads.
   for (; !signal.aborted; await sleep(deps.backoff.next(), signal)) {
-    let snapshot: GetPresenceResponse;
     try {
-      snapshot = await deps.load(signal);
+      const snapshot = await deps.load(signal);
+      const members: MemberMap = new Map(snapshot.members.map(({ name, info }) => [name, info]));
+      yield members;
+      // The old subscription stays open until now, so that a caller who has joined does not
+      // leave during a slow reload.
+      await changes?.close();
+      const start = { after: positionFromProto(snapshot.position) };
+      changes = deps.subscribe({ ...options, channel: `fanfare.presence.${options.channel}`, start, signal });
+      yield* applyChanges(members, changes, deps.backoff);
     } catch (thrown) {
-      if (!signal.aborted && isPermanent(toFanfareError(thrown))) {
+      if (signal.aborted) {
+        return;
+      }
+      if (!(thrown instanceof FanfareError) || isPermanent(thrown, changes !== undefined)) {
         throw thrown;
       }
-      continue;
+      console.warn('fanfare: presence watch on channel %j, scope %j: %s; retrying', options.channel, options.scope ?? '', thrown.message);
     }
-    const members: MemberMap = new Map(snapshot.members.map(({ name, info }) => [name, info]));
-    yield members;
-    // The old subscription stays open until now, so that a caller who has joined does not
-    // leave during a slow reload.
-    await changes?.close();
-    const start = { after: positionFromProto(snapshot.position) };
-    changes = deps.subscribe({ ...options, channel: `fanfare.presence.${options.channel}`, start, signal });
-    yield* applyChanges(members, changes, deps.backoff);
   }
 }
 
 /** Yields the members after each change. Returns, without closing the subscription, if they must be reloaded. */
 async function* applyChanges(members: MemberMap, changes: Subscription, backoff: Backoff): AsyncGenerator<MemberMap, void, undefined> {
+  const log = interruptionLogger(changes);
   for (;;) {
     const { value: event } = await changes.next();
+    log(event);
     switch (event?.type) {
       case 'frame':
         backoff.reset();

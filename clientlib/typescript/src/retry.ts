@@ -1,4 +1,4 @@
-import { toFanfareError, FanfareError, type Code } from './errors.js';
+import { toFanfareError, FanfareError, TokenError, type Code } from './errors.js';
 import { onAbort } from './signals.js';
 
 const permanentCodes: ReadonlySet<Code> = new Set([
@@ -11,8 +11,16 @@ const permanentCodes: ReadonlySet<Code> = new Set([
   'UNIMPLEMENTED',
 ]);
 
-/** Reports whether subscribing again would fail with the same error. */
-export function isPermanent(error: FanfareError): boolean {
+/** Reports whether the error may be a 404, which some proxies send while their backend is being replaced. */
+function isMissingRoute(error: FanfareError): boolean {
+  return error.code === 'UNIMPLEMENTED' && error.reason === '';
+}
+
+/** Reports whether reconnecting would fail with the same error. A route that has worked may return. */
+export function isPermanent(error: FanfareError, everAccepted = false): boolean {
+  if (isMissingRoute(error)) {
+    return !everAccepted;
+  }
   // RESOURCE_EXHAUSTED is permanent only with the reason LIMIT_REACHED and no retry
   // delay. Its other causes, such as a slow subscriber or overload, are transient.
   return permanentCodes.has(error.code) || (error.reason === 'LIMIT_REACHED' && error.retryIn === undefined);
@@ -118,6 +126,8 @@ export interface RetryOptions {
   readOnly?: boolean;
   /** Whether the request has a generated idempotency key, which limits retries to 10 minutes. */
   generatedKey?: boolean;
+  /** Set for a publisher that has worked, which also retries after a proxy's 404 or a failed token callback. */
+  everAccepted?: boolean;
   /** Reports whether to retry immediately with a new token. */
   tryRefresh?: (error: FanfareError) => boolean;
   backoff: Backoff;
@@ -132,7 +142,7 @@ export interface RetryOptions {
  * may have taken effect, the error is UNKNOWN with reason OUTCOME_UNKNOWN. It is never
  * UNAVAILABLE in that case, because that code tells callers that nothing happened.
  */
-export async function withRetries<T>(attempt: Attempt<T>, { idempotent, readOnly, generatedKey, tryRefresh, backoff, timeout, signals }: RetryOptions): Promise<T> {
+export async function withRetries<T>(attempt: Attempt<T>, { idempotent, readOnly, generatedKey, everAccepted, tryRefresh, backoff, timeout, signals }: RetryOptions): Promise<T> {
   const controller = new AbortController();
   const abort = () => controller.abort();
   const timer = setTimeout(abort, Math.min(timeout, generatedKey ? generatedKeyRetryMs : maxTimerMs));
@@ -162,7 +172,11 @@ export async function withRetries<T>(attempt: Attempt<T>, { idempotent, readOnly
       }
       const ambiguous = sent && isAmbiguous(failure);
       maybeExecuted ||= ambiguous && !readOnly;
-      if (ambiguous ? idempotent : isTransientAndHadNoEffect(failure, sent)) {
+      const interrupted = everAccepted && (failure instanceof TokenError || isMissingRoute(failure));
+      if (interrupted) {
+        console.warn('fanfare: publisher interrupted: %s', failure.message);
+      }
+      if (ambiguous ? idempotent : interrupted || isTransientAndHadNoEffect(failure, sent)) {
         await sleep(backoff.next(failure.retryIn), controller.signal);
         if (!controller.signal.aborted) {
           continue;

@@ -1,7 +1,7 @@
 import { create } from '@bufbuild/protobuf';
 import { durationMs } from '@bufbuild/protobuf/wkt';
 
-import { checkText, toFanfareError, FanfareError, GapError } from './errors.js';
+import { checkText, toFanfareError, FanfareError, GapError, IdleTimeoutError } from './errors.js';
 import { frameFromProto, gapFromProto, positionFromProto, subscribedFromProto, type Event, type Frame, type Gap, type Subscribed } from './events.js';
 import { SubscribeRequestSchema, type Frame as WireFrame, type SubscribeRequest, type SubscribeResponse } from './gen/fanfare/v1/fanfare_pb.js';
 import { MovedError } from './health.js';
@@ -120,23 +120,18 @@ export class Subscription implements AsyncIterableIterator<Event> {
   /**
    * Iterates over the frames, both durable and ephemeral, and skips other events. Leaving the
    * loop ends the subscription. The 1st, 2nd, 4th, ... failure to connect in a row is logged with
-   * `console.warn`.
+   * `console.warn`, as is an idle timeout.
    *
    * @throws GapError if durable frames are missing; {@link position} then stays before the gap.
    * Missed ephemeral frames are not an error. Neither are frames that were trimmed before a
    * subscription began at `'oldest'`.
    */
   async *frames(): AsyncGenerator<Frame, void, undefined> {
-    let failures = 0;
+    const log = interruptionLogger(this);
     for await (const event of this) {
+      log(event);
       if (event.type === 'frame') {
         yield event;
-      } else if (event.type === 'interrupted') {
-        failures = this.#subscribedAt === undefined ? failures + 1 : 0;
-        if (Number.isInteger(Math.log2(failures))) {
-          console.warn('fanfare: subscribe to channel %j, scope %j failed (attempt %d): %s; retrying in %d ms',
-            this.channel, this.scope, failures, event.error.message, Math.round(event.retryIn));
-        }
       } else if (event.type === 'gap' && event.reason !== 'EPHEMERAL_MAYBE_MISSED') {
         this.#position = event.requested;
         throw new GapError(event);
@@ -204,7 +199,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
         if (signal.aborted) {
           return undefined;
         }
-        const permanent = isPermanent(failure) && !this.#deps.tryRefresh(failure);
+        const permanent = isPermanent(failure, this.#everSubscribed) && !this.#deps.tryRefresh(failure);
         if (permanent || this.#sequenceErrors >= maxSequenceErrors) {
           throw failure;
         }
@@ -361,6 +356,22 @@ export class Subscription implements AsyncIterableIterator<Event> {
     this.#sequenceErrors++;
     return new FanfareError('DATA_LOSS', message);
   }
+}
+
+/** Returns a function that takes each event, and logs the interruptions that are not routine. */
+export function interruptionLogger({ channel, scope }: Subscription): (event: Event | undefined) => void {
+  let subscribed = false;
+  let failures = 0;
+  return (event) => {
+    if (event?.type === 'interrupted') {
+      failures = subscribed ? Number(event.error instanceof IdleTimeoutError) : failures + 1;
+      if (Number.isInteger(Math.log2(failures))) {
+        console.warn('fanfare: subscribe to channel %j, scope %j failed (attempt %d): %s; retrying in %d ms',
+          channel, scope, failures, event.error.message, Math.round(event.retryIn));
+      }
+    }
+    subscribed = event?.type !== 'interrupted';
+  };
 }
 
 /**

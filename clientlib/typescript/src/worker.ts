@@ -123,6 +123,7 @@ export class Worker {
    */
   readonly #running = new Set<Lease>();
   #leaseMs = 0;
+  #everAccepted = false;
   #stopping = false;
   #abortHandlersAt = Infinity;
   #lastRequestId = 0n;
@@ -197,7 +198,7 @@ export class Worker {
       if (signal.aborted || (this.#stopping && !error)) {
         continue;
       }
-      if (error && isPermanent(error) && !tryRefresh(error)) {
+      if (error && isPermanent(error, this.#everAccepted) && !tryRefresh(error)) {
         throw error;
       }
       if (performance.now() - startedAt > backoffResetMs) {
@@ -223,6 +224,7 @@ export class Worker {
     try {
       for await (const { item } of this.#deps.open(requests, signal)) {
         if (item.case === 'started') {
+          this.#everAccepted = true;
           this.#requests = requests;
           this.#leaseMs = durationMs(item.value.lease!);
         } else if (item.case === 'claim') {

@@ -144,7 +144,7 @@ test('shares one refresh between subscriptions', async (t) => {
   server.expire();
   assert.deepEqual(await nextEventOfEach('interrupted'), Array(5).fill('interrupted UNAUTHENTICATED TOKEN_EXPIRED'));
   assert.deepEqual(await nextEventOfEach('frame'), Array(5).fill('7-2'));
-  assert.deepEqual(refreshFlags, [false, false, false, false, false, true]);
+  assert.deepEqual(refreshFlags, [false, false, false, false, false, true, false, false, false, false]);
   assert.deepEqual(server.authHeaders.slice(5), Array(5).fill('Bearer token 2'));
 });
 

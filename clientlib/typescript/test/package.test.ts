@@ -1,7 +1,7 @@
 import assert from 'node:assert/strict';
 import { execFile, spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
+import { mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { createInterface } from 'node:readline';
@@ -20,30 +20,31 @@ function tempDir(t: TestContext): string {
   return path;
 }
 
-for (const [kind, name, importCode] of [
-  ['an ES module', 'user.mjs', "import * as client from '@fanfare/client'; import * as protocol from '@fanfare/client/protocol';"],
-  ['a CommonJS module', 'user.cjs', "const client = require('@fanfare/client'); const protocol = require('@fanfare/client/protocol');"],
-] as const) {
-  test(`${kind} can load the package, and the process exits once the client is closed`, async (t) => {
-    const server = await Server.start(t);
-    const project = tempDir(t);
-    mkdirSync(join(project, 'node_modules/@fanfare'), { recursive: true });
-    symlinkSync(root, join(project, 'node_modules/@fanfare/client'));
-    writeFileSync(join(project, name), `${importCode}
-      (async () => {
-        const c = new client.Client({ targets: ${JSON.stringify(server.address)}, channelOptions: { 'grpc.enable_http_proxy': 0 } });
-        const stream = { channel: 'c', scope: 's' };
-        const subscription = c.subscribe(stream);
-        await subscription.next();
-        const { position } = await c.publish(stream);
-        c.close();
-        console.log(position instanceof client.Position, position.sequence, protocol.fanfareServiceDefinition.publish.path);
-      })();
-    `);
-    const { stdout } = await run(process.execPath, [join(project, name)], { timeout: 20_000 });
-    assert.equal(stdout, 'true 1n /fanfare.v1.FanfareService/Publish\n');
-  });
-}
+test('every entry point of the packed client loads, dials a host name and lets the process exit', async (t) => {
+  const target = (await Server.start(t)).address.replace('127.0.0.1', 'localhost');
+  const project = tempDir(t);
+  await run(join(root, 'install-agent.sh'), [project]);
+  const { exports } = JSON.parse(readFileSync(join(root, 'package.json'), 'utf8'));
+  const entryPoints = Object.keys(exports).filter((path) => !path.endsWith('.json')).map((path) => `@fanfare/client${path.slice(1)}`);
+  const exportedNames = [];
+  for (const [file, load] of [['user.mjs', 'await import'], ['user.cjs', 'require']] as const) {
+    writeFileSync(join(project, file), `(async () => {
+      const api = {};
+      for (const name of ${JSON.stringify(entryPoints)}) Object.assign(api, ${load}(name));
+      const client = new api.Client({ targets: '${target}', token: 'unused', channelOptions: { 'grpc.enable_http_proxy': 0 } });
+      const stream = { channel: 'c', scope: '${file}' };
+      await client.subscribe(stream).next();
+      const { position } = await client.publish(stream);
+      client.close();
+      console.log(position instanceof api.Position, position.sequence, api.fanfareServiceDefinition.publish.path);
+      console.log(Object.keys(api).sort().join());
+    })();`);
+    const [result, names] = (await run(process.execPath, [join(project, file)], { timeout: 20_000 })).stdout.split('\n');
+    assert.equal(result, 'true 1n /fanfare.v1.FanfareService/Publish', file);
+    exportedNames.push(names);
+  }
+  assert.equal(exportedNames[0], exportedNames[1]);
+});
 
 test('the examples publish and resume', async (t) => {
   const server = await Server.start(t);

@@ -1,0 +1,159 @@
+//go:build e2e
+
+package conformance_test
+
+import (
+	"context"
+	"crypto/rand"
+	"io"
+	"maps"
+	"net/http"
+	"net/http/httptest"
+	"path"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+// faultProxy is an HTTP/2 proxy. Like Caddy and Traefik, it answers pings itself, so keepalives
+// do not reveal its faults.
+type faultProxy struct {
+	address, upstream string
+	transport         *http.Transport
+
+	mu       sync.Mutex // guards the fields below
+	calls    []*proxiedCall
+	notFound func(method string) bool
+}
+
+type proxiedCall struct {
+	method   string
+	notFound bool
+	cancel   context.CancelFunc
+	silent   atomic.Bool
+}
+
+func startFaultProxy(t *testing.T, upstream string) *faultProxy {
+	var h2c http.Protocols
+	h2c.SetUnencryptedHTTP2(true)
+	p := &faultProxy{upstream: upstream, transport: &http.Transport{Protocols: &h2c}}
+	server := httptest.NewUnstartedServer(p)
+	server.Config.Protocols = &h2c
+	server.Start()
+	t.Cleanup(server.Close)
+	p.address = server.Listener.Addr().String()
+	return p
+}
+
+func (p *faultProxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	ctx, cancel := context.WithCancel(r.Context())
+	defer cancel()
+	call := &proxiedCall{method: path.Base(r.URL.Path), cancel: cancel}
+	p.mu.Lock()
+	call.notFound = p.notFound != nil && p.notFound(call.method)
+	p.calls = append(p.calls, call)
+	p.mu.Unlock()
+	if call.notFound {
+		http.NotFound(w, r)
+		return
+	}
+	defer context.AfterFunc(ctx, func() { _ = r.Body.Close() })() // the transport may be blocked reading it
+	if p.forward(w, r.Clone(ctx)) != nil {
+		if call.silent.Load() {
+			<-r.Context().Done()
+		}
+		panic(http.ErrAbortHandler)
+	}
+}
+
+// forward replaces httputil.ReverseProxy, which does not end a bidirectional call until the client
+// sends its next message.
+func (p *faultProxy) forward(w http.ResponseWriter, r *http.Request) error {
+	r.URL.Scheme, r.URL.Host = "http", p.upstream
+	response, err := p.transport.RoundTrip(r)
+	if err != nil {
+		return err
+	}
+	defer response.Body.Close()
+	maps.Copy(w.Header(), response.Header)
+	_, err = io.Copy(flushingWriter{w}, response.Body)
+	for name, values := range response.Trailer {
+		w.Header()[http.TrailerPrefix+name] = values
+	}
+	return err
+}
+
+type flushingWriter struct{ http.ResponseWriter }
+
+func (w flushingWriter) Write(b []byte) (int, error) {
+	defer w.ResponseWriter.(http.Flusher).Flush()
+	return w.ResponseWriter.Write(b)
+}
+
+// breakCalls ends the open calls at the server. If silent is true, the client is not told.
+func (p *faultProxy) breakCalls(silent bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, call := range p.calls {
+		call.silent.Store(silent)
+		call.cancel()
+	}
+}
+
+// setNotFound selects the methods whose new calls get a 404. Nil selects none.
+func (p *faultProxy) setNotFound(selects func(method string) bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.notFound = selects
+}
+
+func allMethods(string) bool { return true }
+
+// count returns how many calls of a method were forwarded, and how many got a 404.
+func (p *faultProxy) count(method string) (forwarded, notFound int) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, call := range p.calls {
+		switch {
+		case call.method != method:
+		case call.notFound:
+			notFound++
+		default:
+			forwarded++
+		}
+	}
+	return forwarded, notFound
+}
+
+// tokenIssuer answers an agent's token callback, each time with a different token.
+type tokenIssuer struct {
+	t        *testing.T
+	lifetime time.Duration
+	failing  atomic.Bool
+	hangs    atomic.Int32 // how many more requests get no response
+
+	mu      sync.Mutex
+	expires time.Time
+}
+
+func (i *tokenIssuer) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
+	switch {
+	case i.failing.Load():
+		w.WriteHeader(http.StatusForbidden)
+	case i.hangs.Add(-1) >= 0:
+		<-i.t.Context().Done()
+	default:
+		_, _ = io.WriteString(w, signToken(i.t, rand.Text(), time.Until(i.nextExpiry())))
+	}
+}
+
+// nextExpiry makes tokens that are issued at about the same time expire together.
+func (i *tokenIssuer) nextExpiry() time.Time {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	if time.Until(i.expires) < i.lifetime/2 {
+		i.expires = time.Now().Add(i.lifetime)
+	}
+	return i.expires
+}
