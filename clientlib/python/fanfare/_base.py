@@ -341,6 +341,7 @@ class ClientBase(abc.ABC, Generic[Connection]):
         self._backoff = backoff
         self._publish_affinity = publish_affinity
         self._has_token = has_token
+        self._token_timeout = min(20.0, idle_timeout)  # leaves a publisher time to retry within its default 30 s
         self._latest_token = ""  # guarded by the token lock
         self._active_publishers: set[PublisherBase] = set()
 

@@ -58,9 +58,6 @@ from .streams import Page, StreamState, page_from_proto, state_from_proto
 from .tasks import Enqueued, Task
 from .v1.task_pb2 import WorkRequest, WorkStart
 
-# How long a token callback may run, unless the idle timeout is shorter.
-_MAX_TOKEN_SECONDS = 30.0
-
 
 class _Connection(NamedTuple):
     channel: grpc.aio.Channel
@@ -71,7 +68,7 @@ class Client(ClientBase[_Connection]):
     """The asyncio version of `fanfare.Client`, with the same arguments.
 
     Methods that block in `fanfare.Client` are coroutines here, and ``token`` may be a
-    coroutine function. It is canceled after 30 seconds, or ``idle_timeout`` if that is shorter. A
+    coroutine function. It is canceled after 20 seconds, or ``idle_timeout`` if that is shorter. A
     client is bound to the event loop in which it is first used, and raises `RuntimeError` in any other.
     """
 
@@ -416,20 +413,19 @@ class Client(ClientBase[_Connection]):
         """Returns the authorization metadata. Raises `FanfareError` if the callback fails."""
         if self._token is None:
             return auth.metadata(None)
-        timeout = min(_MAX_TOKEN_SECONDS, self._idle_timeout)
         try:
-            return auth.metadata(await _await_response(self._get_token(auth, timeout)))
+            return auth.metadata(await _await_response(self._get_token(auth)))
         except _CallCanceled:
-            raise TokenError(f"the callback did not return within {timeout:g} s, or was canceled") from None
+            raise TokenError(f"the callback did not return within {self._token_timeout:g} s, or was canceled") from None
         except Exception as cause:
             raise TokenError(cause) from cause
 
-    async def _get_token(self, auth: AuthState, timeout: float) -> str:
+    async def _get_token(self, auth: AuthState) -> str:
         """Must run in a task of its own, which it cancels after the timeout."""
         task: Any = asyncio.current_task()
         self._token_lock = self._token_lock or asyncio.Lock()
         async with self._token_lock:
-            timer = task.get_loop().call_later(timeout, task.cancel)
+            timer = task.get_loop().call_later(self._token_timeout, task.cancel)
             task.add_done_callback(lambda _: timer.cancel())
             refresh = auth.needs_refresh(self._latest_token)
             token = await self._fetch_token(refresh)

@@ -544,15 +544,18 @@ class Client(ClientBase[_Connection]):
         """Returns the authorization metadata. Raises `FanfareError` if the callback fails."""
         if self._token is None:
             return auth.metadata(None)
-        with self._token_lock:
+        if not self._token_lock.acquire(timeout=self._token_timeout):
+            raise TokenError(f"waited {self._token_timeout:g} s for earlier calls of the callback; give it a timeout")
+        try:
             refresh = auth.needs_refresh(self._latest_token)
-            try:
-                token = clean_token(self._token(refresh))
-                if not refresh and expires_soon(token):
-                    token = clean_token(self._token(True))
-            except Exception as cause:
-                raise TokenError(cause) from cause
+            token = clean_token(self._token(refresh))
+            if not refresh and expires_soon(token):
+                token = clean_token(self._token(True))
             self._latest_token = token
+        except Exception as cause:
+            raise TokenError(cause) from cause
+        finally:
+            self._token_lock.release()
         return auth.metadata(token)
 
 

@@ -174,6 +174,19 @@ class TokenTest(unittest.TestCase):
         with self.assertRaises(OutcomeUnknown):
             client.publish("c")
 
+    def test_hung_callback_is_named_by_other_calls(self) -> None:
+        called = threading.Event()
+
+        def source(refresh: bool) -> str:
+            called.set()
+            self.server.stop.wait(TIMEOUT)
+            return "token 1"
+
+        with Client(self.target, token=source, idle_timeout=0.1) as client:
+            client.work("c", "g", print)
+            called.wait(TIMEOUT)
+            self.assertRaisesRegex(FanfareError, "get token", client.publish, "c")
+
     def test_callback_must_return_str(self) -> None:
         with self.assertRaisesRegex(FanfareError, "must be a str, not bytes"):
             Client(self.target, token=lambda refresh: b"token 1").publish("c")  # type: ignore[arg-type, return-value]

@@ -7,14 +7,14 @@ import { onAbort } from './signals.js';
  * Returns a bearer token. The function is called before every RPC, never concurrently,
  * and should cache its result. `refresh` is true if a new token is needed, either because
  * the server rejected the previous token or because that token is a JWT that expires
- * within 10 seconds. A call that takes 30 seconds, or `idleTimeout` if that is shorter, counts
+ * within 10 seconds. A call that takes 20 seconds, or `idleTimeout` if that is shorter, counts
  * as failed, and may then overlap later calls.
  */
 export type TokenSource = (refresh: boolean) => string | Promise<string>;
 
 // A token that expires within this margin is refreshed before the call.
 const expiryMarginSeconds = 10;
-const maxTokenWaitMs = 30_000;
+const maxTokenWaitMs = 20_000; // leaves a publisher time to retry within its default 30 s
 
 /**
  * Holds a client's latest token. If the server rejects the same token in several RPCs,
