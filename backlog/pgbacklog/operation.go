@@ -295,10 +295,10 @@ func (c *committer) runDirect(ctx context.Context, slots slots, opItem *item, ru
 		if !first {
 			minRemaining = minRetryTime
 		}
-		start := time.Now()
+		sample := c.batchCommits.Begin()
 		outcome, err := c.attempt(ctx, minRemaining, run)
 		if outcome == txCommitted && opItem.op.refusable {
-			c.batchCommits.Record(time.Since(start))
+			c.batchCommits.Record(sample)
 		}
 		<-slots
 		q.recordOutcome(outcome, 1)
@@ -318,7 +318,7 @@ func (c *committer) runDirect(ctx context.Context, slots slots, opItem *item, ru
 		default:
 			return opItem.ErrOrUnknown(err)
 		}
-		if !sleep(ctx, q.backoff(time.Since(start))) {
+		if !sleep(ctx, q.backoff(time.Since(sample.Start))) {
 			return opItem.ErrOrUnknown(ctx.Err())
 		}
 	}

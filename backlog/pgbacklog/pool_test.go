@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -140,13 +141,17 @@ func TestPool_CanceledQueryKeepsConnection(t *testing.T) {
 	require.NoError(t, err)
 }
 
+// slowSample makes an Estimate predict d.
+func slowSample(d time.Duration) commitqueue.Sample {
+	return commitqueue.Sample{Start: time.Now().Add(-d), Previous: d}
+}
+
 func TestPool_OverloadRefusesReadsWithNearDeadlines(t *testing.T) {
 	t.Parallel()
 	const query = 500 * time.Millisecond
 	s := openStore(t)
 	read := func() error {
-		s.pagePool.reads.Record(query)
-		s.pagePool.reads.Record(query)
+		s.pagePool.reads.Record(slowSample(query))
 		ctx, cancel := context.WithTimeout(t.Context(), readMargin*query)
 		defer cancel()
 		_, err := s.OutboxStats(ctx)
@@ -170,8 +175,7 @@ func TestOperation_OverloadRefusesBatchesWithNearDeadlines(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 	defer cancel()
 	slowDown := func() {
-		c.batchCommits.Record(time.Hour)
-		c.batchCommits.Record(time.Hour)
+		c.batchCommits.Record(slowSample(time.Hour))
 	}
 	slowDown()
 	require.NoError(t, publishBatch(ctx, s.Store, "did not wait", "a"))

@@ -389,12 +389,12 @@ func (s *Store) read(ctx context.Context, pool *pool, wantOrigin uint64, label, 
 	err := retryRead(func() error {
 		queued := time.Now()
 		return pool.use(ctx, func(queryCtx context.Context, conn *pgxpool.Conn) (err error) {
-			start := time.Now()
-			if start.Sub(queued) > pool.reads.Duration() && pool.reads.TooLate(ctx, readMargin) {
+			sample := pool.reads.Begin()
+			if sample.Start.Sub(queued) > pool.reads.Duration() && pool.reads.TooLate(ctx, readMargin) {
 				return errReadOverloaded
 			}
 			if identity, err = queryOnce(queryCtx, conn, wantOrigin, sql, args, scan); err == nil {
-				pool.reads.Record(time.Since(start))
+				pool.reads.Record(sample)
 			}
 			return err
 		})

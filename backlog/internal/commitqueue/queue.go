@@ -22,7 +22,6 @@ package commitqueue
 import (
 	"context"
 	"sync"
-	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
 )
@@ -45,10 +44,10 @@ type Queue[T Item[T]] struct {
 	stopped bool
 	ready   sync.Cond
 
-	// takenAt is when the latest batch was taken from Waiting. Only the committing goroutine uses it.
-	takenAt time.Time
+	// sample began when the latest batch was taken from Waiting. Only the committing goroutine uses it.
+	sample  Sample
 	commits Estimate
-	// arrived is the size of the items submitted to Waiting since takenAt. overloadRounds counts the
+	// arrived is the size of the items submitted to Waiting since then. overloadRounds counts the
 	// batches since an overload began; see beginRoundLocked.
 	arrived        Size
 	overloadRounds int
@@ -243,7 +242,7 @@ func (q *Queue[T]) beginRoundLocked(limit Size) (margin int) {
 	} else {
 		q.overloadRounds++
 	}
-	q.takenAt, q.arrived = time.Now(), Size{}
+	q.sample, q.arrived = q.commits.Begin(), Size{}
 	if q.overloadRounds < sustained {
 		return 1
 	}
@@ -251,7 +250,7 @@ func (q *Queue[T]) beginRoundLocked(limit Size) (margin int) {
 }
 
 // RecordCommit notes that the latest batch from Waiting has just committed.
-func (q *Queue[T]) RecordCommit() { q.commits.Record(time.Since(q.takenAt)) }
+func (q *Queue[T]) RecordCommit() { q.commits.Record(q.sample) }
 
 // Finish completes a batch from Take, in order, passing each item's Err to its Done method.
 func (q *Queue[T]) Finish(batch []T) {
