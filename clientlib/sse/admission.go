@@ -106,6 +106,8 @@ func (c *conn) interrupt() {
 // the server's work.
 func (c *conn) releasePlacesIfStalled() {
 	switch {
+	case !slices.ContainsFunc(c.cursors, func(cursor *cursor) bool { return !cursor.started() }):
+		c.admission.release() // only joins remain, and they wait for a commit
 	case slices.ContainsFunc(c.cursors, func(cursor *cursor) bool { return !c.isReady(cursor) && cursor.relay.isStalled() }):
 		c.admission.release()
 	case c.budget.parent != nil && c.budget.isFull() && slices.ContainsFunc(c.cursors, (*cursor).replaying):

@@ -23,10 +23,18 @@ const maxStarts, maxIdentityStarts = 500, 50
 func withUsers(config sse.Config) sse.Config {
 	config.Parameters = []string{"user"}
 	config.Authorize = func(r *http.Request, _ []clientlib.Stream) (sse.Grant, error) {
-		return sse.Grant{Identity: r.URL.Query().Get("user")}, nil
+		return sse.Grant{Identity: r.URL.Query().Get("user"), Presence: stalledPresence{}}, nil
 	}
 	return config
 }
+
+// stalledPresence never confirms a join.
+type stalledPresence struct{}
+
+func (stalledPresence) Authorize(sse.Join) error                        { return nil }
+func (p stalledPresence) Join(sse.Join, func()) (sse.Membership, error) { return p, nil }
+func (stalledPresence) Status() (bool, error)                           { return false, nil }
+func (stalledPresence) Leave()                                          {}
 
 // crowd sends n requests and never reads the responses. Each "#" in target is the request's number.
 func (f *fixture) crowd(n int, target string) {
@@ -109,6 +117,9 @@ func TestAdmission_StalledStartsDoNotDelayOthers(t *testing.T) {
 				f.crowd(1, fmt.Sprint("/v1/events/a/0?user=", i))
 				f.crowd(maxIdentityStarts, fmt.Sprint("/v1/events/a/0?last=2&user=", i))
 			}
+		},
+		"joins": func(f *fixture, _ *upstream) {
+			f.crowd(maxStarts, "/v1/events?stream=a/0&stream=b/0&from=live&join.0=&user=#")
 		},
 		"refused relay": func(f *fixture, u *upstream) {
 			u.refuseSubscribesMatching(inChannel("a"))
