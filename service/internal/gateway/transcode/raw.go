@@ -30,7 +30,9 @@ var rawParameters = []string{"channel", "scope", "event_type", "seal", "ephemera
 // caller must therefore prevent cross-site request forgery.
 func (h *Handler) ServeRawPublish(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Cache-Control", "no-store")
-	h.serveCall(w, r, Method{}, http.HandlerFunc(h.publishRaw))
+	if h.normalizeTimeout(w, r) {
+		h.serveCall(w, r, Method{}, http.HandlerFunc(h.publishRaw))
+	}
 }
 
 // publishRaw rewrites the request as a JSON request for POST /v1/publish and serves it.

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"maps"
+	"math"
 	"net/http"
 	"net/url"
 	"slices"
@@ -151,6 +152,25 @@ func (h *Handler) normalizeQuery(w http.ResponseWriter, r *http.Request) bool {
 		query.Set(name+".epoch", strconv.FormatUint(position.Epoch, 10))
 		query.Set(name+".sequence", strconv.FormatUint(position.Sequence, 10))
 		r.URL.RawQuery = query.Encode()
+	}
+	return true
+}
+
+// normalizeTimeout is like normalizeQuery, for the header with the caller's timeout. vanguard
+// applies that header, but does not name it in errors, and overflows on large values.
+func (h *Handler) normalizeTimeout(w http.ResponseWriter, r *http.Request) bool {
+	const header = "X-Server-Timeout"
+	text := r.Header.Get(header)
+	if text == "" {
+		return true
+	}
+	seconds, err := strconv.ParseFloat(text, 64)
+	if err != nil || seconds <= 0 || math.IsNaN(seconds) {
+		RejectField(w, header, fmt.Sprintf("%s must be a positive number of seconds, such as 2.5, got %.64q", header, text))
+		return false
+	}
+	if seconds > h.config.UnaryTimeout.Seconds() {
+		r.Header.Del(header)
 	}
 	return true
 }

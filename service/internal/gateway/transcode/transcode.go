@@ -331,7 +331,9 @@ func (h *Handler) serveREST(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 	}
-	h.serveCall(w, r, Method{}, h.rest)
+	if h.normalizeTimeout(w, r) {
+		h.serveCall(w, r, Method{}, h.rest)
+	}
 }
 
 // normalizeContentType returns the request's media type and strips its parameters from

@@ -537,3 +537,29 @@ func TestHandler_ServerDeadlineAccountsForReadTime(t *testing.T) {
 	// Grpc-Timeout is rounded up to the next millisecond.
 	require.LessOrEqual(t, <-remaining, defaultUnaryTimeout-readTime+time.Millisecond)
 }
+
+// An overloaded store can refuse a call in time only if it knows the caller's deadline.
+func TestHandler_ServerTimeoutHeader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		remaining := make(chan time.Duration, 1)
+		f := newMemoryFixture(t, fakeServer{beforeReturn: func(ctx context.Context) {
+			deadline, _ := ctx.Deadline()
+			remaining <- time.Until(deadline)
+		}}, Config{MaxFrameBytes: 100})
+		for path, serve := range map[string]http.HandlerFunc{"/v1/publish": f.handler.ServeHTTP, "/v1/events/c/s": f.handler.ServeRawPublish} {
+			post := func(timeout string) *httptest.ResponseRecorder {
+				w, r := httptest.NewRecorder(), f.newRequest(t, path, "application/json", strings.NewReader("{}"))
+				r.Header.Set("X-Server-Timeout", timeout)
+				serve(w, r)
+				return w
+			}
+			for timeout, want := range map[string]time.Duration{"1.5": 1500 * time.Millisecond, "1e30": defaultUnaryTimeout} {
+				require.Equal(t, 200, post(timeout).Code, timeout)
+				require.InDelta(t, want, <-remaining, float64(time.Millisecond), timeout)
+			}
+			for _, timeout := range []string{"2s", "0", "-1", "NaN"} {
+				require.Contains(t, post(timeout).Body.String(), `"field":"X-Server-Timeout"`, timeout)
+			}
+		}
+	})
+}
