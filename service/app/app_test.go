@@ -3,7 +3,9 @@ package app
 import (
 	"context"
 	"log/slog"
+	"math"
 	"net"
+	"runtime/debug"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -45,4 +47,12 @@ func TestRunWithShutdownDeadline(t *testing.T) {
 		// shutdownTimeout before it gives up.
 		require.Equal(t, time.Hour+time.Minute+shutdownTimeout, time.Since(start))
 	})
+}
+
+func TestCacheBytes(t *testing.T) {
+	defer debug.SetMemoryLimit(debug.SetMemoryLimit(-1))
+	for limit, want := range map[int64]int64{400 << 20: 50 << 20, 800 << 20: 0, math.MaxInt64: 0} {
+		debug.SetMemoryLimit(limit)
+		require.Equal(t, want, cacheBytes(), limit)
+	}
 }

@@ -1,6 +1,21 @@
 package app
 
-import "runtime"
+import (
+	"runtime"
+	"runtime/debug"
+)
+
+// smallMemoryLimit is the GOMEMLIMIT below which the default caches do not fit.
+const smallMemoryLimit = 800 << 20
+
+// cacheBytes returns the size of each cache of recent frames, the hub's and the SSE handler's, or 0
+// for the default. Smaller caches cost lagging subscribers more page reads and ephemeral frames.
+func cacheBytes() int64 {
+	if limit := debug.SetMemoryLimit(-1); limit < smallMemoryLimit {
+		return limit / 8
+	}
+	return 0
+}
 
 // ballastBytes is the minimum amount of allocation between garbage collections. It also
 // adds to the memory that a flood of anonymous requests can make the process use.

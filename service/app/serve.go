@@ -191,7 +191,7 @@ func (s *server) start(ctx context.Context) error {
 		tableCheck = postgres.NewTableCheck()
 		serviceConfig.TableProblems = tableCheck.Problems
 	}
-	s.replica = replica.Start(store, replica.Config{Service: serviceConfig, Work: s.cfg.Work, Logger: s.cfg.Logger})
+	s.replica = replica.Start(store, replica.Config{Hub: hub.Config{MaxTailBytes: cacheBytes()}, Service: serviceConfig, Work: s.cfg.Work, Logger: s.cfg.Logger})
 	s.lifecycle.OnStop(s.replica.Stop)
 	s.service.Store(s.replica.Server)
 	s.metrics.AddReplica(s.replica)

@@ -112,6 +112,8 @@ type Config struct {
 	Retry time.Duration
 	// MaxAge limits the duration of event streams; see [sse.Config]. Zero means no limit.
 	MaxAge time.Duration
+	// MaxRelayBytes limits the cached events of all streams. Zero selects the default of [sse.Config].
+	MaxRelayBytes int
 	// Metrics, if not nil, serves /metrics without authentication, even while the gateway
 	// is unavailable.
 	Metrics http.Handler
@@ -496,7 +498,7 @@ func (g *Gateway) attach(client *clientlib.Client, config sse.Config, holder *pr
 
 func (g *Gateway) sseConfig() sse.Config {
 	return sse.Config{
-		AllowedOrigins: g.config.AllowedOrigins, Retry: g.config.Retry, MaxAge: g.config.MaxAge,
+		AllowedOrigins: g.config.AllowedOrigins, Retry: g.config.Retry, MaxAge: g.config.MaxAge, MaxRelayBytes: g.config.MaxRelayBytes,
 		Logger: g.config.Logger, SubscriptionLogger: g.config.SubscriptionLogger,
 	}
 }
