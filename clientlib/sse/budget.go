@@ -17,12 +17,13 @@ const stallTimeout = time.Second
 // always enough, because other connections may reference the same memory.
 const evictionInterval = 50 * time.Millisecond
 
-// One identity may use 1/identityBytesDivisor of Config.MaxReplayBytes and 1/identityReadsDivisor
-// of Config.MaxReplays. The second share is smaller because a page's size is unknown until it has
-// been read, so every read in progress can exceed the first share by one page.
+// One identity may use 1/identityBytesDivisor of Config.MaxReplayBytes, and has 1/identityReadsDivisor
+// of Config.MaxReplays to itself. Beyond that, all identities together may borrow 1/spareReadsDivisor.
+// One identity can thus replay many streams at once, but a few cannot take every read.
 const (
 	identityBytesDivisor = 2
 	identityReadsDivisor = 16
+	spareReadsDivisor    = 2
 )
 
 // budget enforces Config.MaxReplayBytes, Config.MaxReplays and maxStarts, or one identity's share
@@ -33,7 +34,9 @@ const (
 type budget struct {
 	limit int
 	// readSlots is a semaphore that limits concurrent page reads.
-	readSlots chan struct{}
+	readSlots slots
+	// spareSlots is the semaphore from which all shares borrow. It is nil in the handler's budget.
+	spareSlots slots
 	// starts limits the streams of the requests whose responses have not started; see admission.
 	starts *semaphore.Weighted
 	// parent is the handler's budget if this is an identity's share, and otherwise nil.
@@ -51,6 +54,11 @@ type budget struct {
 	freed chan struct{}
 }
 
+// slots is a semaphore. Sending to it takes a slot.
+type slots chan struct{}
+
+func (s slots) release() { <-s }
+
 type holding struct{ refs, bytes int }
 
 func newBudget(limit, reads int, parent *budget) *budget {
@@ -59,7 +67,7 @@ func newBudget(limit, reads int, parent *budget) *budget {
 		starts = maxIdentityStarts
 	}
 	return &budget{
-		limit: max(limit, 1), readSlots: make(chan struct{}, max(reads, 1)), starts: semaphore.NewWeighted(starts),
+		limit: max(limit, 1), readSlots: make(slots, max(reads, 1)), starts: semaphore.NewWeighted(starts),
 		parent: parent, held: map[any]holding{},
 	}
 }
@@ -103,36 +111,50 @@ func (b *budget) release(data any) {
 	}
 }
 
-// tryBeginRead takes a read slot if the budget allows a page read without waiting.
-func (b *budget) tryBeginRead() bool {
+// tryBeginRead takes a read slot, and returns its semaphore. It returns nil if the read must wait.
+func (b *budget) tryBeginRead() slots {
 	if b.isFull() {
-		return false
+		return nil
 	}
-	select {
-	case b.readSlots <- struct{}{}:
-		return true
-	default:
-		return false
+	for _, s := range []slots{b.readSlots, b.spareSlots} {
+		select {
+		case s <- struct{}{}:
+			return s
+		default:
+		}
 	}
+	return nil
 }
 
-func (b *budget) endRead() { <-b.readSlots }
-
-// beginRead waits until b allows a page read, and takes a read slot unless it fails.
-func (h *Handler) beginRead(ctx context.Context, b *budget) error {
-	h.replaysWaiting.Add(1)
-	select {
-	case b.readSlots <- struct{}{}:
-		h.replaysWaiting.Add(-1)
-	case <-ctx.Done():
-		h.replaysWaiting.Add(-1)
-		return context.Cause(ctx)
-	}
-	err := h.awaitCapacity(ctx, b)
+// beginRead is like tryBeginRead, but waits until b allows a page read.
+func (h *Handler) beginRead(ctx context.Context, b *budget) (slots, error) {
+	s, err := h.awaitReadSlot(ctx, b)
 	if err != nil {
-		b.endRead()
+		return nil, err
 	}
-	return err
+	if err := h.awaitCapacity(ctx, b); err != nil {
+		s.release()
+		return nil, err
+	}
+	return s, nil
+}
+
+func (h *Handler) awaitReadSlot(ctx context.Context, b *budget) (slots, error) {
+	h.replaysWaiting.Add(1)
+	defer h.replaysWaiting.Add(-1)
+	for spare := b.spareSlots; ; spare = nil {
+		select {
+		case b.readSlots <- struct{}{}:
+			return b.readSlots, nil
+		case spare <- struct{}{}:
+			if !b.isFull() {
+				return spare, nil
+			}
+			spare.release() // an identity must not wait for memory in a slot that others could use
+		case <-ctx.Done():
+			return nil, context.Cause(ctx)
+		}
+	}
 }
 
 func (b *budget) isFull() bool { return b.used() >= int64(b.limit) }

@@ -245,3 +245,20 @@ func TestBudget_QueuedReadsDoNotTimeOut(t *testing.T) {
 		}
 	})
 }
+
+func TestBudget_IdentitiesShareSpareReads(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const own, spare = 2, 16
+		f, server := newFakeFixture(t, withUsers(sse.Config{}))
+		server.publish(1)
+		for _, round := range []string{"first", "after the slots were returned"} {
+			server.holdSubscribesMatching(isPageRead)
+			for user := 1; user <= 3; user++ {
+				f.crowd(maxIdentityStarts, fmt.Sprintf("/v1/events/%c%d/#?user=%[2]d", round[0], user))
+				require.Equal(t, spare+user*own, f.Stats().Replays, round)
+			}
+			server.holdSubscribes(false)
+			require.Zero(t, f.statsWhenIdle().Replays)
+		}
+	})
+}

@@ -137,8 +137,8 @@ type Grant struct {
 	// Subject, if not empty, names the user in the log.
 	Subject string
 	// Identity, if not empty, names the user or tenant. The connections of one identity may
-	// together use half of [Config.MaxReplayBytes] and a sixteenth of [Config.MaxReplays], and
-	// may start 50 streams at a time.
+	// together use half of [Config.MaxReplayBytes] and start 50 streams at a time. They may use a
+	// sixteenth of [Config.MaxReplays], plus a half that all identities share.
 	Identity string
 	// Expires is when the connection is closed. A write in progress gets one more second. Zero
 	// means never.

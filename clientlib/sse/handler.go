@@ -59,6 +59,7 @@ type Handler struct {
 	// closeDeadline is set by Close. All writes must finish by then.
 	closeDeadline atomic.Pointer[time.Time]
 	budget        *budget
+	spareReads    slots // see spareReadsDivisor
 	counters
 }
 
@@ -89,6 +90,7 @@ func New(client *clientlib.Client, config Config) *Handler {
 	}
 	h.relayLoop = config.Loops.Add("sse_relay")
 	h.budget = newBudget(h.config.MaxReplayBytes, h.config.MaxReplays, nil)
+	h.spareReads = make(slots, h.config.MaxReplays/spareReadsDivisor)
 	h.cors = withCORS(h.config.AllowedOrigins, http.HandlerFunc(h.serveRequest))
 	return h
 }
@@ -184,6 +186,7 @@ func (h *Handler) addConn(c *conn) bool {
 	if id := c.grant.Identity; id != "" {
 		if h.shares[id] == nil {
 			h.shares[id] = newBudget(h.config.MaxReplayBytes/identityBytesDivisor, h.config.MaxReplays/identityReadsDivisor, h.budget)
+			h.shares[id].spareSlots = h.spareReads
 		}
 		c.budget = h.shares[id]
 	}

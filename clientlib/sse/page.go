@@ -63,8 +63,8 @@ type pageRead struct {
 	waiters map[*cursor]struct{}
 	cancel  context.CancelFunc
 	started bool
-	// shares lists the identities' budgets in which the read holds a slot, once per slot.
-	shares []*budget
+	// shares lists the identities' semaphores in which the read holds a slot, once per slot.
+	shares []slots
 	// page and err are valid once done is true.
 	done bool
 	page *page
@@ -98,17 +98,19 @@ func (r *relay) readPage(c *cursor, from start) (*pageRead, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	key := readKey{from: from, first: !c.started()}
-	hasShare := c.budget.parent != nil
-	if hasShare && !c.budget.tryBeginRead() {
-		key.throttled = c.budget
+	var share slots
+	if c.budget.parent != nil {
+		if share = c.budget.tryBeginRead(); share == nil {
+			key.throttled = c.budget
+		}
 	}
 	read := r.joinableReadLocked(key)
 	if read == nil {
 		return nil, false // the slot is not needed again
 	}
 	read.waiters[c] = struct{}{}
-	if hasShare && key.throttled == nil {
-		read.shares = append(read.shares, c.budget)
+	if share != nil {
+		read.shares = append(read.shares, share)
 	}
 	return read, true
 }
@@ -197,7 +199,7 @@ func (r *relay) runCurrentRead(ctx context.Context, key readKey, queue *readQueu
 	}
 	// Free the slots only now, so that the next reads see this page's size.
 	for _, share := range read.shares {
-		share.endRead()
+		share.release()
 	}
 	r.mu.Unlock()
 	for c := range waiters {
@@ -244,17 +246,19 @@ func (r *relay) readWithinLimits(ctx context.Context, key readKey, read *pageRea
 	}
 	h := r.handler
 	if key.throttled != nil {
-		if err := h.beginRead(ctx, key.throttled); err != nil {
+		share, err := h.beginRead(ctx, key.throttled)
+		if err != nil {
 			return nil, err
 		}
 		r.mu.Lock()
-		read.shares = append(read.shares, key.throttled)
+		read.shares = append(read.shares, share)
 		r.mu.Unlock()
 	}
-	if err := h.beginRead(ctx, h.budget); err != nil {
+	common, err := h.beginRead(ctx, h.budget)
+	if err != nil {
 		return nil, err
 	}
-	defer h.budget.endRead()
+	defer common.release()
 	r.mu.Lock()
 	read.started = true
 	r.mu.Unlock()
