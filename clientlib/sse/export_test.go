@@ -1,6 +1,10 @@
 package sse
 
-import "github.com/fanfare-io/fanfare/clientlib"
+import (
+	"time"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+)
 
 // EncodeFrame encodes a frame as a complete event, including its id.
 func EncodeFrame(s clientlib.Stream, f *clientlib.Frame, json bool) []byte {
@@ -13,4 +17,19 @@ func EncodeFrame(s clientlib.Stream, f *clientlib.Frame, json bool) []byte {
 		return encoded
 	}
 	return insertID(encoded, []streamProgress{{position: f.Position}})
+}
+
+// WakeInTurns makes even the smallest stream use turns. Call it before the first request.
+func (h *Handler) WakeInTurns() { h.maxDirectWakes = 0 }
+
+// DelayRounds makes each round of the existing relays start late. They must be idle.
+func (h *Handler) DelayRounds(d time.Duration) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, r := range h.relays {
+		r.rounds.Collect = func() []func() {
+			time.Sleep(d)
+			return r.collectWakes()
+		}
+	}
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/rs/cors"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/turns"
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
@@ -31,6 +32,8 @@ type Handler struct {
 	client *clientlib.Client
 	config Config
 	cors   http.Handler
+	// maxDirectWakes is the most cursors that a relay wakes without turns. Tests lower it.
+	maxDirectWakes int
 	// logSamplers maps the keys passed to log to their *logSampler.
 	logSamplers sync.Map
 	// tasks tracks the background goroutines that Close waits for.
@@ -84,7 +87,7 @@ type counters struct {
 // [CheckOrigins] first.
 func New(client *clientlib.Client, config Config) *Handler {
 	h := &Handler{
-		client: client, config: config.withDefaults(),
+		client: client, config: config.withDefaults(), maxDirectWakes: turns.Size,
 		relays: map[clientlib.Stream]*relay{}, retired: map[*relay]struct{}{},
 		conns: map[*conn]struct{}{}, shares: map[string]*budget{}, cancels: map[uint64]context.CancelFunc{},
 	}

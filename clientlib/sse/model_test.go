@@ -227,7 +227,7 @@ func TestHandler_Model(t *testing.T) {
 	for seed := range uint64(testenv.Scale(100, 5000)) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				s := runModel(t, rand.New(rand.NewPCG(seed, 0)))
+				s := runModel(t, rand.New(rand.NewPCG(seed, 0)), seed%2 == 1)
 				total.FellBehind += s.FellBehind
 				total.Pages += s.Pages
 				total.Gaps += s.Gaps
@@ -240,8 +240,11 @@ func TestHandler_Model(t *testing.T) {
 	require.Positive(t, total.Gaps)
 }
 
-func runModel(t *testing.T, random *rand.Rand) sse.Stats {
+func runModel(t *testing.T, random *rand.Rand, inTurns bool) sse.Stats {
 	f, u := newFakeFixture(t, sse.Config{RelayBytes: 256 * (2 + random.IntN(20)), MaxReplays: 2})
+	if inTurns {
+		f.WakeInTurns()
+	}
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	defer wg.Wait()

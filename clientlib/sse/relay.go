@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/fanfare-io/fanfare/backlog/turns"
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
@@ -80,6 +81,8 @@ type relay struct {
 	// the ring while the rest are being woken.
 	watchersMu sync.Mutex
 	watchers   []*cursor
+	// rounds wakes the watchers if there are many.
+	rounds turns.Rounds
 }
 
 // run feeds the ring until the subscription ends or ctx is done. If the stream is sealed
@@ -97,15 +100,29 @@ func (r *relay) run(ctx context.Context) {
 			r.end(ctx, err)
 			return
 		}
-		r.handle(e)
-		r.wake()
+		behind := r.wake(r.handle(e))
 		r.handler.evictCachedEvents()
+		if behind {
+			r.awaitRounds(ctx)
+		}
 		if closed, ok := e.(*clientlib.Closed); ok && closed.Sealed {
 			<-ctx.Done()
 			r.end(ctx, io.EOF)
 			return
 		}
 	}
+}
+
+// awaitRounds keeps the relay from evicting events that its watchers have not been woken for.
+// Meanwhile the server's larger window absorbs the burst. Ephemeral frames beyond it would be lost.
+func (r *relay) awaitRounds(ctx context.Context) {
+	r.mu.RLock()
+	ephemeral := r.ephemeral
+	r.mu.RUnlock()
+	if ephemeral {
+		r.rounds.Hurry()
+	}
+	r.rounds.Wait(ctx)
 }
 
 // next returns the next event of the relay's own subscription or of a temporary one, and keeps
@@ -120,7 +137,7 @@ func (r *relay) next(ctx context.Context, s *clientlib.Subscription) (clientlib.
 		r.refused.Store(false)
 	case interrupted != nil && interrupted.RetryIn > 0, rejected:
 		r.refused.Store(true)
-		r.wake()
+		r.wake(0)
 	}
 	return event, err
 }
@@ -184,15 +201,16 @@ func (r *relay) end(ctx context.Context, err error) {
 	if unused {
 		r.clear()
 	}
-	r.wake()
+	r.wake(0)
 }
 
-func (r *relay) handle(event clientlib.Event) {
+// handle applies an event. For a frame, it returns the size of the new entry.
+func (r *relay) handle(event clientlib.Event) (addedBytes int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	switch e := event.(type) {
 	case *clientlib.Frame:
-		r.handleFrameLocked(e)
+		return r.handleFrameLocked(e)
 	case *clientlib.Subscribed:
 		r.handleSubscribedLocked(e)
 	case *clientlib.CaughtUp:
@@ -213,15 +231,18 @@ func (r *relay) handle(event clientlib.Event) {
 			r.setBaseAliasLocked(e.Last)
 		}
 	}
+	return 0
 }
 
-func (r *relay) handleFrameLocked(f *clientlib.Frame) {
+func (r *relay) handleFrameLocked(f *clientlib.Frame) (addedBytes int) {
 	if f.Ephemeral {
 		r.ephemeral = true
 	} else {
 		r.position = f.Position
 	}
-	r.addLocked(newEntry(r.stream, f, r.position, r.formats))
+	e := newEntry(r.stream, f, r.position, r.formats)
+	r.addLocked(e)
+	return e.size
 }
 
 func (r *relay) handleSubscribedLocked(e *clientlib.Subscribed) {
@@ -375,12 +396,30 @@ func (r *relay) unwatch(c *cursor) {
 	r.watchers = r.watchers[:last]
 }
 
-func (r *relay) wake() {
+// wake wakes the watchers after addedBytes were added to the ring. It reports whether the relay is
+// about to outrun its rounds.
+func (r *relay) wake(addedBytes int) (behind bool) {
 	r.watchersMu.Lock()
 	defer r.watchersMu.Unlock()
+	if len(r.watchers) > r.handler.maxDirectWakes {
+		return r.rounds.Request(float64(addedBytes) / float64(r.handler.config.RelayBytes))
+	}
 	for _, c := range r.watchers {
 		c.wake()
 	}
+	return false
+}
+
+// collectWakes returns the wake function of each watcher. It is harmless to call one after its
+// connection has ended.
+func (r *relay) collectWakes() []func() {
+	r.watchersMu.Lock()
+	defer r.watchersMu.Unlock()
+	wakes := make([]func(), len(r.watchers))
+	for i, c := range r.watchers {
+		wakes[i] = c.wake
+	}
+	return wakes
 }
 
 // acquire returns a reference to the stream's relay, starting one if needed. The error
@@ -398,6 +437,7 @@ func (h *Handler) acquire(s clientlib.Stream) (*relay, error) {
 	}
 	r := &relay{handler: h, stream: s, backfillSlot: make(chan struct{}, 1), refs: 1, confirmedThrough: h.requests.Load()}
 	r.ring = ring{base: firstIndex, end: firstIndex, segmentStart: firstIndex}
+	r.rounds = turns.Rounds{Collect: r.collectWakes, Go: h.tasks.Go}
 	var ok bool
 	if r.cancel, ok = h.startTaskLocked(r.run); !ok {
 		return nil, errHandlerClosed

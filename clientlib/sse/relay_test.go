@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/fanfare-io/fanfare/backlog/turns"
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -329,5 +330,26 @@ func TestRelay_IgnoresOutdatedBase(t *testing.T) {
 		waiting.await("EPOCH_CHANGED")
 		u.setDeliveryPaused(false)
 		readThrough(t, late, `"resume_after":"3-0"`)
+	})
+}
+
+func TestRelay_DoesNotOutrunItsRounds(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const frames = 200 // several times the ring
+		f, server := newFakeFixture(t, sse.Config{RelayBytes: 16 << 10})
+		for range turns.Size {
+			f.openCaughtUp(streamPath) // stalls on the first frame
+		}
+		b := f.openCaughtUp(streamPath)
+		synctest.Wait()
+		f.DelayRounds(time.Millisecond)
+		start := time.Now()
+		server.publish(frames)
+		for n := 1; n <= frames; n++ {
+			b.expect(fmt.Sprint("1-", n))
+		}
+		require.Zero(t, f.Stats().FellBehind)
+		require.Positive(t, time.Since(start), "the stream was not woken in turns")
+		require.Zero(t, f.Stats().Slow, "a round waited for a stalled client's write timeout")
 	})
 }

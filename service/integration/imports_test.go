@@ -37,8 +37,8 @@ var importBans = []struct {
 	directOnly bool
 }{
 	{
-		reason:    "the backlog and logsample packages are imported everywhere, so they may use only the standard library",
-		packages:  "./backlog ./service/internal/logsample",
+		reason:    "the backlog, turns and logsample packages are imported everywhere, so they may use only the standard library",
+		packages:  "./backlog ./backlog/turns ./service/internal/logsample",
 		forbidden: "./... google.golang.org/... github.com/...",
 	},
 	{

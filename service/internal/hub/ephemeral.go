@@ -123,7 +123,7 @@ func (t *tail) addEphemeral(frame *entry, allDelivered bool) {
 		t.dropEphemerals(t.countDeliverableEphemerals())
 	}
 	t.ephemerals.add(frame)
-	t.bytes += frame.bytes() + entryOverhead
+	t.countAppended(frame)
 }
 
 // countDeliverableEphemerals returns the number of deliverable items at the front of the

@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/turns"
 	"github.com/fanfare-io/fanfare/service/internal/logsample"
 )
 
@@ -87,6 +88,9 @@ type Config struct {
 	Logger *slog.Logger
 	// Loops, if not nil, tracks the store reads as "loader", "refresher" and "page_reader".
 	Loops *backlog.Loops
+
+	// maxDirectWakes is the most subscriptions that a stream wakes without turns. Tests lower it.
+	maxDirectWakes int
 }
 
 func (c *Config) setDefaults() {
@@ -103,6 +107,7 @@ func (c *Config) setDefaults() {
 	setDefault(&c.ResyncInterval, 30*time.Second)
 	setDefault(&c.ListenTimeout, 5*time.Second)
 	setDefault(&c.ReadTimeout, 15*time.Second)
+	setDefault(&c.maxDirectWakes, turns.Size)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -169,6 +174,7 @@ type Hub struct {
 	listenSignal, disconnectSignal, resyncSignal, statusSignal, idleSignal, overLimitSignal chan struct{}
 	// stopped is closed when Run returns.
 	stopped chan struct{}
+	rounds  roundGroup
 
 	counters counters
 
@@ -226,6 +232,7 @@ func (h *Hub) warn(ctx context.Context, msg string, args ...any) {
 // nil. Subscriptions make no progress without it. It must be called only once.
 func (h *Hub) Run(ctx context.Context) error {
 	defer close(h.stopped)
+	defer h.rounds.stop()
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return h.runLoader(ctx) })
 	group.Go(func() error { return h.runRefresher(ctx) })

@@ -212,6 +212,12 @@ type scriptClient struct {
 // runScript runs a script and lets the replica recover. Every subscriber must then be current,
 // without the help of a further publish, and so must subscribers that resume afterward.
 func runScript(t *testing.T, cfg Config, script string) {
+	for _, cfg.maxDirectWakes = range wakeModes {
+		runScriptOnce(t, cfg, script)
+	}
+}
+
+func runScriptOnce(t *testing.T, cfg Config, script string) {
 	withHub(t, cfg, func(t *testing.T, fx *fixture) {
 		r := &scriptRun{fixture: fx, script: script, history: newHistory(fx.store), condition: 'h'}
 		fx.store.afterRead = func(string) { passGate(&r.resultGate) }
@@ -407,6 +413,6 @@ func (r *scriptRun) check(c *scriptClient, err error) {
 	for _, d := range c.received {
 		fmt.Fprintf(&report, "\n  received %s %T%+[2]v, token %s", d.Frames, d.Notice, d.Resume)
 	}
-	r.t.Fatalf("script %s, window %d, start %+v, acknowledged at event %d: %v%s",
-		r.script, r.hub.cfg.TailFrames, c.start, c.acknowledgedAt, err, &report)
+	r.t.Fatalf("script %s, window %d, direct wakes %d, start %+v, acknowledged at event %d: %v%s",
+		r.script, r.hub.cfg.TailFrames, r.hub.cfg.maxDirectWakes, c.start, c.acknowledgedAt, err, &report)
 }

@@ -73,20 +73,22 @@ func TestModel(t *testing.T) {
 		"lossless bus":      "seal close trim lag resync read-error duplicate",
 		"all faults":        "drop duplicate shuffle forge disconnect restart seal close trim failover resync read-error lag",
 	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			seed := testenv.Scale(1, rand.Uint64())
-			t.Logf("seed %d", seed)
-			newModelRun(t, seed, faults).run(rounds)
-		})
+		for mode, maxDirectWakes := range wakeModes {
+			t.Run(name+"/woken "+mode, func(t *testing.T) {
+				t.Parallel()
+				seed := testenv.Scale(1, rand.Uint64())
+				t.Logf("seed %d", seed)
+				newModelRun(t, seed, faults, maxDirectWakes).run(rounds)
+			})
+		}
 	}
 }
 
-func newModelRun(t *testing.T, seed uint64, faults string) *modelRun {
+func newModelRun(t *testing.T, seed uint64, faults string, maxDirectWakes int) *modelRun {
 	m := &modelRun{
 		fixture: newFixture(t, Config{
 			TailFrames: 12, TailBytes: 4 << 10, MaxTailBytes: 24 << 10, PageFrames: 7, MaxPageBytes: 16 << 10,
-			Linger: 5 * time.Millisecond, ResyncInterval: 20 * time.Millisecond,
+			Linger: 5 * time.Millisecond, ResyncInterval: 20 * time.Millisecond, maxDirectWakes: maxDirectWakes,
 		}),
 		random:   rand.New(rand.NewPCG(seed, 1)),
 		shuffled: strings.Contains(faults, "shuffle"),

@@ -74,6 +74,8 @@ type stream struct {
 	// lastUsed is the time of the last frame, load or subscription.
 	lastUsed    time.Time
 	subscribers subscriberSet
+	// audience is nil until the stream has too many subscriptions to wake directly.
+	audience *audience
 }
 
 // arrivalState records the hub's origin and outage count at the time an announcement arrived.
@@ -645,6 +647,7 @@ func (s *stream) endDrainLocked(t *tail, state tailState, hooks *wakeHooks) {
 
 // enforceLimitsLocked trims t to the configured limits.
 func (s *stream) enforceLimitsLocked(t *tail, hooks *wakeHooks) {
+	s.countArrivalLocked(t, hooks)
 	t.trim(s.hub.cfg.TailFrames, s.hub.cfg.TailBytes)
 	t.wakeSlowSubscribersLocked(hooks)
 	s.updateTailBytesLocked(t)

@@ -27,11 +27,16 @@ func (w *waitList) remove(s *Subscription) {
 	s.waitList = nil
 }
 
-// wake empties the list and adds each subscription's wake callback to hooks.
+// wake empties the list and adds each subscription's wake callback to hooks or, on a large
+// stream, to the next round.
 func (w *waitList) wake(hooks *wakeHooks) {
 	for i, s := range w.list {
 		s.waitList = nil
-		hooks.add(s)
+		if a := s.stream.largeAudienceLocked(); a != nil {
+			a.addLocked(s, hooks)
+		} else {
+			hooks.add(s)
+		}
 		w.list[i] = nil
 	}
 	w.list = w.list[:0]

@@ -43,6 +43,8 @@ type tail struct {
 	ephemerals ephemeralQueue
 	// bytes is the size of entries and ephemerals.
 	bytes int
+	// newFrames and newBytes count the frames appended since stream.countArrivalLocked last ran.
+	newFrames, newBytes int
 	// accountedBytes is how much of that size has been added to the total in Hub.tailBytes.
 	accountedBytes int
 	// exhaustedLoadBytes is the largest LoadRequest.MaxBytes that failed to extend the window
@@ -100,9 +102,15 @@ func (t *tail) add(entries []*entry) {
 			continue
 		}
 		t.entries = append(t.entries, e)
-		t.bytes += e.bytes() + entryOverhead
+		t.countAppended(e)
 		t.head = e.position
 	}
+}
+
+func (t *tail) countAppended(e *entry) {
+	t.bytes += e.bytes() + entryOverhead
+	t.newBytes += e.bytes() + entryOverhead
+	t.newFrames++
 }
 
 // merge adds loaded entries, which start right after loadBase. If frames are missing
