@@ -59,6 +59,47 @@ func BenchmarkBaseline(b *testing.B) {
 	printComparison(current, previous)
 }
 
+// BenchmarkBaselineAudience compares the same two builds while one stream has a large audience.
+func BenchmarkBaselineAudience(b *testing.B) {
+	if *baseline == "" {
+		b.Skip("needs -baseline")
+	}
+	sse := func(b *testing.B, path string) server { return startFanfare(b, path).overSSE() }
+	var rows []row
+	for _, c := range []struct {
+		name  string
+		rate  float64
+		start func(b *testing.B, path string) server
+	}{
+		{"SSE", busyRate, sse},
+		{"SSE at 400 a second", 400, sse},
+		{"gRPC", busyRate, func(b *testing.B, path string) server { return startFanfare(b, path).overGRPC() }},
+		{"edge", busyRate, func(b *testing.B, path string) server {
+			r := startFanfare(b, path)
+			_, address := startEdge(b, path, r)
+			return r.overSSEAt("http://" + address)
+		}},
+		{"TLS", busyRate, func(b *testing.B, path string) server {
+			s := newSecurity(b)
+			r := startReplica(b, path, startPostgreSQL(b), "--tls-cert-file", s.Cert, "--tls-key-file", s.Key)
+			r.client = dial(b, r.grpcAddr, clientlib.WithTLS(s.client))
+			return r.overSSEAt(s.url(r.httpAddr))
+		}},
+	} {
+		builds := []row{newRow(c.name+", current", true), newRow(c.name+", baseline", true)}
+		for range *rounds {
+			for i, path := range []string{fanfarePath(), *baseline} {
+				builds[i].run(b, "audience", func(b *testing.B) figures {
+					return measureLargeAudience(b, func(b *testing.B) server { return c.start(b, path) }, c.rate)
+				})
+			}
+		}
+		rows = append(rows, builds...)
+	}
+	s := section{"Large audience", []metric{deliveries, busyLatency, quietLatency, quietPublish}}
+	fmt.Printf("\n%s\n", table(s, s.measured(rows)))
+}
+
 func measureFresh(b *testing.B, path string) figures {
 	r := startFanfare(b, path)
 	unary, shared := r.overGRPC(), r.withSharedPublisher(b)

@@ -25,7 +25,7 @@ import (
 var (
 	rounds      = flag.Int("rounds", 3, "number of times that each server is measured")
 	duration    = flag.Duration("time", time.Second, "length of a publish measurement, and half that of a latency measurement")
-	subscribers = flag.Int("subscribers", 4000, "number of subscribers, at least 5")
+	subscribers = flag.Int("subscribers", 5000, "number of subscribers, at least 5")
 	baseline    = flag.String("baseline", "", "absolute path of another fanfare binary to compare with, instead of the peers")
 	minutes     = flag.Int("minutes", 0, "length of each sustained run, instead of the short comparison")
 	rate        = flag.Int("rate", 5000, "messages per second that a sustained run offers")
@@ -72,6 +72,9 @@ func BenchmarkPeers(b *testing.B) {
 			run("publish", s.forPublishers, measurePublishers)
 			run("deliver", s.forDelivery, measureDelivery)
 			run("subscribe", s.forSubscribers, measureSubscribers)
+			if s.forSubscribers != nil {
+				s.run(b, "audience", func(b *testing.B) figures { return measureLargeAudience(b, s.forSubscribers, busyRate) })
+			}
 		}
 	}
 	var rows []row

@@ -31,6 +31,9 @@ import (
 // launch runs a server until b ends, and waits until it accepts connections on address.
 func launch(b *testing.B, address, program string, args ...string) *servicetest.Process {
 	cmd := exec.Command(program, args...)
+	if serverCPU != "" {
+		cmd = exec.Command("taskset", append([]string{"--cpu-list", serverCPU, program}, args...)...)
+	}
 	cmd.Env = []string{"PATH=" + os.Getenv("PATH")} // other variables could change settings
 	// Stop servers with SIGTERM, even if the benchmark crashes. SIGKILL would leave nginx's
 	// workers running.

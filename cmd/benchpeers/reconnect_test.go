@@ -84,7 +84,7 @@ func BenchmarkOverloadedReconnect(b *testing.B) {
 	})
 	run("ten new streams on an edge", returningBrowsers/2, func(b *testing.B) connectFunc {
 		r := startReplica(b, fanfarePath(), h.db)
-		pid, address := startEdge(b, r)
+		pid, address := startEdge(b, fanfarePath(), r)
 		throttle(b, r.pids[0], pid)
 		return newStreams(address)
 	})
@@ -100,7 +100,7 @@ func BenchmarkOverloadedReconnect(b *testing.B) {
 	})
 	run("full replica", 600, func(b *testing.B) connectFunc {
 		start := func() replica { return startReplica(b, fanfarePath(), h.db, "--max-subscriptions", "500") }
-		_, address := startEdge(b, start(), start(), start())
+		_, address := startEdge(b, fanfarePath(), start(), start(), start())
 		return h.resume(address, nil, 0)
 	})
 }
@@ -298,13 +298,13 @@ func (h *fanfareHistory) resumeOverGRPC(address string, missed uint64) connectFu
 	}
 }
 
-func startEdge(b *testing.B, replicas ...replica) (pid int, address string) {
+func startEdge(b *testing.B, path string, replicas ...replica) (pid int, address string) {
 	address = pgtest.FreeAddress(b)
 	args := []string{"edge", "--http", address, "--drain-delay", "0"}
 	for _, r := range replicas {
 		args = append(args, "--server", r.grpcAddr)
 	}
-	return launch(b, address, fanfarePath(), args...).PID(), address
+	return launch(b, address, path, args...).PID(), address
 }
 
 // throttle lets processes run for only 15 ms in every 100, as a CPU quota would.

@@ -29,6 +29,10 @@ const (
 	replayLarge
 	cpu
 	memory
+	deliveries
+	busyLatency
+	quietLatency
+	quietPublish
 
 	// Only BenchmarkReconnect measures these.
 	reconnectTime
@@ -63,6 +67,11 @@ var metrics = [...]struct{ title, suffix, unit string }{
 	trimmed:     {unit: "trimmed-frames/publish"},
 	expired:     {unit: "expired-keys/publish"},
 
+	deliveries:   {"Deliveries (more is better)", "/s", "deliveries/s"},
+	busyLatency:  {"Its latency p50", " ms", "busy-ms"},
+	quietLatency: {"Another stream's latency p50", " ms", "quiet-ms"},
+	quietPublish: {"Another stream's publish p50", " ms", "publish-ms"},
+
 	sqlSend:       {suffix: "/s", unit: "sends/s"},
 	threeReplicas: {suffix: "/s", unit: "publishes/s@3replicas"},
 	resumeCold:    {suffix: " ms", unit: "resume-CPU-ms@cold"},
@@ -84,6 +93,7 @@ type section struct {
 var sections = []section{
 	{"Publishing (more is better)", []metric{oneCaller, manyCallers, manyLarge}},
 	{"Delivery (less is better)", []metric{latencyP50, latencyP99, replaySmall, replayLarge, cpu, memory}},
+	{"Large audience (less is better)", []metric{deliveries, busyLatency, quietLatency}},
 }
 
 // measured returns the rows that have a result in s.

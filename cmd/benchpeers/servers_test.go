@@ -7,6 +7,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/rand"
+	"crypto/tls"
 	"fmt"
 	"io"
 	"net"
@@ -21,6 +22,7 @@ import (
 	"github.com/nats-io/nats.go"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/net/websocket"
+	"google.golang.org/grpc"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
@@ -144,10 +146,12 @@ func (r replica) withSharedPublisher(b *testing.B) server {
 	return s
 }
 
-func (r replica) overSSE() server {
+func (r replica) overSSE() server { return r.overSSEAt("http://" + r.httpAddr) }
+
+func (r replica) overSSEAt(baseURL string) server {
 	s := r.overGRPC()
 	s.subscribe = func(ctx context.Context, stream string, from startPoint) (func() ([]byte, error), error) {
-		return subscribeSSE(ctx, fmt.Sprintf("http://%s/v1/events?channel=bench&scope=%s&from=%s", r.httpAddr, stream, from), from, "fanfare.subscribed")
+		return subscribeSSE(ctx, fmt.Sprintf("%s/v1/events?channel=bench&scope=%s&from=%s", baseURL, stream, from), from, "fanfare.subscribed")
 	}
 	return s
 }
@@ -157,7 +161,9 @@ func frameInput(stream string, payload []byte) clientlib.FrameInput {
 }
 
 func subscribeGRPC(ctx context.Context, address, stream string, from startPoint) (func() ([]byte, error), error) {
-	client, err := clientlib.Dial(address)
+	client, err := clientlib.Dial(address, clientlib.WithDialOptions(grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) {
+		return dialSubscriber(ctx, "tcp", address)
+	})))
 	if err != nil {
 		return nil, err
 	}
@@ -230,15 +236,19 @@ func centrifugo(shards int, sse bool) func(*testing.B) server {
 				if sse {
 					return subscribeSSE(ctx, "http://"+address+"/connection/uni_sse?cf_connect="+url.QueryEscape(connect), from, `"subs"`)
 				}
-				dialer, err := websocket.NewConfig("ws://"+address+"/connection/uni_websocket", "http://"+address)
+				config, err := websocket.NewConfig("ws://"+address+"/connection/uni_websocket", "http://"+address)
 				if err != nil {
 					return nil, err
 				}
-				conn, err := dialer.DialContext(ctx)
+				socket, err := dialSubscriber(ctx, "tcp", address)
 				if err != nil {
 					return nil, err
 				}
-				context.AfterFunc(ctx, func() { conn.Close() })
+				context.AfterFunc(ctx, func() { socket.Close() })
+				conn, err := websocket.NewClient(config, socket)
+				if err != nil {
+					return nil, err
+				}
 				next := func() (data []byte, err error) {
 					err = websocket.Message.Receive(conn, &data)
 					return data, err
@@ -322,7 +332,7 @@ func startNATS(b *testing.B, syncInterval, moreConfig string) (address string, p
 
 // connectNATS opens a connection that lasts until ctx is done.
 func connectNATS(ctx context.Context, address string) (nats.JetStreamContext, error) {
-	conn, err := nats.Connect(address, nats.NoReconnect(), nats.Timeout(timeout))
+	conn, err := nats.Connect(address, nats.NoReconnect(), nats.Timeout(timeout), nats.SetCustomDialer(subscriberDialer{ctx}))
 	if err != nil {
 		return nil, err
 	}
@@ -452,17 +462,19 @@ func post(ctx context.Context, url string, body []byte) ([]byte, error) {
 	return reply, err
 }
 
-// subscribeClient has its own pool, so that subscribers never reuse a publisher's connection.
-var subscribeClient = &http.Client{Transport: &http.Transport{DisableCompression: true}}
-
-// subscribeSSE returns a function that reads one line.
+// subscribeSSE returns a function that reads whole lines, which are valid until its next call.
 func subscribeSSE(ctx context.Context, url string, from startPoint, confirmation string) (func() ([]byte, error), error) {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
 		return nil, err
 	}
 	request.Header.Set("Accept", "text/event-stream")
-	response, err := subscribeClient.Do(request)
+	// Each subscriber has its own transport, so that none shares a connection.
+	transport := &http.Transport{
+		DialContext: dialSubscriber, DisableCompression: true,
+		ForceAttemptHTTP2: request.URL.Scheme == "https", TLSClientConfig: &tls.Config{InsecureSkipVerify: true},
+	}
+	response, err := transport.RoundTrip(request)
 	if err != nil {
 		return nil, err
 	}
@@ -471,7 +483,13 @@ func subscribeSSE(ctx context.Context, url string, from startPoint, confirmation
 		return nil, fmt.Errorf("GET %s: %s", url, response.Status)
 	}
 	lines := bufio.NewReaderSize(response.Body, 32<<10)
-	next := func() ([]byte, error) { return lines.ReadBytes('\n') }
+	next := func() ([]byte, error) {
+		buffered, _ := lines.Peek(lines.Buffered())
+		if n, _ := lines.Discard(bytes.LastIndexByte(buffered, '\n') + 1); n > 0 {
+			return buffered[:n], nil
+		}
+		return lines.ReadBytes('\n')
+	}
 	return next, awaitConfirmation(next, from, confirmation)
 }
 
