@@ -67,7 +67,14 @@ var interruptions = map[string]func(*application){
 		a.proxy.setNotFound(allMethods)
 		for _, op := range []string{"subscribe", "watch_presence", "work", "publish_pipelined"} {
 			a.send(op, op, message{"start": message{"oldest": true}, "group": "g", "payload": ""})
-			require.Equal(a.t, "UNIMPLEMENTED/", formatError(a.next(op, "error")), op)
+			failure := a.next(op, "error")
+			if op == "publish_pipelined" && failure.text("reason") == "OUTCOME_UNKNOWN" {
+				// grpcio sometimes reports only the stream reset that follows a 404. That attempt
+				// may have published the frame, so the next attempt's 404 is wrapped.
+				require.Empty(a.t, a.agent.stderr.Lines("publisher", "404"), "the publisher retried a 404")
+				continue
+			}
+			require.Equal(a.t, "UNIMPLEMENTED/", formatError(failure), op)
 		}
 	},
 	"tokens expire": func(a *application) {
