@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/balancer/pickfirst"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/resolver"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -286,8 +287,12 @@ func (p *replicaPicker) Pick(info balancer.PickInfo) (balancer.PickResult, error
 		if done.Err == nil {
 			return
 		}
-		// A call that was not sent may only have raced with a routine GOAWAY. gRPC repeats it.
-		if e := toError(done.Err); done.BytesSent || e.Code != codes.Unavailable {
+		switch e := toError(done.Err); {
+		case e.Code == codes.Unavailable && !done.BytesSent:
+			// The call may only have raced with a routine GOAWAY. gRPC repeats it.
+		case e.isMissingRoute() && info.FullMethodName == grpc_health_v1.Health_Check_FullMethodName:
+			// An embedded server or a proxy need not offer the health service.
+		default:
 			replica.recordError(e)
 		}
 	}

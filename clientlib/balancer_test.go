@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/fanfare-io/fanfare/clientlib"
@@ -60,6 +61,20 @@ func (f *fakeCluster) publishAndCountAttempts(t *testing.T, client *clientlib.Cl
 		require.NoError(t, publishMethods[method](t.Context(), client, frame("s", "")))
 	}
 	return []int{len(f.a.frames()), len(f.b.frames()), len(f.c.frames())}
+}
+
+func TestBalancer_MissingHealthServiceStartsNoCooldown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var f fakeCluster
+		conn := f.connect(t, []string{"a", "b"})
+		client := clienttest.FromConn(t, conn)
+		for round := 1; round <= 2; round++ { // the checks take turns
+			_, err := grpc_health_v1.NewHealthClient(conn).Check(t.Context(), &grpc_health_v1.HealthCheckRequest{})
+			require.Error(t, err)
+			require.Equal(t, []int{3 * round, 0, 0}, f.publishAndCountAttempts(t, client))
+			time.Sleep(time.Second)
+		}
+	})
 }
 
 // Every client publishes to the reachable address that sorts first, which is "a". The
