@@ -6,7 +6,8 @@
 #   deploy/dev/postgres.sh run COMMAND   run COMMAND with FANFARE_STORE set to the URL of a
 #                                    temporary server on POSTGRES_PORT (default 7432)
 #
-# POSTGRES_VERSION selects a major version. It is installed from conda-forge if necessary.
+# POSTGRES_VERSION selects a major version. If PostgreSQL is not installed, it comes from
+# conda-forge or from the system's apt sources, without root.
 # The temporary server trusts all local connections and is deleted when COMMAND exits.
 set -euo pipefail
 
@@ -18,6 +19,16 @@ fail() {
 version=${POSTGRES_VERSION:-}
 # The version becomes part of the name of a directory that conda replaces.
 [[ $version != *[^0-9a-z.]* ]] || fail "invalid POSTGRES_VERSION \"$version\"; use a major version such as 17"
+
+# Downloads go outside the checkout, because initdb passes its own path to a shell without escaping
+# it. Under root, the server runs as another user, who may be unable to read root's home directory.
+cache_dir() {
+	if [ "$(id -u)" = 0 ]; then
+		echo /var/cache/fanfare
+	else
+		echo "${XDG_CACHE_HOME:-$HOME/.cache}/fanfare"
+	fi
+}
 
 # has_binaries succeeds if directory $1 holds PostgreSQL of the requested version. The
 # pattern matches output such as "postgres (PostgreSQL) 17.2".
@@ -44,15 +55,11 @@ find_installed() {
 	return 1
 }
 
-# install_from_conda installs PostgreSQL from conda-forge and prints its directory. It installs
-# outside the checkout, because initdb passes its own path to a shell without escaping it.
+# install_from_conda installs PostgreSQL from conda-forge and prints its directory.
 install_from_conda() {
 	local conda prefix package='postgresql>=15'
 	[ -z "$version" ] || package=postgresql=$version
-	# If this script runs as root, the server runs as another user, who may be unable to read
-	# root's home directory.
-	prefix=/var/cache/fanfare/postgresql$version
-	[ "$(id -u)" = 0 ] || prefix=${XDG_CACHE_HOME:-$HOME/.cache}/fanfare/postgresql$version
+	prefix=$(cache_dir)/postgresql$version
 	if ! has_binaries "$prefix/bin"; then
 		conda=$(command -v micromamba || command -v mamba || command -v conda) &&
 			"$conda" create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "$package" >&2 ||
@@ -61,8 +68,31 @@ install_from_conda() {
 	echo "$prefix/bin"
 }
 
+# install_from_apt unpacks the distribution's PostgreSQL, and prints a directory of wrappers that
+# set the library path.
+install_from_apt() {
+	local prefix unpacked libraries program wrappers
+	prefix=$(cache_dir)/apt-postgresql$version
+	if [ ! -d "$prefix/wrappers" ]; then
+		command -v apt-get >/dev/null || return 1
+		echo "postgres.sh: downloading PostgreSQL into $prefix" >&2
+		"$(dirname "${BASH_SOURCE[0]}")/debian.sh" "$prefix" "postgresql${version:+-$version}" >&2 || return 1
+		unpacked=$(echo "$prefix"/usr/lib/postgresql/*)
+		[ "${unpacked##*/}" -ge 15 ] || return 1
+		libraries=$("$prefix/run" printenv LD_LIBRARY_PATH)
+		wrappers=$(mktemp -d "$prefix/wrappers.XXXXXX") || return 1
+		# The client programs are not unpacked if the system already has them.
+		for program in {"${unpacked#"$prefix"}","$unpacked"}/bin/*; do
+			[ ! -x "$program" ] || printf '#!/bin/bash\nLD_LIBRARY_PATH=%q exec %q "$@"\n' "$libraries" "$program" >"$wrappers/${program##*/}"
+		done
+		chmod -R 755 "$wrappers"
+		mv --no-target-directory "$wrappers" "$prefix/wrappers"
+	fi
+	has_binaries "$prefix/wrappers" && echo "$prefix/wrappers"
+}
+
 find_or_install() {
-	find_installed || install_from_conda || fail "PostgreSQL not found; install micromamba, or PostgreSQL ${version:-15 or newer}:
+	find_installed || install_from_conda || install_from_apt || fail "PostgreSQL not found; install micromamba, or PostgreSQL ${version:-15 or newer}:
   sudo apt-get install postgresql                         # Debian, Ubuntu
   sudo dnf install postgresql-server postgresql-contrib   # Fedora
   brew install postgresql@17                              # macOS"
