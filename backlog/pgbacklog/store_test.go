@@ -352,7 +352,7 @@ func TestOpen_RefusesSchemaOfOtherDevelopmentBuild(t *testing.T) {
 			select 1 as oldest_binary, '{}'::text[] as relations, '{}'::text[] as functions, `+columns)
 		_, scriptErr := pgtest.Dial(t, u).Exec(t.Context(), script)
 		for _, err := range []error{openError(t, Config{URL: u}), Migrate(t.Context(), u, "", discardLogger), scriptErr} {
-			requireErrorContains(t, err, "incompatible schema", "pre-release build", "deletes all frames")
+			requireErrorContains(t, err, "incompatible schema", "matching build", "destroys data")
 		}
 	}
 }
@@ -367,7 +367,7 @@ func TestOpen_MissingSchemaObjects(t *testing.T) {
 			"missing function _trim(text,text), function _set_policy(text,boolean,bigint,interval,interval,bigint,text[],int);"},
 		{"drop function fanfare._close; create function fanfare._close(text, text) returns int language sql return 1",
 			"missing function _close(text,text,bigint,int);"},
-		{"drop view fanfare.fanfare_version; create table fanfare.goose_db_version ()", "pre-release build"},
+		{"drop view fanfare.fanfare_version; create table fanfare.goose_db_version ()", "matching build"},
 		{"drop view fanfare.stream_states", "missing table or view stream_states;"},
 		{"alter function fanfare._first_locked_stream rename to _old_name", "missing function _first_locked_stream("},
 	} {

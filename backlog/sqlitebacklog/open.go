@@ -401,8 +401,9 @@ func (s *Store) checkVersion(ctx context.Context, db *sql.DB) error {
 		want, known = schemaChecksum, true
 	}
 	if checksum == 0 || known && checksum != want {
-		return fmt.Errorf("incompatible schema in %q: it was created by another pre-release build; "+
-			"use another path, or delete the file and its -wal and -shm files, which deletes all frames, tasks, policies and revocations", s.path)
+		return fmt.Errorf("incompatible schema in %q: it was created by a different build; "+
+			"use a matching build (the same source, with the same line endings), or another path; "+
+			"removing the file and its -wal and -shm files destroys data: it deletes all frames, tasks, policies and revocations", s.path)
 	}
 	return nil
 }

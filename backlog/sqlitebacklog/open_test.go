@@ -291,7 +291,7 @@ func TestOpen_RefusesSchemaOfOtherDevelopmentBuild(t *testing.T) {
 		_, err = db.Exec(statements)
 		require.NoError(t, err)
 		require.NoError(t, db.Close())
-		requireContains(t, requireOpenError(t, path), "incompatible schema", "pre-release build", "deletes all frames")
+		requireContains(t, requireOpenError(t, path), "incompatible schema", "matching build", "destroys data")
 	}
 }
 
