@@ -168,6 +168,29 @@ func TestEnvironment_WarnsAboutUnknownVariables(t *testing.T) {
 		expect(exitOK, "unknown environment variables: FANFARE_HELP, FANFARE_SEVER, FANFARE_VERSION\n")
 }
 
+func TestEnvironment_WarnsAboutEmptySecuritySettings(t *testing.T) {
+	t.Parallel()
+	// Each server stops after its warnings, because it cannot listen.
+	http := " --http unix://" + os.DevNull + "/http"
+	serve, edge, secret := "serve --store sqlite::memory: --grpc 127.0.0.1:0"+http, "edge"+http, tempFile(t, testSecret)
+	for _, tc := range []struct{ env, command, want string }{
+		{"FANFARE_STORE=", serve, ""},
+		{"FANFARE_JWT_SECRET_FILE=", serve, "FANFARE_JWT_SECRET_FILE"},
+		{"FANFARE_JWT_SECRET_FILE= FANFARE_JWT_JWKS_URL=", serve + " --jwt-secret-file " + secret, ""},
+		{"FANFARE_JWT_AUDIENCE=", serve + " --jwt-secret-file " + secret, "FANFARE_JWT_AUDIENCE"},
+		{"", serve + " --jwt-jwks-url=", "--jwt-jwks-url"},
+		{"", serve + " --tls-cert-file=", "--tls-cert-file"},
+		{"", serve + " --tls-client-ca-file=", "--tls-client-ca-file"},
+		{"FANFARE_SIGNED_URL_KEY_FILE=", edge, "FANFARE_SIGNED_URL_KEY_FILE"},
+		{"FANFARE_TLS_CA_FILE=", edge, "FANFARE_TLS_CA_FILE"},
+		{"FANFARE_TLS_CA_FILE=", edge + " --tls", ""},
+	} {
+		stderr := newShell(t).withEnv(strings.Fields(tc.env)...).run(tc.command).expect(exitFailed).stderr
+		got := regexp.MustCompile(`\S+ is empty`).FindString(stderr)
+		require.Equal(t, tc.want, strings.TrimSuffix(got, " is empty"), "%s %s", tc.env, tc.command)
+	}
+}
+
 // FANFARE_HUB configures the failover client. It is often set for a whole host, so it must
 // not set a flag too.
 func TestEnvironment_HubVariableIsReserved(t *testing.T) {

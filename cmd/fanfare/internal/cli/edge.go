@@ -69,6 +69,10 @@ edge exits immediately.`,
 			if err := o.check(cmd.Context(), cmd.Flags()); err != nil {
 				return err
 			}
+			p.warnEmptySecurityFlags(cmd, &o.serverOptions)
+			if o.upstreamTLS == (clientTLS{}) {
+				p.warnIfEmpty(cmd, "TLS to --server is off", "tls", "tls-ca-file", "tls-client-cert-file", "tls-server-name")
+			}
 			return p.runEdge(cmd.Context(), &o)
 		}),
 	}

@@ -51,6 +51,29 @@ func onCommandLine(flags *pflag.FlagSet, name string) bool {
 	return !fromEnv
 }
 
+// emptySetting returns the name of the flag or variable that gives a flag an empty value, which
+// usually comes from an unset shell variable. It returns "" if the flag has a value or is not set.
+func emptySetting(env map[string]string, flags *pflag.FlagSet, name string) string {
+	_, inEnv := env[envVarName(name)]
+	switch {
+	case !flags.Changed(name) && inEnv: // applyEnvironment has skipped the variable
+		return envVarName(name)
+	case flags.Changed(name) && flags.Lookup(name).Value.String() == "":
+		return "--" + name
+	default:
+		return ""
+	}
+}
+
+// warnIfEmpty warns about each of the flags that has an empty value, and states the effect.
+func (p *program) warnIfEmpty(cmd *cobra.Command, effect string, flags ...string) {
+	for _, name := range flags {
+		if setting := emptySetting(p.env, cmd.Flags(), name); setting != "" {
+			p.warn(cmd, fmt.Sprintf("warning: %s is empty, so %s", setting, effect))
+		}
+	}
+}
+
 // hasEnvVar reports whether the environment can set f.
 func hasEnvVar(f *pflag.Flag) bool {
 	_, excluded := f.Annotations[commandLineOnlyAnnotation]

@@ -107,6 +107,7 @@ resume from, and exits with code 0. On a second signal, it exits immediately.`,
 			if err := o.check(cmd.Context(), p.env, cmd.Flags()); err != nil {
 				return err
 			}
+			p.warnEmptySecurityFlags(cmd, &o.serverOptions)
 			return p.serve(cmd.Context(), &o)
 		}),
 	}

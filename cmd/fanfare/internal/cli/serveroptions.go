@@ -278,3 +278,16 @@ func httpURL(address, path string, secure bool) string {
 	}
 	return "http://" + address + path
 }
+
+// warnEmptySecurityFlags warns if an empty value leaves authentication or TLS off.
+func (p *program) warnEmptySecurityFlags(cmd *cobra.Command, o *serverOptions) {
+	if o.auth.configured() {
+		p.warnIfEmpty(cmd, "that claim is not checked", "jwt-issuer", "jwt-audience")
+	} else if o.signer == nil {
+		p.warnIfEmpty(cmd, "authentication is off", "jwt-secret-file", "jwt-public-key-file", "jwt-jwks-url", "signed-url-key-file")
+	}
+	if o.tls.files == (app.TLSFiles{}) {
+		p.warnIfEmpty(cmd, "TLS is off", "tls-cert-file", "tls-key-file")
+	}
+	p.warnIfEmpty(cmd, "client certificates are not required", "tls-client-ca-file")
+}

@@ -42,6 +42,9 @@ func (o *storeOptions) addFlags(cmd *cobra.Command) {
 
 // check validates the flags without connecting, and resolves the SQLite path.
 func (o *storeOptions) check(env map[string]string, flags *pflag.FlagSet) error {
+	if setting := emptySetting(env, flags, "store"); setting != "" {
+		return usagef("%s is empty; set it to %s, or to %q for the default SQLite file", setting, postgresURLSyntax, sqlitePrefix)
+	}
 	switch {
 	case flags.Changed("data-dir") && o.dataDir == "":
 		return usagef("--data-dir must not be empty")
