@@ -4,7 +4,8 @@ SHELL := bash
 MAKEFLAGS += --no-builtin-rules --no-print-directory
 
 BIN := bin
-VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null)
+# VERSION, if set, replaces the version that the binary reports.
+VERSION ?=
 BUILD := CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X main.version=$(VERSION)'
 CONSOLE := service/internal/gateway/console/web
 
@@ -218,7 +219,7 @@ lint-console: # Type-check the web console and check that its bundle is up to da
 lint-actions: $(ACTIONLINT) # Lint the GitHub Actions workflows
 	$(ACTIONLINT)
 
-lint-version: # Check that the changelog, the clients and the chart have the same version
+lint-version: # Check that the changelog, the binary, the clients and the chart have the same version
 	deploy/dev/version.sh
 
 # The generators delete directories under OUT, so the command line must not set it.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Usage: version.sh [TAG]
-# Prints the version of the newest release in CHANGELOG.md. Fails if a package, the chart or
-# TAG has another version. The binary takes its version from the tag.
+# Prints the version of the newest release in CHANGELOG.md. Fails if the binary, a package, the
+# chart or TAG has another version.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
@@ -13,6 +13,7 @@ expect() {
 		status=1
 	fi
 }
+expect cmd/fanfare/internal/cli/version.go "const release = \"$version\""
 expect clientlib/python/fanfare/__init__.py "__version__ = \"$version\""
 expect clientlib/typescript/package.json "  \"version\": \"$version\","
 expect clientlib/typescript/package-lock.json "  \"version\": \"$version\","

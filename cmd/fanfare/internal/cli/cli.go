@@ -28,8 +28,8 @@ const (
 	exitUsage  = 2
 )
 
-// Main runs the process's command line and returns the exit code. version is the release
-// version, or empty in a development build.
+// Main runs the process's command line and returns the exit code. version, if not empty, replaces
+// the version of the source.
 func Main(version string) int {
 	ctx, cancel := context.WithCancel(context.Background())
 	go watchSignals(cancel)
@@ -97,11 +97,7 @@ type program struct {
 }
 
 func newProgram(env []string, stdin io.Reader, stdout, stderr io.Writer) *program {
-	p := &program{env: parseEnvironment(env), stdin: stdin, stdout: stdout, stderr: stderr, version: "(devel)"}
-	if build, ok := debug.ReadBuildInfo(); ok && build.Main.Version != "" {
-		p.version = build.Main.Version
-	}
-	return p
+	return &program{env: parseEnvironment(env), stdin: stdin, stdout: stdout, stderr: stderr, version: sourceVersion(debug.ReadBuildInfo())}
 }
 
 // Command groups in the help output.

@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"runtime/debug"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -95,8 +96,12 @@ func TestRoot_NoArgumentsPrintsHelp(t *testing.T) {
 func TestVersion(t *testing.T) {
 	t.Parallel()
 	sh := newShell(t)
-	require.Regexp(t, `^fanfare \S+ go`, sh.mustRun("version"))
+	require.Contains(t, sh.mustRun("version"), "fanfare v"+release)
 	require.Equal(t, sh.mustRun("version"), sh.mustRun("--version"))
+
+	clone := []debug.BuildSetting{{Key: "vcs.revision", Value: "0123abcd4567"}, {Key: "vcs.modified", Value: "true"}}
+	require.Equal(t, "v"+release+"+0123abcd.dirty", sourceVersion(&debug.BuildInfo{Settings: clone}, true))
+	require.Equal(t, "v1.2.3", sourceVersion(&debug.BuildInfo{Main: debug.Module{Version: "v1.2.3", Sum: "h1:x"}}, true))
 }
 
 func TestUsageErrors(t *testing.T) {

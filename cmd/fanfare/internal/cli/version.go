@@ -3,9 +3,37 @@ package cli
 import (
 	"fmt"
 	"runtime"
+	"runtime/debug"
 
 	"github.com/spf13/cobra"
 )
+
+// release is the newest release in CHANGELOG.md.
+const release = "0.5.0"
+
+// sourceVersion returns the release and, for a build in a Git clone, the commit, as in
+// "v1.2.3+0123abcd.dirty". It takes the results of debug.ReadBuildInfo.
+func sourceVersion(build *debug.BuildInfo, ok bool) string {
+	if !ok {
+		return "v" + release
+	}
+	if build.Main.Sum != "" { // from "go install PATH@VERSION"
+		return build.Main.Version
+	}
+	var commit, dirty string
+	for _, setting := range build.Settings {
+		switch {
+		case setting.Key == "vcs.revision":
+			commit = fmt.Sprintf("+%.8s", setting.Value)
+		case setting.Key == "vcs.modified" && setting.Value == "true":
+			dirty = ".dirty"
+		}
+	}
+	if commit == "" {
+		return "v" + release
+	}
+	return "v" + release + commit + dirty
+}
 
 func (p *program) versionCommand() *cobra.Command {
 	return &cobra.Command{
