@@ -149,11 +149,22 @@ func checkParameters(query url.Values, extra []string) error {
 		field, _, _ := strings.Cut(name, ".")
 		indexable := field == joinField || slices.Contains(startParameters, field)
 		if !strings.HasPrefix(name, "_") && !indexable && !slices.Contains(acceptedParameters, name) && !slices.Contains(extra, name) {
-			validNames := strings.Join(append(slices.Clone(streamParameters), extra...), ", ")
-			return &fieldError{name, fmt.Sprintf("unknown query parameter %.64q (start its name with an underscore to have it ignored); valid parameters are %s", name, validNames)}
+			return unknownParameterError(name, extra)
 		}
 	}
 	return nil
+}
+
+// tokenParameters are the names, in lower case, under which other servers accept a token.
+var tokenParameters = []string{"token", "access_token", "accesstoken", "auth", "authorization", "jwt"}
+
+func unknownParameterError(name string, extra []string) error {
+	if slices.Contains(tokenParameters, strings.ToLower(name)) {
+		return &fieldError{name, fmt.Sprintf(`unknown query parameter %q: a token in a URL would end up in logs; `+
+			`send the header "Authorization: Bearer TOKEN" or, with EventSource, use a cookie or a signed URL`, name)}
+	}
+	validNames := strings.Join(slices.Concat(streamParameters, extra), ", ")
+	return &fieldError{name, fmt.Sprintf("unknown query parameter %.64q (start its name with an underscore to have it ignored); valid parameters are %s", name, validNames)}
 }
 
 // checkIndexes checks that each parameter of the form FIELD.N refers to a stream.

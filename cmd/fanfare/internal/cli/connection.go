@@ -244,6 +244,17 @@ func validateStreamArgs(_ *cobra.Command, args []string) error {
 	return usageErrorFromLimitError(streamFromArgs(args).ValidateUnreserved(), nil)
 }
 
+// withPayloadHint extends the check of a command that takes two names. A third argument is
+// probably meant as the payload.
+func withPayloadHint(validate cobra.PositionalArgs) cobra.PositionalArgs {
+	return func(cmd *cobra.Command, args []string) error {
+		if len(args) > 2 {
+			return usagef("unexpected argument %.40q; pass the payload with --data, --file or standard input", args[2])
+		}
+		return validate(cmd, args)
+	}
+}
+
 // pluralize formats a count and a noun, such as "1 argument" or "2 arguments".
 func pluralize(n int, noun string) string {
 	if n == 1 {

@@ -78,7 +78,7 @@ It has no position, so none is printed (null with --json).`,
   fanfare publish orders 4711 --data paid --idempotency-key payment-99  # safe to retry
   fanfare publish orders 4711 --data paid --expected-sequence 3         # fails unless the newest sequence number is 3
   fanfare publish chat/typing lobby --data ann --ephemeral              # not stored`,
-		Args: validateStreamArgs,
+		Args: withPayloadHint(validateStreamArgs),
 		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			frame, err := o.buildFrame(cmd, args)
 			if err != nil {

@@ -76,7 +76,7 @@ func (p *program) taskEnqueueCommand() *cobra.Command {
 --data, --file or standard input.`,
 		Example: `  fanfare task enqueue mail senders --data ann@example.com
   fanfare task enqueue mail reminders --data ann@example.com --delay 2d --unique-key ann`,
-		Args: validateGroupArgs,
+		Args: withPayloadHint(validateGroupArgs),
 		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			request, err := o.buildRequest(args[0], args[1])
 			if err != nil {
