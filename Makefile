@@ -49,7 +49,7 @@ RACE_FLAGS := $(if $(filter -race,$(TESTFLAGS)),$(foreach p,$(UNINSTRUMENTED),-g
 # Most tests wait on I/O, so use more parallelism than the number of CPU cores.
 GO_TEST := go test -parallel 8 $(RACE_FLAGS) $(TESTFLAGS)
 WITH_POSTGRES := deploy/dev/postgres.sh env
-E2E_PACKAGES = $(sort $(dir $(shell grep -rlE --include='*_test.go' --exclude-dir=.tools --exclude-dir=node_modules '^//go:build.*e2e' .)))
+E2E_PACKAGES = $(sort $(dir $(shell grep -rlE --include='*_test.go' --exclude-dir=.tools --exclude-dir=node_modules '^//go:build e2e( && unix)?$$' .)))
 TIME ?= 10m
 
 .PHONY: test-unit test test-e2e test-clients test-compat test-long test-deploy test-containers chaos chaos-tasks bench bench-peers bench-tasks bench-go
@@ -142,7 +142,8 @@ test-containers: # Build the image, and run it alone and with Compose (needs Doc
 	$(GO_TEST) -tags deploy,containers -count 1 -v -timeout 30m -run '^TestContainers' ./deploy/dev
 
 .PHONY: test-balancing
-test-balancing: $(filter $(TOOLS)/%,$(FANFARE_TEST_HAPROXY)) # Test clients and HAProxy with a sick replica, outages, overload and an added replica, and log the times
+test-balancing: $(filter $(TOOLS)/%,$(FANFARE_TEST_HAPROXY) $(FANFARE_TEST_CHROMIUM)) # Test clients and HAProxy with a sick replica, outages, overload and an added replica, and log the times
+	$(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 ./deploy/haproxy
 	FANFARE_LONG=1 $(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 -v -timeout 60m -run '^(TestSickReplica|TestTaskOutage|TestBalancing_)' ./clientlib/conformance
 
 .PHONY: test-cluster

@@ -12,10 +12,6 @@ concurrency:
   group: ${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true
 
-env:
-  # The runners use Ubuntu, and some test tools come from Debian.
-  DEBIAN_MIRROR: http://deb.debian.org/debian
-
 jobs:
   make:
     name: make ${{ matrix.target }}
@@ -31,9 +27,6 @@ jobs:
       - uses: actions/setup-go@v6
         with:
           go-version-file: go.mod
-      # test-e2e verifies HAProxy packages from Debian.
-      - if: matrix.target == 'test-e2e'
-        run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
       - run: make ${{ matrix.target }}
 
   macos:

@@ -104,9 +104,9 @@ $(FANFARE_TEST_WEBKIT)/run:
 
 # deploy/haproxy needs HAProxy 3.1 or later, which Debian 12 and 13 and Ubuntu 24.04 lack. Unless
 # one is installed, it comes from Debian 14 (forky), and starts in the same way as PgBouncer below.
+# That release still changes, so only the nightly suites use HAProxy.
 INSTALLED_HAPROXY := $(shell PATH="$$PATH:/usr/sbin"; haproxy -cc 'version_atleast(3.1)' &>/dev/null && command -v haproxy)
 export FANFARE_TEST_HAPROXY ?= $(or $(INSTALLED_HAPROXY),$(TOOLS)/haproxy-forky/haproxy)
-E2E_TOOLS += $(filter $(TOOLS)/%,$(FANFARE_TEST_HAPROXY))
 
 $(TOOLS)/haproxy-%/haproxy:
 	DEBIAN_SUITE=$* deploy/dev/debian.sh '$(@D)' haproxy

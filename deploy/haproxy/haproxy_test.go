@@ -1,4 +1,4 @@
-//go:build e2e
+//go:build e2e && compat
 
 // Package haproxy_test tests haproxy.cfg with real HAProxy and Fanfare processes.
 package haproxy_test
