@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -32,7 +33,14 @@ func newOwnBackend(t *testing.T, file string) *ownBackend {
 	block := func(text string) string {
 		return strings.ReplaceAll(guideBlock(t, "own-backend.md", text), "127.0.0.1:7480", b.httpAddr)
 	}
+	read := func(name string) string {
+		content, err := os.ReadFile(filepath.Join(b.dir, name))
+		require.NoError(t, err)
+		return string(content)
+	}
 	for name, content := range map[string]string{
+		"server.py":                    read("server.py") + block("shutdown_timeout"),
+		"server.js":                    read("server.js") + block("SIGTERM"),
 		"handler" + filepath.Ext(file): block(" " + file),
 		"page.js":                      block("// page.js"),
 		"package.json":                 `{"type": "module"}`,
@@ -69,7 +77,7 @@ func (b *ownBackend) await(p *servicetest.Process, output string) {
 
 func (b *ownBackend) start() *servicetest.Process {
 	backend := servicetest.Launch(b.t, b.command(b.serve+strings.TrimPrefix(b.origin, "http://127.0.0.1:")))
-	b.await(backend, "listening")
+	b.await(backend, "listening|Running on")
 	return backend
 }
 
@@ -105,7 +113,17 @@ func TestOwnBackendGuide(t *testing.T) {
 				"--jwt-secret-file", filepath.Join(b.dir, "secret"), "--backlog", "4")
 			b.await(browsers, "subscribed 1")
 			browsers.Kill()
-			browsers = b.openBrowsers(users)
+
+			// A user who is still signed in connects just after a revocation.
+			b.run("FANFARE_TOKEN=$(fanfare token --jwt-secret-file secret --admin) fanfare revoke 0 --server " + b.grpcAddr)
+			browsers = b.openBrowsers(1)
+			b.await(browsers, "subscribed 1")
+
+			// The open page does not block a shutdown.
+			require.NoError(t, backend.Signal(syscall.SIGTERM))
+			require.NoError(t, backend.AwaitExit(t.Context()))
+			browsers.Kill()
+			backend, browsers = b.start(), b.openBrowsers(users)
 			b.await(browsers, "subscribed 1")
 
 			// The backend restarts before the first frame, and then during a trim.

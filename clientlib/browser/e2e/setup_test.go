@@ -108,6 +108,7 @@ func testTroubleshooting(t *testing.T, p project) {
 			s.locked(func() { s.replacements = []string{`server: "http://127.0.0.1:7480"`, ""} })
 			page := s.setUp()
 			page.Allow(`status of 404`)
+			page.Wait("the error", `texts('[role=alert]').length > 0`)
 			message := page.Text("[role=alert]")
 			t.Log(message)
 			require.Contains(t, message, s.url)
@@ -117,10 +118,12 @@ func testTroubleshooting(t *testing.T, p project) {
 			s.origin = "http://localhost:1"
 			page := s.setUp()
 			page.Allow(`CORS|net::ERR_FAILED`)
+			page.Wait("the error", `texts('[role=alert]').length > 0`)
 			message := page.Text("[role=alert]")
 			t.Log(message)
 			require.Contains(t, message, "--http-allowed-origin")
 			require.Contains(t, message, s.fanfareURL)
+			awaitTexts(t, page, "p:not([role=alert])", "1: new") // the list does not need Fanfare
 		},
 		"WrongDatabase": func(t *testing.T, s *shop) {
 			require.NoError(t, servicetest.Command(t, "migrate", "--store", s.database).Run())

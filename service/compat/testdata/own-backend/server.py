@@ -1,4 +1,4 @@
-"""Serves the guide's handler. The argument is the port."""
+"""Serves the guide's handler. The argument is the port. The test appends the guide's call of run_app."""
 
 import sys
 
@@ -7,4 +7,5 @@ from handler import events
 
 app = web.Application()
 app.router.add_get("/orders/{order}/events", events)
-web.run_app(app, host="127.0.0.1", port=int(sys.argv[1]), print=lambda _: print("listening", flush=True))
+port = int(sys.argv[1])
+sys.stdout.reconfigure(line_buffering=True)
