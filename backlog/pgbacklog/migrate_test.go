@@ -37,6 +37,7 @@ func TestReleasedSchemasAreUnchanged(t *testing.T) {
 		"0.3.0": {Version: 3, Migrations: "b00611ce87262d8a", Checksum: releasedChecksums[3]},
 		"0.4.0": {Version: 4, Migrations: "734edced0ad24ada", Checksum: releasedChecksums[4]},
 		"0.5.0": {Version: 5, Migrations: "e6b54df19a231aa8", Checksum: releasedChecksums[5]},
+		"0.6.0": {Version: 5, Migrations: "e6b54df19a231aa8", Checksum: releasedChecksums[5]},
 	}, migrations, embeddedSchema.checksum)
 }
 

@@ -136,8 +136,8 @@ $(FANFARE_TEST_WEB_GUIDES)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(WEB_GUIDES_NPM)
 	deploy/dev/venv.sh '$(@D)' $(WEB_GUIDES_PYPI)
 
-# The release from which test-upgrade and test-deploy upgrade: 0.4.0.
-PREVIOUS_RELEASE := 2744098c
+# The release from which test-upgrade and test-deploy upgrade: 0.5.0.
+PREVIOUS_RELEASE := 56b036b8
 export FANFARE_TEST_PREVIOUS_SOURCE ?= $(TOOLS)/source-$(PREVIOUS_RELEASE)
 
 $(TOOLS)/source-%/bin/fanfare:
