@@ -15,7 +15,7 @@ pip=("$python" -I -m pip --quiet --disable-pip-version-check)
 # Build from a copy, because setuptools reuses stale files in the source directory.
 source=$install_dir/source/clientlib/python
 mkdir -p "$source" "$install_dir/source/gen"
-cp -R fanfare pyproject.toml README.md LICENSE "$source"
+cp -R fanfare pyproject.toml setup.py README.md LICENSE "$source"
 cp -R ../../gen/python "$install_dir/source/gen"
 rm "$source/fanfare/v1" # the build must not need this symbolic link
 "${pip[@]}" wheel --no-deps --no-build-isolation --wheel-dir "$install_dir" "$source"
