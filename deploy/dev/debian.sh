@@ -53,7 +53,8 @@ if [ -n "${DEBIAN_SUITE:-}" ]; then
 fi
 
 "${apt[@]}" update >"$tmp/log" 2>&1 || fail "apt-get update failed: $(tail -n 3 "$tmp/log")"
-"${apt[@]}" install --simulate --no-install-recommends "$@" >"$tmp/plan" 2>"$tmp/log" ||
+# An unreachable source is only a warning above, so keep that log for the next error.
+"${apt[@]}" install --simulate --no-install-recommends "$@" >"$tmp/plan" 2>>"$tmp/log" ||
 	fail "apt-get cannot resolve $*: $(tail -n 3 "$tmp/log")"
 
 # Extract NAME=VERSION for each package that apt would install. The simulation prints

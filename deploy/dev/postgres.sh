@@ -30,10 +30,16 @@ cache_dir() {
 	fi
 }
 
-# has_binaries succeeds if directory $1 holds PostgreSQL of the requested version. The
-# pattern matches output such as "postgres (PostgreSQL) 17.2".
+# has_binaries succeeds if directory $1 holds PostgreSQL of the requested version, and at least 15.
+# The pattern matches output such as "postgres (PostgreSQL) 17.2".
 has_binaries() {
-	[ -x "$1/initdb" ] && [ -x "$1/postgres" ] && [[ $("$1/postgres" --version) == *") $version"* ]]
+	local pattern='\) (([0-9]+)[^ ]*)'
+	[ -x "$1/initdb" ] && [ -x "$1/postgres" ] && [[ $("$1/postgres" --version) =~ $pattern ]] || return 1
+	if [ "${BASH_REMATCH[2]}" -lt 15 ]; then
+		echo "postgres.sh: PostgreSQL ${BASH_REMATCH[1]} in $1 is too old" >&2
+		return 1
+	fi
+	[[ ${BASH_REMATCH[1]} == "$version"* ]]
 }
 
 # find_installed prints the directory of an existing installation. It resolves symbolic
@@ -78,7 +84,7 @@ install_from_apt() {
 		echo "postgres.sh: downloading PostgreSQL into $prefix" >&2
 		"$(dirname "${BASH_SOURCE[0]}")/debian.sh" "$prefix" "postgresql${version:+-$version}" >&2 || return 1
 		unpacked=$(echo "$prefix"/usr/lib/postgresql/*)
-		[ "${unpacked##*/}" -ge 15 ] || return 1
+		[ -d "$unpacked" ] || return 1
 		libraries=$("$prefix/run" printenv LD_LIBRARY_PATH)
 		wrappers=$(mktemp -d "$prefix/wrappers.XXXXXX") || return 1
 		# The client programs are not unpacked if the system already has them.
@@ -93,7 +99,7 @@ install_from_apt() {
 
 find_or_install() {
 	find_installed || install_from_conda || install_from_apt || fail "PostgreSQL not found; install micromamba, or PostgreSQL ${version:-15 or newer}:
-  sudo apt-get install postgresql                         # Debian, Ubuntu
+  sudo apt-get install postgresql                         # Debian 12, Ubuntu 24.04; otherwise see apt.postgresql.org
   sudo dnf install postgresql-server postgresql-contrib   # Fedora
   brew install postgresql@17                              # macOS"
 }
