@@ -13,12 +13,9 @@ python=$(./python.sh -c 'import sys; print(sys.executable)')
 unset PYTHONPATH
 pip=("$python" -I -m pip --quiet --disable-pip-version-check)
 # Build from a copy, because setuptools reuses stale files in the source directory.
-source=$install_dir/source/clientlib/python
-mkdir -p "$source" "$install_dir/source/gen"
-cp -R fanfare pyproject.toml setup.py README.md LICENSE "$source"
-cp -R ../../gen/python "$install_dir/source/gen"
-rm "$source/fanfare/v1" # the build must not need this symbolic link
-"${pip[@]}" wheel --no-deps --no-build-isolation --wheel-dir "$install_dir" "$source"
+mkdir "$install_dir/source"
+cp -RL fanfare pyproject.toml setup.py README.md LICENSE "$install_dir/source"
+"${pip[@]}" wheel --no-deps --no-build-isolation --wheel-dir "$install_dir" "$install_dir/source"
 "$python" -m venv --without-pip "$install_dir"
 "${pip[@]}" --python "$install_dir/bin/python" install --constraint requirements-test.txt "$install_dir"/fanfare_client-*.whl
 cp conformance_agent.py "$install_dir"

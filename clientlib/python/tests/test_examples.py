@@ -102,13 +102,25 @@ class ReadmeTest(unittest.TestCase):
         self.assertEqual(self.capture_snippet_output("backoff="), "")
 
 
-class InstallTest(unittest.TestCase):
-    def test_install_agent_ignores_leftovers_of_pip_install(self) -> None:
-        def run(*command: Any, **env: str) -> str:
-            return subprocess.check_output(command, env={**os.environ, **env}, text=True).strip()
+def run(*command: Any, **env: str) -> str:
+    return subprocess.check_output(command, env={**os.environ, **env}, text=True).strip()
 
+
+class InstallTest(unittest.TestCase):
+    def setUp(self) -> None:
         # Only the default virtualenv has the tools that build the wheel.
-        python = run(PACKAGE_DIR / "python.sh", "-c", "import sys; print(sys.executable)", FANFARE_TEST_PYTHON="")
+        self.python = run(PACKAGE_DIR / "python.sh", "-c", "import sys; print(sys.executable)", FANFARE_TEST_PYTHON="")
+
+    def test_checkout_without_symbolic_links(self) -> None:
+        with tempfile.TemporaryDirectory() as directory:
+            root = pathlib.Path(directory)
+            shutil.copytree(PACKAGE_DIR / "../../gen/python", root / "gen/python")
+            source = shutil.copytree(PACKAGE_DIR, root / "clientlib/python", ignore=shutil.ignore_patterns("v1"))
+            (source / "fanfare/v1").write_text("the link's target")
+            run(self.python, "-I", "-m", "pip", "install", "--no-deps", "--no-build-isolation", "-t", root, source)
+            self.assertTrue((root / "fanfare/v1/fanfare_pb2.py").exists())
+
+    def test_install_agent_ignores_leftovers_of_pip_install(self) -> None:
         with tempfile.TemporaryDirectory() as directory:
             source = shutil.copytree(PACKAGE_DIR, pathlib.Path(directory, "checkout"))
             metadata = f"Metadata-Version: 2.4\nName: fanfare-client\nVersion: {__version__}\n"
@@ -117,7 +129,7 @@ class InstallTest(unittest.TestCase):
                 (source / name).write_text(text)
             target = pathlib.Path(directory, "agent")
             target.mkdir()
-            run(source / "install-agent.sh", target, FANFARE_TEST_PYTHON=python, PIP_NO_DEPS="1")
+            run(source / "install-agent.sh", target, FANFARE_TEST_PYTHON=self.python, PIP_NO_DEPS="1")
             installed = {path.name for path in target.glob("lib/*/site-packages/fanfare/*")}
         self.assertIn("client.py", installed)
         self.assertNotIn("deleted.py", installed)
