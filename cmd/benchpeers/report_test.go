@@ -93,7 +93,7 @@ type section struct {
 var sections = []section{
 	{"Publishing (more is better)", []metric{oneCaller, manyCallers, manyLarge}},
 	{"Delivery (less is better)", []metric{latencyP50, latencyP99, replaySmall, replayLarge, cpu, memory}},
-	{"Large audience (less is better)", []metric{deliveries, busyLatency, quietLatency}},
+	{"Large audience", []metric{deliveries, busyLatency, quietLatency}},
 }
 
 // measured returns the rows that have a result in s.
