@@ -28,7 +28,7 @@ func openOnTwoHosts(t testing.TB, params string) (s *Store, silence func()) {
 	require.NoError(t, err)
 	target := u.Host
 	var config net.ListenConfig
-	config.SetMultipathTCP(false) // MPTCP sockets do not support filters
+	config.SetMultipathTCP(false) // MPTCP sockets do not support IP_MINTTL
 	first, err := config.Listen(t.Context(), "tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	context.AfterFunc(t.Context(), func() { _ = first.Close() })
@@ -57,10 +57,10 @@ func openOnTwoHosts(t testing.TB, params string) (s *Store, silence func()) {
 
 // dropPackets makes the kernel discard every packet that arrives for socket.
 func dropPackets(t testing.TB, socket syscall.Conn) {
-	dropAll := unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K} // "return 0"
+	// No packet has a TTL of 255. A socket filter would need privileges on some kernels.
 	if raw, err := socket.SyscallConn(); assert.NoError(t, err) {
 		assert.NoError(t, raw.Control(func(fd uintptr) {
-			assert.NoError(t, unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, &unix.SockFprog{Len: 1, Filter: &dropAll}))
+			assert.NoError(t, unix.SetsockoptInt(int(fd), unix.IPPROTO_IP, unix.IP_MINTTL, 255))
 		}))
 	}
 }

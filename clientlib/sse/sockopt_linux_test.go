@@ -34,10 +34,9 @@ func dropPackets(t *testing.T, c *net.TCPConn) {
 	t.Helper()
 	raw, err := c.SyscallConn()
 	require.NoError(t, err)
-	// This one-instruction socket filter means "return 0", which drops the packet.
-	dropAll := unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K}
+	// No packet has a TTL of 255. A socket filter would need privileges on some kernels.
 	require.NoError(t, raw.Control(func(fd uintptr) {
-		err = unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, &unix.SockFprog{Len: 1, Filter: &dropAll})
+		err = unix.SetsockoptInt(int(fd), unix.IPPROTO_IP, unix.IP_MINTTL, 255)
 	}))
 	require.NoError(t, err)
 }
