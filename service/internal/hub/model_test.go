@@ -321,7 +321,7 @@ func (c *modelClient) readSubscription(ctx context.Context, sub *Subscription, s
 		if err := s.record(d); err != nil {
 			return false, err
 		}
-		if err := c.checkNotice(d.Notice); err != nil {
+		if err := c.checkNotice(sub, d.Notice); err != nil {
 			return false, err
 		}
 		if err := c.checkEphemeral(tracker, s, d.Notice); err != nil {
@@ -349,7 +349,7 @@ func (c *modelClient) stall() { time.Sleep(time.Duration(c.random.IntN(5000)) * 
 
 // checkNotice verifies that every Gap is explained by an injected fault, and that every
 // reported seal was committed.
-func (c *modelClient) checkNotice(n Notice) error {
+func (c *modelClient) checkNotice(sub *Subscription, n Notice) error {
 	if n == nil {
 		return nil
 	}
@@ -366,10 +366,19 @@ func (c *modelClient) checkNotice(n Notice) error {
 		return nil
 	}
 	closed, trimmed, lost := c.stream.closes.Load() > 0, c.stream.trims.Load() > 0, c.stream.commitLosses.Load() > 0
+	if g.Reason == GapEphemeralMaybeMissed && closed && movesToAnotherTail(sub) {
+		return nil // a close interrupted the replay, and the move can skip whole epochs
+	}
 	if (g.Reason == GapTrimmed && trimmed) || (g.Reason == GapEpochChanged && (closed || lost)) || (g.Reason == GapAhead && (lost || closed)) {
 		return nil
 	}
 	return fmt.Errorf("gap without a cause: %+v (%s)", g, g.Reason)
+}
+
+func movesToAnotherTail(sub *Subscription) bool {
+	sub.stream.mu.Lock()
+	defer sub.stream.mu.Unlock()
+	return sub.pendingGap != nil && sub.pendingGap.tail != sub.tail
 }
 
 // checkComplete verifies that a client of the first stream received every frame.
