@@ -135,7 +135,7 @@ var releasedChecksums = map[int]string{1: "13d75488c8f0921b", 2: "cad7b3f614d046
 
 // migrationLocks maps a schema version to the existing tables that its migration alters, indexes
 // or drops. An upgrade locks them first, with retries, so that it cannot deadlock with an application.
-var migrationLocks = map[int][]string{2: {"tasks"}, 4: {"retired_streams"}, 5: {"outbox"}}
+var migrationLocks = map[int][]string{2: {"tasks"}, 4: {"retired_streams"}, 5: {"outbox"}, 6: {"outbox"}}
 
 // schemaSource is the SQL that defines one version of the schema.
 type schemaSource struct {

@@ -446,6 +446,168 @@ func TestSequencer_LookAheadSkipsLockedStreams(t *testing.T) {
 	require.NotContains(t, scopes, "locked")
 }
 
+// sendBulk commits enough rows to keep the sequencer behind for the given number of rounds.
+func (fx *outboxFixture) sendBulk(rounds int) {
+	fx.execute(fx.t, "select fanfare.send('c', 'bulk', i::text) from generate_series(0, $1::int) i", 512*rounds)
+}
+
+func TestSequencer_SmallSendsOvertakeBulk(t *testing.T) {
+	t.Parallel()
+	const bulkSQL = "select fanfare.send('c', 'bulk', '') from generate_series(1, 1100)"
+	for name, tt := range map[string]struct {
+		before []string // transactions that precede the quiet one
+		rescan bool
+	}{
+		"one stream":       {before: []string{bulkSQL}},
+		"rescan":           {before: []string{bulkSQL}, rescan: true},
+		"many streams":     {before: []string{"select fanfare.send('c', i::text, '') from generate_series(1, 1100) i"}},
+		"few large frames": {before: []string{"select fanfare.send('c', 'bulk', repeat('x', 600000)) from generate_series(1, 5)"}},
+		"many small transactions": {before: slices.Repeat([]string{
+			"select fanfare.send('c', random()::text, '') from generate_series(1, 64)"}, 30)},
+		"other overtaking frames are large": {before: []string{bulkSQL,
+			"select fanfare.send('c', '1', repeat('x', 1048576))", "select fanfare.send('c', '2', repeat('x', 1048576))"}},
+		"another overtaking frame is rejected": {before: []string{
+			"alter table fanfare.channel_frames add check (payload <> 'poison')", bulkSQL, "select fanfare.send('c', '1', 'poison')"}},
+		"a feed is rejected": {before: []string{
+			"alter table fanfare.channel_frames add check (headers is null); select fanfare.set_policy('f', feed_backlog => 9)",
+			bulkSQL, "select fanfare.publish('f', '', '')"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			fx := newOutboxFixture(t, newMigratedDatabase(t))
+			fx.runRound()
+			for _, sql := range tt.before {
+				fx.execute(t, sql)
+			}
+			fx.send(fx.conn, "quiet", "1", "2")
+			if tt.rescan {
+				fx.sequencer.cursor = ""
+			}
+			require.Equal(t, sequencerMoreRows, fx.runRound())
+			require.Equal(t, []string{"1", "2"}, storedPayloads(t, fx.conn, "quiet"))
+		})
+	}
+}
+
+// The sequencer writes the quiet channel's copy in the same transaction as the bulk's copies.
+func TestSequencer_QuietFeedOvertakesBulk(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	fx.execute(t, "select fanfare.set_policy(c, feed_backlog => 9) from unnest('{c,quiet}'::text[]) c")
+	fx.sendBulk(3)
+	fx.execute(t, "select fanfare.send('quiet', '', 'x')")
+	fx.runRound()
+	fx.runRound()
+	require.Equal(t, 1, pgtest.Query[int](t, fx.conn, "select head from fanfare.streams where channel = 'fanfare.feed' and scope = 'quiet'"))
+}
+
+func TestSequencer_OvertakingKeepsStreamOrder(t *testing.T) {
+	t.Parallel()
+	for name, scenario := range map[string]func(*testing.T, *outboxFixture) (want []string){
+		"stream has many rows": func(_ *testing.T, fx *outboxFixture) []string {
+			fx.sendBulk(2)
+			fx.send(fx.conn, "a", numberedPayloads(100)...)
+			fx.send(fx.conn, "a", "100")
+			return numberedPayloads(101)
+		},
+		"earlier row of a large transaction": func(t *testing.T, fx *outboxFixture) []string {
+			fx.execute(t, "select fanfare.send('c', case i when 2000 then 'a' else 'bulk' end, '0') from generate_series(1, 2000) i")
+			fx.send(fx.conn, "a", "1")
+			return numberedPayloads(2)
+		},
+		"late commit behind the cursor": func(t *testing.T, fx *outboxFixture) []string {
+			late := fx.begin("read committed")
+			pgtest.Exec(t, late, "select fanfare.send('c', case i when 700 then 'a' else 'bulk' end, '0') from generate_series(1, 700) i")
+			fx.sendBulk(3)
+			fx.runRound()
+			pgtest.Exec(t, late, "commit")
+			fx.send(fx.conn, "a", "1")
+			return numberedPayloads(2)
+		},
+		"skipped row behind the cursor": func(t *testing.T, fx *outboxFixture) []string {
+			locker := pgtest.Dial(t, fx.url)
+			lockStreams(t, locker, "a")
+			fx.send(fx.conn, "a", "0")
+			fx.sendBulk(3)
+			fx.runRound()
+			fx.send(fx.conn, "a", "1")
+			// The lock is released after the round has found it held.
+			fx.execute(t, `create or replace function fanfare._first_locked_stream(p_channel text[], p_scope text[]) returns int return 1`)
+			pgtest.Exec(t, locker, "rollback")
+			fx.runRound()
+			fx.sequencer.cursor = ""
+			return numberedPayloads(2)
+		},
+		"locked while overtaking": func(t *testing.T, fx *outboxFixture) []string {
+			locker := pgtest.Dial(t, fx.url)
+			lockStreams(t, locker, "a")
+			fx.sendBulk(3)
+			fx.send(fx.conn, "a", "0")
+			fx.runRound()
+			pgtest.Exec(t, locker, "rollback")
+			fx.send(fx.conn, "a", "1")
+			return numberedPayloads(2)
+		},
+		"seal": func(t *testing.T, fx *outboxFixture) []string {
+			fx.sendBulk(2)
+			fx.send(fx.conn, "a", numberedPayloads(70)...)
+			fx.execute(t, "select fanfare.send('c', 'a', '70', seal => true)")
+			fx.send(fx.conn, "a", "rejected")
+			return numberedPayloads(71)
+		},
+		"overtaking seal": func(t *testing.T, fx *outboxFixture) []string {
+			fx.sendBulk(2)
+			fx.send(fx.conn, "a", "0")
+			fx.execute(t, "select fanfare.send('c', 'a', '1', seal => true)")
+			fx.send(fx.conn, "a", "rejected")
+			return numberedPayloads(2)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			fx := newOutboxFixture(t, newMigratedDatabase(t))
+			fx.runRound()
+			want := scenario(t, fx)
+			fx.runUntil(sequencerIdle)
+			require.Equal(t, want, storedPayloads(t, fx.conn, "a"))
+			require.Zero(t, fx.stats().Pending)
+		})
+	}
+}
+
+// Whatever the statistics say, the search for a stream's rows reads neither its deleted rows nor
+// the bulk.
+func TestSequencer_OvertakingReadsFewRows(t *testing.T) {
+	t.Parallel()
+	for _, analyzed := range []string{"never", "while empty", "during the bulk"} {
+		t.Run(analyzed, func(t *testing.T) {
+			t.Parallel()
+			fx := newOutboxFixture(t, newMigratedDatabase(t))
+			analyze := func(when string) {
+				if when == analyzed {
+					fx.execute(t, "analyze fanfare.outbox")
+				}
+			}
+			fx.execute(t, "alter table fanfare.outbox set (autovacuum_enabled = false)")
+			analyze("while empty")
+			fx.begin("repeatable read")
+			fx.send(fx.conn, "busy", numberedPayloads(5000)...)
+			fx.runUntil(sequencerIdle)
+			fx.sendBulk(10)
+			analyze("during the bulk")
+			fx.runRound()
+
+			fx.send(fx.conn, "busy", "next")
+			conn := fx.begin("read committed")
+			pgtest.Exec(t, conn, "select fanfare._sequence($1, 0, 0)", fx.sequencer.cursor)
+			require.Len(t, storedPayloads(t, conn, "busy"), 5001)
+			// The round reads its own batch of 512 rows four times.
+			require.Less(t, pgtest.Query[int](t, conn,
+				"select sum(pg_stat_get_xact_tuples_returned(oid))::int from pg_class where relname like 'outbox%'"), 5*512, "rows and index entries read")
+		})
+	}
+}
+
 func TestSequencer_DoesNotRescanDeadRows(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))

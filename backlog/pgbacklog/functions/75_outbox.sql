@@ -222,6 +222,9 @@ end $$;
 -- batch to finish, so the limit is the same as for a batch of those publishes.
 create or replace function _outbox_batch_rows() returns int language sql immutable as $$ select 512 $$;
 
+-- The payload size at which a batch is full.
+create or replace function _outbox_batch_bytes() returns int language sql immutable as $$ select 1048576 $$;
+
 -- Moves an outbox row to dead_letters. For a feed's row it raises FN100 instead, with the feed's
 -- scope as DETAIL, so that the row stays: the feed's readers could not tell that it was missing.
 create or replace function _dead_letter(p_id bigint, p_reason text) returns void
@@ -269,7 +272,7 @@ begin
       from (select *, sum(octet_length(payload)) over (order by id rows unbounded preceding)
                       - octet_length(payload) as preceding_bytes
               from outbox where id = any (p_ids) order by id) o
-     where o.preceding_bytes < 1048576;
+     where o.preceding_bytes < _outbox_batch_bytes();
     last_id := coalesce(b.id[cardinality(b.id)], p_ids[cardinality(p_ids)]);
     if b.id is null then return; end if;
     -- A feed's close is handled on its own, after the rows before it.
@@ -371,15 +374,100 @@ begin
   return _flush_outbox(p_channel, p_scope, 8 * _outbox_batch_rows(), p_lock_timeout_ms);
 end $$;
 
+-- The most outbox rows that a transaction and a stream may have, if they are to overtake others.
+create or replace function _max_overtaking_rows() returns int language sql immutable as $$ select 64 $$;
+
+-- Returns the transactions that may have outbox rows and are not visible in p_snapshot, which can
+-- be null. To bound the cost, it returns only the newest ones.
+create or replace function _new_senders(p_snapshot pg_snapshot) returns xid8[] language plpgsql stable as $$
+begin
+  -- The recursion skips from one transaction to the next, without reading the rows in between.
+  return array(
+    with recursive sender(xid) as (
+      select pg_snapshot_xmax(pg_current_snapshot())
+      union all
+      select (select o.xid from outbox o where o.xid < s.xid and o.xid >= coalesce(pg_snapshot_xmax(p_snapshot), '0')
+               order by o.xid desc limit 1)
+        from sender s where s.xid is not null)
+    select xid from sender where xid is not null offset 1 limit 4 * _outbox_batch_rows())
+    || array(select x from pg_snapshot_xip(p_snapshot) x where pg_visible_in_snapshot(x, pg_current_snapshot()));
+end $$;
+
+-- Returns the streams that small transactions have written since p_snapshot, each with the row
+-- count of the smallest. Every enabled feed counts as one of them, because a quiet channel's
+-- copies can come from the sequencer's own large transactions.
+create or replace function _overtaking_streams(p_snapshot pg_snapshot)
+returns table (channel text, scope text, sender_rows bigint) language plpgsql stable as $$
+begin
+  return query
+    select o.channel, o.scope, min(o.n)
+      from unnest(_new_senders(p_snapshot)) x
+     cross join lateral (select r.*, count(*) over () as n
+                           from (select r.channel, r.scope from outbox r where r.xid = x
+                                  limit _max_overtaking_rows() + 1) r) o
+     where o.n <= _max_overtaking_rows() and o.channel <> 'fanfare.feed' group by 1, 2
+    union all
+    select 'fanfare.feed', p.channel, 1 from policies p where p.feed_backlog is not null;
+end $$;
+
+-- Returns up to a batch of rows that need not wait for older ones, because there is no order
+-- between streams. A stream's rows qualify only if they are few, and are taken oldest first.
+--
+-- The search starts at p_next, to skip deleted rows. That finds a stream's oldest row only in
+-- the snapshot of _scan_outbox, and only if the stream is not in p_locked.
+create or replace function _overtaking_rows(p_next bigint, p_snapshot pg_snapshot, p_locked jsonb) returns bigint[]
+language plpgsql stable as $$
+begin
+  return array(
+    select c.id
+      from (select o.id, count(*) over smallest_first as rows, sum(o.bytes) over smallest_first as bytes
+              from (select * from _overtaking_streams(p_snapshot) s
+                     where not jsonb_exists(p_locked, s.channel || E'\t' || s.scope)
+                     order by s.sender_rows limit _outbox_batch_rows()) s
+             -- With "=" instead of ANY, the planner could search the primary key for the stream's rows.
+             cross join lateral (select r.*, count(*) over () as n, sum(r.bytes) over () as stream_bytes
+                                   from (select r.id, octet_length(r.payload) as bytes from outbox r
+                                          where r.scope = any (array[s.scope]) and r.channel = s.channel and r.id >= p_next
+                                          order by r.scope, r.id limit _max_overtaking_rows() + 1) r) o
+             where o.n <= _max_overtaking_rows() and o.stream_bytes <= _outbox_batch_bytes()
+            window smallest_first as (order by s.sender_rows + o.stream_bytes * _outbox_batch_rows() / _outbox_batch_bytes(),
+                                               o.id)) c
+     where c.rows <= _outbox_batch_rows() and c.bytes <= _outbox_batch_bytes() order by c.id);
+end $$;
+
+-- Publishes the result of _overtaking_rows. The rows of a locked stream or of a rejected feed
+-- stay in the outbox, where the cursor finds them later.
+create or replace function _publish_overtaking(p_ids bigint[], p_lock_timeout_ms int) returns void
+language plpgsql volatile as $$
+declare
+  v_result record;
+  v_feed   text;
+begin
+  while p_ids <> '{}' loop -- a rejected row ends a call early
+    begin
+      v_result := _publish_outbox(p_ids, 'batch', p_lock_timeout_ms);
+      exit when v_result.locked is not null; -- another call could pass the skipped rows
+      p_ids := array(select id from unnest(p_ids) id where id > v_result.last_id);
+    exception when sqlstate 'FN100' then
+      get stacked diagnostics v_feed = pg_exception_detail;
+      p_ids := array(select id from outbox
+                      where id = any (p_ids) and (channel, scope) <> ('fanfare.feed', v_feed) order by id);
+    end;
+  end loop;
+end $$;
+
 -- Returns the IDs of the next batch of outbox rows. The arguments are the fields of a
 -- cursor (see _sequence). The function also returns new values for the cursor's "snapshot"
 -- and "locked" fields. It is STABLE so that all its statements use the same snapshot.
 --
 -- A batch normally consists of the oldest rows. Otherwise, first_postponed is the lowest ID
--- that was left for a later batch.
+-- that was left for a later batch. If the rows do not fit in one batch, "overtaking" is the
+-- result of _overtaking_rows, which can include rows of the batch.
 create or replace function _scan_outbox(p_next bigint, p_snapshot pg_snapshot, inout locked jsonb,
-  out snapshot pg_snapshot, out ids bigint[], out first_postponed bigint)
+  out snapshot pg_snapshot, out ids bigint[], out first_postponed bigint, out overtaking bigint[])
 language plpgsql stable as $$
+declare
+  v_bytes bigint;
 begin
   snapshot := pg_current_snapshot();
   -- Transactions that committed after p_snapshot may have rows below p_next, so move p_next
@@ -396,8 +484,13 @@ begin
     select coalesce(jsonb_object_agg(l.key, l.value), '{}') into locked from jsonb_each(locked) l
      where l.value::bigint < p_next;
   end if;
-  ids := array(select id from outbox where id >= p_next and not jsonb_exists(locked, channel || E'\t' || scope)
-                order by id limit _outbox_batch_rows());
+  select coalesce(array_agg(o.id), '{}'), sum(o.bytes) into ids, v_bytes
+    from (select id, octet_length(payload) as bytes from outbox
+           where id >= p_next and not jsonb_exists(locked, channel || E'\t' || scope)
+           order by id limit _outbox_batch_rows()) o;
+  if cardinality(ids) = _outbox_batch_rows() or v_bytes > _outbox_batch_bytes() then
+    overtaking := _overtaking_rows(p_next, p_snapshot, locked);
+  end if;
   if cardinality(ids) < _outbox_batch_rows() then return; end if;
 
   -- The sequencer is behind. A batch updates one row of the streams table per stream, which
@@ -541,6 +634,8 @@ begin
       state := 'more';
       v_next := least(v_result.last_id + 1, v_scan.first_postponed);
     end if;
+    -- In a call of their own, because the batch's size limit could otherwise cut these rows off.
+    if v_scan.overtaking <> '{}' then v_ignored := _publish_overtaking(v_scan.overtaking, p_lock_timeout_ms); end if;
     if current_setting('fanfare.feed_load', true) <> '' then state := 'more'; end if; -- this round queued copies
   end if;
   if p_notify_ms > 0 then v_ignored := _request_wake(state = 'idle', p_notify_ms); end if;
