@@ -16,7 +16,7 @@ import (
 func TestRounds_RequestsDuringRoundShareTheNext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		rounds, proceed := 0, make(chan struct{})
-		r := Rounds{Go: new(sync.WaitGroup).Go, Collect: func() []func() {
+		r := Rounds{Token: NewToken(), Go: new(sync.WaitGroup).Go, Collect: func() []func() {
 			rounds++
 			return []func(){func() { <-proceed }}
 		}}
@@ -36,22 +36,49 @@ func TestRounds_RequestsDuringRoundShareTheNext(t *testing.T) {
 	})
 }
 
-func TestRounds_KeepRunQueueShortUnlessHurried(t *testing.T) {
+func newRounds(token *Token, subscribers int, wake func()) *Rounds {
+	return &Rounds{Token: token, Go: new(sync.WaitGroup).Go, Collect: func() []func() { return slices.Repeat([]func(){wake}, subscribers) }}
+}
+
+func TestRounds_KeepRunQueueShort(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
+	for _, streams := range []int{1, 10, 100} {
+		synctest.Test(t, func(t *testing.T) {
+			var runnable atomic.Int64
+			var most int64
+			token := NewToken()
+			for range streams {
+				newRounds(token, 50*Size/streams, func() {
+					most = max(most, runnable.Add(1))
+					go runnable.Add(-1)
+				}).Request(0)
+			}
+			synctest.Wait()
+			require.Less(t, most, int64(8*Size), "%d streams", streams)
+		})
+	}
+}
+
+func TestRounds_HurrySkipsTokenForASecond(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const subscribers = 50 * Size
-		var runnable atomic.Int64
-		var most int64
-		wake := func() {
-			most = max(most, runnable.Add(1))
-			go runnable.Add(-1)
+		token, proceed := NewToken(), make(chan struct{})
+		newRounds(token, 1, func() { <-proceed }).Request(0)
+		synctest.Wait()
+		var woken atomic.Int64
+		r := newRounds(token, 1, func() { woken.Add(1) })
+		request := func() int64 {
+			r.Request(0)
+			synctest.Wait()
+			return woken.Load()
 		}
-		r := Rounds{Go: new(sync.WaitGroup).Go, Collect: func() []func() { return slices.Repeat([]func(){wake}, subscribers) }}
+		require.Zero(t, request())
 		r.Hurry()
-		require.Equal(t, subscribers, r.turnSize(subscribers))
+		synctest.Wait()
+		require.EqualValues(t, 2, request())
 		time.Sleep(hurryTime)
-		r.Request(0)
+		require.EqualValues(t, 2, request())
+		close(proceed)
 		r.Wait(t.Context())
-		require.Less(t, most, int64(8*Size))
+		require.EqualValues(t, 3, woken.Load())
 	})
 }

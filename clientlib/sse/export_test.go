@@ -3,6 +3,7 @@ package sse
 import (
 	"time"
 
+	"github.com/fanfare-io/fanfare/backlog/turns"
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
@@ -32,4 +33,13 @@ func (h *Handler) DelayRounds(d time.Duration) {
 			return r.collectWakes()
 		}
 	}
+}
+
+// HoldTurns keeps all streams from taking turns until proceed is closed.
+func (h *Handler) HoldTurns(proceed <-chan struct{}) {
+	r := turns.Rounds{Token: h.wakeToken, Go: h.tasks.Go, Collect: func() []func() {
+		<-proceed
+		return nil
+	}}
+	r.Request(0)
 }

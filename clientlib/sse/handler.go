@@ -34,6 +34,7 @@ type Handler struct {
 	cors   http.Handler
 	// maxDirectWakes is the most cursors that a relay wakes without turns. Tests lower it.
 	maxDirectWakes int
+	wakeToken      *turns.Token
 	// logSamplers maps the keys passed to log to their *logSampler.
 	logSamplers sync.Map
 	// tasks tracks the background goroutines that Close waits for.
@@ -87,7 +88,7 @@ type counters struct {
 // [CheckOrigins] first.
 func New(client *clientlib.Client, config Config) *Handler {
 	h := &Handler{
-		client: client, config: config.withDefaults(), maxDirectWakes: turns.Size,
+		client: client, config: config.withDefaults(), maxDirectWakes: turns.MaxDirect, wakeToken: turns.NewToken(),
 		relays: map[clientlib.Stream]*relay{}, retired: map[*relay]struct{}{},
 		conns: map[*conn]struct{}{}, shares: map[string]*budget{}, cancels: map[uint64]context.CancelFunc{},
 	}

@@ -81,7 +81,7 @@ type relay struct {
 	// the ring while the rest are being woken.
 	watchersMu sync.Mutex
 	watchers   []*cursor
-	// rounds wakes the watchers if there are many.
+	// rounds wakes the watchers if there are more than a few.
 	rounds turns.Rounds
 }
 
@@ -437,7 +437,7 @@ func (h *Handler) acquire(s clientlib.Stream) (*relay, error) {
 	}
 	r := &relay{handler: h, stream: s, backfillSlot: make(chan struct{}, 1), refs: 1, confirmedThrough: h.requests.Load()}
 	r.ring = ring{base: firstIndex, end: firstIndex, segmentStart: firstIndex}
-	r.rounds = turns.Rounds{Collect: r.collectWakes, Go: h.tasks.Go}
+	r.rounds = turns.Rounds{Token: h.wakeToken, Collect: r.collectWakes, Go: h.tasks.Go}
 	var ok bool
 	if r.cancel, ok = h.startTaskLocked(r.run); !ok {
 		return nil, errHandlerClosed

@@ -1,7 +1,11 @@
 package sse_test
 
 import (
+	"bufio"
 	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"runtime"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -352,4 +356,62 @@ func TestRelay_DoesNotOutrunItsRounds(t *testing.T) {
 		require.Positive(t, time.Since(start), "the stream was not woken in turns")
 		require.Zero(t, f.Stats().Slow, "a round waited for a stalled client's write timeout")
 	})
+}
+
+// A relay that waits for its turn stops reading, which could lose ephemeral frames upstream.
+func TestRelay_HurriesOnlyWithEphemeralFrames(t *testing.T) {
+	for _, ephemeral := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			f, server := newFakeFixture(t, sse.Config{RelayBytes: 16 << 10})
+			for range turns.MaxDirect + 1 {
+				f.openCaughtUp(streamPath)
+			}
+			proceed := make(chan struct{})
+			defer close(proceed)
+			f.HoldTurns(proceed)
+			synctest.Wait()
+			if ephemeral {
+				server.publishEphemeral()
+			}
+			require.Zero(t, f.statsWhenIdle().Frames)
+			server.publishPadded(1, 5<<10)
+			require.Equal(t, ephemeral, f.statsWhenIdle().Frames > 0)
+		})
+	}
+}
+
+// BenchmarkRoomsOnBusyProcessors measures one frame to each of 100 rooms of five, in a process
+// whose application keeps every processor busy.
+func BenchmarkRoomsOnBusyProcessors(b *testing.B) {
+	const rooms, members = 100, 5
+	upstream, client := startUpstream(b)
+	handler := sse.New(client, sse.Config{})
+	server := httptest.NewServer(handler)
+	defer server.Close()
+	defer handler.Close()
+	var bodies []*bufio.Reader
+	for i := range rooms * members {
+		response, err := http.Get(fmt.Sprint(server.URL, "/v1/events/rooms/", i%rooms))
+		require.NoError(b, err)
+		defer response.Body.Close()
+		bodies = append(bodies, bufio.NewReader(response.Body))
+	}
+	var stop atomic.Bool
+	defer stop.Store(true)
+	for range 4 * runtime.GOMAXPROCS(0) {
+		go func() {
+			for !stop.Load() {
+			}
+		}()
+	}
+	for n := 1; b.Loop(); n++ {
+		upstream.publish(1) // the fake server sends it to every stream
+		for _, body := range bodies {
+			for line := ""; line != fmt.Sprintf("data: 1-%d\n", n); {
+				var err error
+				line, err = body.ReadString('\n')
+				require.NoError(b, err)
+			}
+		}
+	}
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/turns"
 )
 
-// audience wakes the subscriptions of a large stream in turns.
+// audience wakes the subscriptions of a stream in turns, if there are more than a few.
 type audience struct {
 	stream *stream
 	rounds turns.Rounds
@@ -30,7 +30,7 @@ func (s *stream) largeAudienceLocked() *audience {
 	}
 	if s.audience == nil {
 		s.audience = &audience{stream: s}
-		s.audience.rounds = turns.Rounds{Collect: s.audience.takeDue, Go: s.hub.rounds.start}
+		s.audience.rounds = turns.Rounds{Token: s.hub.rounds.token, Collect: s.audience.takeDue, Go: s.hub.rounds.start}
 	}
 	return s.audience
 }
@@ -76,9 +76,10 @@ func (a *audience) takeDue() []func() {
 	return due
 }
 
-// roundGroup owns the goroutines of all audiences. The bus can still announce frames while the
-// hub stops.
+// roundGroup owns the token and the goroutines of all audiences. The bus can still announce frames
+// while the hub stops.
 type roundGroup struct {
+	token    *turns.Token
 	mu       sync.Mutex // orders start and stop
 	stopping atomic.Bool
 	running  sync.WaitGroup

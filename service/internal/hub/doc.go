@@ -110,7 +110,7 @@
 // # Concurrency
 //
 // [Hub.Run] owns the loader, refresher, checker, scheduler, sweeper and page reader
-// goroutines, and those that wake large streams in turns (see package turns).
+// goroutines, and those that wake subscriptions in turns (see package turns).
 // Subscribe starts a goroutine only while there is no listen session. That
 // goroutine exits after [Config.ListenTimeout] or [Subscription.Close] at the latest. The
 // bus calls the Sink methods from its own goroutine.

@@ -107,7 +107,7 @@ func (c *Config) setDefaults() {
 	setDefault(&c.ResyncInterval, 30*time.Second)
 	setDefault(&c.ListenTimeout, 5*time.Second)
 	setDefault(&c.ReadTimeout, 15*time.Second)
-	setDefault(&c.maxDirectWakes, turns.Size)
+	setDefault(&c.maxDirectWakes, turns.MaxDirect)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -211,6 +211,7 @@ func New(bus Bus, reader Reader, encode func(backlog.Frame) []byte, cfg Config) 
 		idleSignal:            make(chan struct{}, 1),
 		overLimitSignal:       make(chan struct{}, 1),
 		stopped:               make(chan struct{}),
+		rounds:                roundGroup{token: turns.NewToken()},
 		loaderLoop:            cfg.Loops.Add("loader"),
 		refresherLoop:         cfg.Loops.Add("refresher"),
 		pageLoop:              cfg.Loops.Add("page_reader"),
