@@ -243,7 +243,7 @@ func TestSession_Credit(t *testing.T) {
 		fx := newFixture(t, nil)
 		fx.store.size = 1000
 		name := backlog.StreamName{Channel: "credit"}
-		fx.publish(name, 50)
+		fx.publish(name, 32) // a longer replay would split its messages at the end of a page
 		s := fx.startSession(newConn())
 		s.subscribe(1, name)
 		for id, credit := range []uint64{0, 1, 20_000, 1 << 40, math.MaxInt64} {
@@ -259,20 +259,20 @@ func TestSession_Credit(t *testing.T) {
 		framesPerMessage := grpcsend.MaxMessageBytes / len(EncodeFrame(backlog.Frame{
 			Position: backlog.Position{Epoch: fakeEpoch, Sequence: 1}, Created: time.Now(), Payload: fx.store.payload(1),
 		}))
-		require.Equal(t, []int{50, 0, framesPerMessage, 2 * framesPerMessage, 50, 50}, readFrameCounts())
+		require.Equal(t, []int{32, 0, framesPerMessage, 2 * framesPerMessage, 32, 32}, readFrameCounts())
 		require.Equal(t, []string{"subscribed"}, s.subs[2].notices)
 		s.addCredit(2, 1)
 		s.addCredit(3, 1<<20)
-		require.Equal(t, []int{50, framesPerMessage, 50, 2 * framesPerMessage, 50, 50}, readFrameCounts())
+		require.Equal(t, []int{32, framesPerMessage, 32, 2 * framesPerMessage, 32, 32}, readFrameCounts())
 		s.addCredit(2, 1<<20)
 		s.addCredit(4, 1<<20)
 		readFrameCounts()
 		fx.publish(name, 1)
-		require.Equal(t, []int{51, 51, 51, 51, 51, 51}, readFrameCounts())
+		require.Equal(t, []int{33, 33, 33, 33, 33, 33}, readFrameCounts())
 		s.addCredit(5, math.MaxInt64)
 		require.Equal(t, "credit.bytes", s.requireEnded(5).GetField())
 		for _, id := range []uint32{1, 2, 3, 4, 6} {
-			s.requireFrames(id, 51)
+			s.requireFrames(id, 33)
 		}
 		require.Equal(t, 5, fx.hub.Subscribers(name))
 	})

@@ -227,28 +227,42 @@ func (s *stream) loadRequestLocked(starts []*pendingStart, maxBytes int) backlog
 	return r
 }
 
+// Streams interleave in the store, so each old frame can cost a disk read, and every new
+// subscription waits for the loader. A load therefore replays only a few frames, and pages supply
+// the rest. A short [Last] is the usual way to open a chat room, and is worth keeping in the batch.
+const (
+	maxLoadedReplay = 32
+	maxLoadedLast   = 128
+)
+
+// maxLoadedFrames returns how many of a stream's newest frames a load may read for this start.
+func (s Start) maxLoadedFrames(tailFrames int) uint64 {
+	n := uint64(maxLoadedReplay)
+	switch {
+	case s.kind == startLive:
+		n = 0
+	case s.kind == startLast && s.countOrSequence <= maxLoadedLast:
+		n = s.countOrSequence
+	}
+	return min(n, uint64(tailFrames))
+}
+
 // initialRange returns LoadRequest.After and MaxFrames for a stream's first load, which reads
-// only the frames that its subscriptions replay.
+// only frames that its subscriptions replay.
 func initialRange(starts []*pendingStart, tailFrames int) (after uint64, frames int) {
 	after = backlog.MaxPositionValue
 	for _, p := range starts {
-		n := uint64(tailFrames)
-		switch p.start.kind {
-		case startLive:
-			continue
-		case startLast:
-			n = min(n, p.start.countOrSequence)
+		if n := p.start.maxLoadedFrames(tailFrames); n > 0 {
+			from, _ := p.start.lookupSequence()
+			after, frames = min(after, from), max(frames, int(n))
 		}
-		from, _ := p.start.lookupSequence()
-		after, frames = min(after, from), max(frames, int(n))
 	}
 	return after, frames
 }
 
 // loadStartSequenceLocked returns LoadRequest.After for a stream that has a tail. That is
-// the head, or an earlier sequence if the pending subscriptions need older frames and those
-// frames fit in the tail. If they do not fit, the subscriptions read them from the store
-// later, one page at a time.
+// the head, or an earlier sequence if the pending subscriptions replay only a few frames. Other
+// subscriptions read their frames from the store later, one page at a time.
 //
 // A load returns the newest frames, so extending the window rereads all of it. The size of
 // the older frames is unknown until a load has tried, but a failed attempt is not repeated.
@@ -263,7 +277,6 @@ func (s *stream) loadStartSequenceLocked(starts []*pendingStart, maxBytes int) u
 	if maxBytes <= t.exhaustedLoadBytes {
 		return after
 	}
-	freeSlots := uint64(max(0, s.hub.cfg.TailFrames-len(t.entries)))
 	replayBase := t.replayBase(s.state.Backlog, time.Time{})
 	for _, p := range starts {
 		requiredAfter := replayBase
@@ -275,7 +288,7 @@ func (s *stream) loadStartSequenceLocked(starts []*pendingStart, maxBytes int) u
 		case startLast:
 			requiredAfter = max(replayBase, saturatingSub(t.head.Sequence, p.start.countOrSequence))
 		}
-		if requiredAfter < t.base.Sequence && t.base.Sequence-requiredAfter <= freeSlots {
+		if requiredAfter < t.base.Sequence && t.head.Sequence-requiredAfter <= p.start.maxLoadedFrames(s.hub.cfg.TailFrames) {
 			after = min(after, requiredAfter)
 		}
 	}

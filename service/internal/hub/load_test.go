@@ -22,11 +22,12 @@ func TestLoad_BatchesSimultaneousSubscribers(t *testing.T) {
 	for _, tt := range []struct {
 		name  string
 		start func(i int, head backlog.Position) Start
-		// maxPages is the maximum number of page reads. If subscribers cannot resume, they
-		// replay the backlog from the store, but must share those reads.
+		// maxPages is the maximum number of page reads. Subscribers that replay a long backlog
+		// must share those reads.
 		maxPages int
 	}{
-		{"oldest frame", func(int, backlog.Position) Start { return Oldest() }, 0},
+		{"oldest frame", func(int, backlog.Position) Start { return Oldest() }, streams},
+		{"last 50", func(int, backlog.Position) Start { return Last(50) }, 0},
 		{"positions that can be resumed", func(i int, head backlog.Position) Start {
 			return After(backlog.Position{Epoch: head.Epoch, Sequence: uint64(20 + i%30)})
 		}, 0},
@@ -65,6 +66,28 @@ func TestLoad_BatchesSimultaneousSubscribers(t *testing.T) {
 				require.LessOrEqual(t, pages, tt.maxPages)
 			})
 		})
+	}
+}
+
+// Every new subscription waits for the loader, and each old frame can cost a disk read.
+func TestLoad_LeavesLongReplaysToPages(t *testing.T) {
+	for _, resident := range []bool{false, true} {
+		for name, start := range map[string]func(head backlog.Position) Start{
+			"oldest":   func(backlog.Position) Start { return Oldest() },
+			"position": func(head backlog.Position) Start { return After(backlog.Position{Epoch: head.Epoch, Sequence: 100}) },
+			"last":     func(backlog.Position) Start { return Last(maxLoadedLast + 1) },
+		} {
+			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+				fx.publishDurables(ordersStream, 0, 300)
+				if resident {
+					fx.subscribe(ordersStream, Live())
+				}
+				s := fx.subscribe(ordersStream, start(fx.store.head(ordersStream)))
+				require.LessOrEqual(t, fx.store.loadedFrames, maxLoadedReplay, "%s, resident: %t", name, resident)
+				s.expectCaughtUp()
+				require.Equal(t, fx.store.head(ordersStream), s.position)
+			})
+		}
 	}
 }
 

@@ -190,7 +190,7 @@ func TestStart_AllKinds(t *testing.T) {
 					fx.store.backlogLimit = 80
 					fx.publishDurables(ordersStream, 0, 100)
 					if inMemory {
-						fx.subscribe(ordersStream, Oldest()).expectCaughtUp()
+						fx.subscribe(ordersStream, Last(80)).expectCaughtUp()
 					}
 					loads, frames := fx.store.loadCount(), fx.store.loadedFrames
 					s := fx.subscribe(ordersStream, tt.start(fx.store.head(ordersStream)))
