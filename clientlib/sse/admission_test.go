@@ -130,6 +130,12 @@ func TestAdmission_StalledStartsDoNotDelayOthers(t *testing.T) {
 			u.refuseSubscribesMatching(inChannel("a"))
 			f.crowd(2*maxStarts, "/v1/events/a/0?user=#")
 		},
+		"lagging relay": func(f *fixture, u *upstream) {
+			f.openCaughtUp("/v1/events/a/0?from=live")
+			u.setDeliveryPaused(true)
+			u.publish(1)
+			f.crowd(2*maxStarts, "/v1/events/a/0?user=#")
+		},
 		"refused page": func(f *fixture, u *upstream) {
 			u.refuseSubscribesMatching(isPageRead)
 			f.crowd(2*maxStarts, "/v1/events/a/0?user=#")

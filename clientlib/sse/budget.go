@@ -17,13 +17,27 @@ const stallTimeout = time.Second
 // always enough, because other connections may reference the same memory.
 const evictionInterval = 50 * time.Millisecond
 
-// One identity may use 1/identityBytesDivisor of Config.MaxReplayBytes, and has 1/identityReadsDivisor
-// of Config.MaxReplays to itself. Beyond that, all identities together may borrow 1/spareReadsDivisor.
-// One identity can thus replay many streams at once, but a few cannot take every read.
+// A page read passes six limits, in this order:
+//
+//  1. A first page belongs to a request that holds admission places (maxStarts), so that a mass
+//     reconnect makes steady progress.
+//  2. Reads that resume just before the ring take turns (relay.awaitBackfill), because one such
+//     page usually serves the others.
+//  3. The identity needs a read slot. It has 1/identityReadsDivisor of Config.MaxReplays to
+//     itself, and all identities together may borrow 1/spareReadsDivisor. One identity can thus
+//     replay many streams at once, but a few cannot take every read.
+//  4. The identity must use less than its share of memory, 1/identityBytesDivisor of
+//     Config.MaxReplayBytes.
+//  5. The handler needs a read slot (Config.MaxReplays).
+//  6. The handler must use less than Config.MaxReplayBytes.
+//
+// A page's size is known only after its read, so each read can exceed a memory limit by a page. An
+// identity may therefore borrow slots only while it uses under 1/borrowBytesDivisor of its share.
 const (
 	identityBytesDivisor = 2
 	identityReadsDivisor = 16
 	spareReadsDivisor    = 2
+	borrowBytesDivisor   = 4
 )
 
 // budget enforces Config.MaxReplayBytes, Config.MaxReplays and maxStarts, or one identity's share
@@ -116,7 +130,7 @@ func (b *budget) tryBeginRead() slots {
 	if b.isFull() {
 		return nil
 	}
-	for _, s := range []slots{b.readSlots, b.spareSlots} {
+	for _, s := range []slots{b.readSlots, b.borrowableSlots()} {
 		select {
 		case s <- struct{}{}:
 			return s
@@ -147,14 +161,22 @@ func (h *Handler) awaitReadSlot(ctx context.Context, b *budget) (slots, error) {
 		case b.readSlots <- struct{}{}:
 			return b.readSlots, nil
 		case spare <- struct{}{}:
-			if !b.isFull() {
+			if b.borrowableSlots() != nil {
 				return spare, nil
 			}
-			spare.release() // an identity must not wait for memory in a slot that others could use
+			spare.release()
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}
 	}
+}
+
+// borrowableSlots returns spareSlots, or nil if b uses too much memory to borrow.
+func (b *budget) borrowableSlots() slots {
+	if b.used()*borrowBytesDivisor >= int64(b.limit) {
+		return nil
+	}
+	return b.spareSlots
 }
 
 func (b *budget) isFull() bool { return b.used() >= int64(b.limit) }

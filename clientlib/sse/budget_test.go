@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"io"
 	"runtime"
+	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -11,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/clientlib/sse"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -260,5 +263,41 @@ func TestBudget_IdentitiesShareSpareReads(t *testing.T) {
 			server.holdSubscribes(false)
 			require.Zero(t, f.statsWhenIdle().Replays)
 		}
+	})
+}
+
+// Each of the greedy request's streams needs a page of its own, which ends in a frame that grows
+// ninefold when it is encoded in both formats. All sizes are an eighth of the defaults.
+func TestBudget_ConcurrentReadsLeaveMemoryForOthers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, server := newFakeFixture(t, withUsers(sse.Config{MaxReplayBytes: 32 << 20, RelayBytes: 128 << 10}))
+		server.publish(60)
+		server.publishWithSuffix(1, strings.Repeat("\n", 128<<10))
+		f.openCaughtUp("/v1/events/a/0?from=live&user=plain")
+		server.publish(1) // leaves no room in the ring for the large frame
+		target := "/v1/events?user=greedy&per_stream=true"
+		for i := range 50 {
+			target += fmt.Sprintf("&stream=a/0&last.%d=%d", i, i+2)
+		}
+		// The reads overlap, and finish one at a time in the order in which they began.
+		var began []uint64
+		holdAllBut := func(finished int) {
+			server.holdSubscribesMatching(func(r *fanfarev1.SubscribeRequest) bool {
+				if r.GetLast() > 1 && !slices.Contains(began, r.GetLast()) {
+					began = append(began, r.GetLast())
+				}
+				return slices.Index(began, r.GetLast()) >= finished
+			})
+			synctest.Wait()
+		}
+		holdAllBut(0)
+		f.crowd(1, target)
+		for finished := range 51 {
+			holdAllBut(finished)
+		}
+
+		start := time.Now()
+		f.open(streamPath + "?user=other&after=1-59").await("1-62")
+		require.Less(t, time.Since(start), time.Second)
 	})
 }

@@ -81,6 +81,9 @@ func (r *relay) runConfirmations(ctx context.Context) {
 			// stale. Fetch it again instead of waiting.
 			continue
 		}
+		if !r.hasReached(state) {
+			r.markLagging()
+		}
 		if r.awaitState(ctx, state) {
 			r.markConfirmed(lastRequest, state)
 		}
@@ -102,12 +105,22 @@ func (r *relay) continueConfirming() bool {
 func (r *relay) markConfirmed(lastRequest uint64, state *clientlib.Subscribed) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.confirmedThrough, r.confirmedState = lastRequest, state
+	r.confirmedThrough, r.confirmedState, r.lagging = lastRequest, state, false
 	for c := range r.unconfirmed {
 		if c.requestNumber <= lastRequest {
 			delete(r.unconfirmed, c)
 			c.wake()
 		}
+	}
+}
+
+// markLagging wakes the waiting cursors, so that their requests give up their admission places.
+func (r *relay) markLagging() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.lagging = true
+	for c := range r.unconfirmed {
+		c.wake()
 	}
 }
 

@@ -74,6 +74,9 @@ type relay struct {
 	// unconfirmed holds the cursors that are waiting for their requests to be confirmed. It is
 	// nil unless runConfirmations is running.
 	unconfirmed map[*cursor]struct{}
+	// lagging is true from a confirmation that finds the relay behind the stream until one that
+	// succeeds.
+	lagging bool
 	// cancelConfirmations stops runConfirmations. It is nil until that first starts.
 	cancelConfirmations context.CancelFunc
 
@@ -357,11 +360,12 @@ func (r *relay) isInterrupted() bool {
 	return !r.listening
 }
 
-// isStalled reports whether a new client must wait for a server to recover or to accept the stream.
+// isStalled reports whether a new client must wait for a server to recover or to accept the stream,
+// or for the relay to catch up.
 func (r *relay) isStalled() bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	return r.refused.Load() || r.started && !r.listening
+	return r.refused.Load() || r.started && (!r.listening || r.lagging)
 }
 
 func (r *relay) ringEnd() uint64 {

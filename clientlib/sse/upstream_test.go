@@ -359,12 +359,16 @@ func (u *upstream) publish(n int) { u.publishPadded(n, 0) }
 // publishPadded is like publish, but appends the given number of "x" bytes to each
 // payload.
 func (u *upstream) publishPadded(n, padding int) {
+	u.publishWithSuffix(n, strings.Repeat("x", padding))
+}
+
+func (u *upstream) publishWithSuffix(n int, suffix string) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	for range n {
 		u.reopenLocked()
 		p := &fanfarev1.Position{Epoch: u.epoch, Sequence: u.head() + 1}
-		f := &fanfarev1.Frame{Position: p, Payload: []byte(positionText(p) + strings.Repeat("x", padding))}
+		f := &fanfarev1.Frame{Position: p, Payload: []byte(positionText(p) + suffix)}
 		u.recordLocked(positionText(p))
 		u.frames, u.stored = append(u.frames, f), true
 		u.broadcastLocked(&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}})
