@@ -30,8 +30,8 @@ type Run struct {
 // the run started.
 type Tick uint64
 
-// IsolationWindow is a period in which the only faults were locked streams and stalled
-// subscribers.
+// IsolationWindow is a period in which the only faults were locked streams, stalled
+// subscribers and bulk sends.
 type IsolationWindow struct {
 	From, To time.Duration
 	// Locked lists the streams locked by application transactions.

@@ -184,6 +184,7 @@ func isolationFaultKinds() []faultKind {
 		{name: "stream locked", minDuration: time.Second, maxDuration: 4 * time.Second, inject: (*chaosRun).holdStreamLock},
 		{name: "stream creation locked", minDuration: time.Second, maxDuration: 4 * time.Second, inject: (*chaosRun).holdStreamCreationLock},
 		{name: "subscriber stalled", minDuration: time.Second, maxDuration: 8 * time.Second, inject: (*chaosRun).stallSubscriber},
+		{name: "bulk sent", minDuration: time.Second, maxDuration: 2 * time.Second, inject: (*chaosRun).sendBulk},
 	}
 }
 
@@ -386,6 +387,36 @@ func (c *chaosRun) stallSubscriber(f chaosFault) error {
 	c.sleep(f.duration)
 	resume()
 	return nil
+}
+
+// sendBulk keeps the sequencer busy for about f.duration, so that other sends must overtake. The
+// transaction ends with frames for the chat streams, whose later sends must not overtake those.
+func (c *chaosRun) sendBulk(f chaosFault) error {
+	const rowsPerSecond = 25_000
+	bulkSQL := fmt.Sprintf("begin; select count(fanfare.send('backfill', '', '')) from generate_series(1, %.0f)", f.duration.Seconds()*rowsPerSecond)
+	p := c.newPublisher(fmt.Sprint("backfill ", f.random), 0)
+	p.UseSend = true
+	err := c.await("a bulk send", func() bool {
+		defer p.disconnect()
+		if !p.connect(c.ctx) {
+			return false
+		}
+		var frames []*fanfarev1.FrameInput
+		for i := range chatStreams {
+			frames = append(frames, p.frame(chaosStream("chat", i), false))
+		}
+		_, err := p.conn.Exec(c.ctx, bulkSQL)
+		return err == nil && p.PublishInTransaction(c.ctx, p.conn, frames, 0, true) == nil
+	})
+	if err != nil {
+		return err
+	}
+	// An outage can leave a stream with too many rows to overtake, so no bulk may reach the next phase.
+	return c.await("the bulk to be published", func() bool {
+		return c.db.Retry(c.ctx, "check the outbox", func(ctx context.Context, conn *pgx.Conn) error {
+			return conn.QueryRow(ctx, "select where not exists (select from fanfare.outbox where channel = 'backfill' and scope = '')").Scan()
+		}) == nil
+	})
 }
 
 // closeStream closes a stream and waits until publishers have reopened it and a follower

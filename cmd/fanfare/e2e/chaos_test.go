@@ -40,8 +40,8 @@ import (
 // fault schedule; "make chaos" sets both.
 func TestStreamChaos(t *testing.T) {
 	// This test is not parallel, because load from other tests could delay deliveries enough
-	// to fail the check of the Isolated guarantee (a stalled subscriber or locked stream
-	// must not delay other subscribers or streams).
+	// to fail the check of the Isolated guarantee (a stalled subscriber, locked stream or bulk
+	// send must not delay other subscribers or streams).
 	seed, length := chaosSettings(t)
 	c := newChaosRun(t, seed, length, servicetest.NewPostgreSQL(t))
 	c.startReplicas()
@@ -217,6 +217,7 @@ func (c *chaosRun) runIsolationWindow(r chaosRound) {
 		switch f.kind.name {
 		case "subscriber stalled":
 			w.Stalled = append(w.Stalled, c.followerToStall(f).Name())
+		case "bulk sent": // must delay nothing
 		default:
 			w.Locked = append(w.Locked, c.lockedStream(f), streamCreatedBy(f))
 		}
