@@ -240,3 +240,12 @@ func (r *relay) replayStartLocked(from start) clientlib.Position {
 	}
 	return p
 }
+
+// findStartLocked is like ring.find, for a confirmed request. The ring also holds frames that have
+// left the backlog, which only the clients that were already connected may receive.
+func (r *relay) findStartLocked(p clientlib.Position) (index uint64, ok bool) {
+	if state := r.confirmedState; p.Sequence+1 < state.Oldest && p != state.ResumeAfter {
+		return 0, false
+	}
+	return r.ring.find(p)
+}

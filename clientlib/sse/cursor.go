@@ -168,7 +168,7 @@ func (c *cursor) attachAndSeekStart() (needsPage bool) {
 	index, position, found := r.ring.end, r.position, true
 	if !live {
 		position = r.replayStartLocked(c.start)
-		index, found = r.ring.find(position)
+		index, found = r.findStartLocked(position)
 	}
 	if found {
 		c.position, c.trimmed = position, r.confirmedState.Trimmed

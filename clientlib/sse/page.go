@@ -231,7 +231,10 @@ func (r *relay) awaitBackfill(ctx context.Context, key readKey) (done func()) {
 func (r *relay) emptyPageIfCached(key readKey, read *pageRead) *page {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if _, cached := r.ring.find(key.from.position); !cached || !key.resumes() {
+	if !key.resumes() {
+		return nil
+	}
+	if _, cached := r.findStartLocked(key.from.position); !cached {
 		return nil
 	}
 	read.started = true
