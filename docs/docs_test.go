@@ -1,7 +1,7 @@
 //go:build lint
 
 // Package docs checks the Markdown files for broken links and unknown CLI flags, and checks
-// that every error reason is documented.
+// that every error reason is documented and that SQL statements suit the safeupdate extension.
 package docs
 
 import (
@@ -32,6 +32,11 @@ var (
 // readDocs returns the repository's Markdown files by path.
 func readDocs(t *testing.T) map[string]string {
 	t.Helper()
+	return readFiles(t, func(name string) bool { return path.Ext(name) == ".md" })
+}
+
+func readFiles(t *testing.T, include func(name string) bool) map[string]string {
+	t.Helper()
 	docs := make(map[string]string)
 	require.NoError(t, fs.WalkDir(repo, ".", func(name string, entry fs.DirEntry, err error) error {
 		switch {
@@ -39,7 +44,7 @@ func readDocs(t *testing.T) map[string]string {
 			return err
 		case entry.IsDir() && (entry.Name() == "node_modules" || name == ".tools"):
 			return fs.SkipDir
-		case path.Ext(name) != ".md":
+		case entry.IsDir() || !include(name):
 			return nil
 		}
 		content, err := fs.ReadFile(repo, name)
@@ -92,6 +97,24 @@ func TestErrorReasonsAreDocumented(t *testing.T) {
 	for name, value := range fanfarev1.ErrorReason_value {
 		if value != 0 { // skip ERROR_REASON_UNSPECIFIED
 			assert.Contains(t, reference, "\n| `"+strings.TrimPrefix(name, "ERROR_REASON_")+"` |")
+		}
+	}
+}
+
+// The safeupdate extension rejects an UPDATE or DELETE without a WHERE clause of its own.
+func TestWritesHaveWhereClause(t *testing.T) {
+	// A statement in single quotes ends at the closing quote.
+	statementPattern := regexp.MustCompile("(?i)'(update [a-z_.]+ set|delete from) [^']*|\\b(update [a-z_.]+( \\w+)?\\s+set|delete from) [^;`\"]*")
+	parenthesesPattern := regexp.MustCompile(`\([^()]*\)`)
+	for name, text := range readFiles(t, func(name string) bool {
+		return path.Ext(name) == ".md" || strings.HasPrefix(name, "backlog/pgbacklog/") && !strings.HasSuffix(name, "_test.go")
+	}) {
+		for _, statement := range statementPattern.FindAllString(text, -1) {
+			for parenthesesPattern.MatchString(statement) {
+				statement = parenthesesPattern.ReplaceAllString(statement, "")
+			}
+			statement, _, _ = strings.Cut(statement, ")") // the end of a WITH query
+			assert.Regexp(t, `(?i)\bwhere\b`, statement, name)
 		}
 	}
 }

@@ -208,7 +208,22 @@ func checkPrivileges(ctx context.Context, q querier, schema string) error {
 	if len(missing) > 0 {
 		return privilegeError(ctx, q, schema, missing)
 	}
-	return nil
+	return checkRowSecurity(ctx, q, schema)
+}
+
+// checkRowSecurity reports the tables whose rows can be hidden from this role. Hidden frames cause
+// no error, and would look as if they had been trimmed.
+func checkRowSecurity(ctx context.Context, q querier, schema string) error {
+	tables, err := queryNames(ctx, q, objectsSQL+`
+		select format('%I.%I', $1::text, o.name) from object o where row_security_active(o.oid) and not exists (
+		  select from pg_policy p, unnest(p.polroles) r
+		   where p.polrelid = o.oid and p.polpermissive and p.polcmd = '*' and pg_get_expr(p.polqual, p.polrelid) = 'true'
+		     and case r when 0 then true else pg_has_role(r, 'usage') end) order by 1`, schema)
+	if err != nil || len(tables) == 0 {
+		return err
+	}
+	return fmt.Errorf("%w: row-level security hides rows of %s from this role; as the schema's owner run: ALTER TABLE %s DISABLE ROW LEVEL SECURITY",
+		errPermissionDenied, strings.Join(tables, ", "), strings.Join(tables, " DISABLE ROW LEVEL SECURITY; ALTER TABLE "))
 }
 
 // checkObjects reports missing tables, views and functions. The checksum is not enough,
@@ -276,7 +291,7 @@ func privilegeError(ctx context.Context, q querier, schema string, missing []str
 	_ = q.QueryRow(ctx, `select current_user`).Scan(&role)
 	quotedSchema := pgx.Identifier{schema}.Sanitize()
 	quotedRole := pgx.Identifier{role}.Sanitize()
-	return fmt.Errorf("%w: role %q lacks %s in schema %q; as the schema's owner run: "+
+	return fmt.Errorf("%w: role %q lacks %s in schema %q, which a Fanfare server needs; for a server's role, as the schema's owner run: "+
 		"GRANT USAGE ON SCHEMA %s TO %s; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA %s TO %s; GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA %s TO %s",
 		errPermissionDenied, role, strings.Join(missing, ", "), schema, quotedSchema, quotedRole, quotedSchema, quotedRole, quotedSchema, quotedRole)
 }

@@ -65,6 +65,9 @@ type DiagnoseConfig struct {
 	// [Store.OriginSQL], or empty if the schema is unusable. Leave CheckListen nil to skip
 	// the check if the replicas poll instead of using LISTEN.
 	CheckListen func(ctx context.Context, originSQL string, notify NotifyFunc) Finding
+
+	// largeFramesBytes is the size of channel_frames from which an age limit is advised. Tests lower it.
+	largeFramesBytes int64
 }
 
 // DiagnoseInstance is the instance name for the test listener that CheckListen opens.
@@ -78,6 +81,7 @@ func Diagnose(ctx context.Context, cfg DiagnoseConfig) ([]Finding, error) {
 	cfg.Store = cfg.Store.withDefaults()
 	setDefault(&cfg.Timeout, DefaultCheckTimeout)
 	setDefault(&cfg.MaxSnapshotAge, DefaultMaxSnapshotAge)
+	setDefault(&cfg.largeFramesBytes, 1<<30)
 	if err := cfg.Store.validate(); err != nil {
 		return nil, err
 	}
@@ -143,6 +147,7 @@ func (d *diagnosis) run(ctx context.Context) []Finding {
 		{"snapshots", "primary", d.checkSnapshots},
 		{"bloat", "primary", d.checkBloat},
 		{"checkpoints", "primary", d.checkCheckpoints},
+		{"retention", "privileges", d.checkRetention},
 		{"outbox", "privileges", d.checkOutbox},
 		{"dead-letters", "privileges", d.checkDeadLetters},
 		{"payload-visibility", "privileges", d.checkPayloadVisibility},
@@ -641,6 +646,27 @@ func (d *diagnosis) checkBloat(ctx context.Context) (Finding, error) {
 	return newFinding("autovacuum is on; the tables have about %d dead and %d live rows", dead, live), err
 }
 
+const retentionSQL = `
+select size, pg_size_pretty(size), exists (select from fanfare.policies where channel = '' and prefix and retention_age is not null)
+  from pg_total_relation_size(format('%I.channel_frames', $1::text)) size`
+
+func (d *diagnosis) checkRetention(ctx context.Context) (Finding, error) {
+	schema := d.cfg.Store.Schema
+	var bytes int64
+	var size string
+	var chosen bool
+	err := d.pool.QueryRow(ctx, qualify(schema, retentionSQL), schema).Scan(&bytes, &size, &chosen)
+	if chosen {
+		return newFinding("stored frames take %s, and a default retention_age has been chosen", size), err
+	}
+	f := newFinding("stored frames take %s, and no default retention_age has been chosen, so open streams keep their backlogs forever", size)
+	if bytes > d.cfg.largeFramesBytes {
+		f = f.warn(qualify(schema, "run SELECT fanfare.set_policy('', prefix => true, retention_age => '30 days'), or choose '0' to keep frames; ") +
+			"a limit deletes older frames at once, also from feeds and from streams that hold a latest value, and idle streams then restart their numbering")
+	}
+	return f, err
+}
+
 // maxOutboxLag matches the threshold of the Prometheus alert FanfareOutboxDelayed.
 const maxOutboxLag = time.Minute
 
@@ -704,7 +730,7 @@ func (d *diagnosis) checkPayloadVisibility(ctx context.Context) (Finding, error)
 	switch {
 	case inlineBytes > 0:
 		return newFinding("these roles can read ephemeral payloads, and durable ones of up to %d bytes, through LISTEN: %s", inlineBytes, roles).
-			warn(revokeRemedy + qualify(schema, ", or hide durable payloads with UPDATE fanfare.settings SET inline_bytes = 0")), err
+			warn(revokeRemedy + qualify(schema, ", or hide durable payloads with UPDATE fanfare.settings SET inline_bytes = 0 WHERE only_row")), err
 	case ephemeral:
 		return newFinding("these roles can read ephemeral payloads through LISTEN: %s", roles).warn(revokeRemedy + ", or publish only durable frames"), err
 	}

@@ -37,7 +37,7 @@ func TestDiagnose_Misconfigurations(t *testing.T) {
 	t.Parallel()
 	url := migrateDefaultSchema(t, pgtest.Start(t, "max_prepared_transactions=1").URL("postgres"))
 	admin := pgtest.Dial(t, url)
-	cfg := DiagnoseConfig{Store: Config{URL: withUser(t, url, "server", "x")}, MaxSnapshotAge: time.Microsecond}
+	cfg := DiagnoseConfig{Store: Config{URL: withUser(t, url, "server", "x")}, MaxSnapshotAge: time.Microsecond, largeFramesBytes: 100 << 10}
 	// Each step builds on the previous ones.
 	for _, step := range []struct {
 		sql, check string
@@ -51,6 +51,12 @@ func TestDiagnose_Misconfigurations(t *testing.T) {
 		{"grant usage on schema fanfare to server; grant execute on all functions in schema fanfare to server;" +
 			"grant all on all tables in schema fanfare to server; revoke update on fanfare.tasks from server", "privileges", VerdictFail, "update on tasks"},
 		{"grant update on fanfare.tasks to server; create role analyst login", "payload-visibility", VerdictWarn, "4096 bytes, through LISTEN: analyst"},
+		{"alter table fanfare.channel_frames enable row level security; create policy other on fanfare.channel_frames to analyst using (true)",
+			"privileges", VerdictFail, "row-level security hides rows of fanfare.channel_frames"},
+		{"create policy own on fanfare.channel_frames to server using (true)", "privileges", VerdictOK, "can use"},
+		{"select fanfare.set_policy('c', retention_age => '1 day')", "retention", VerdictOK, "no default"},
+		{"select fanfare.publish('large', '', repeat('x', 200000))", "retention", VerdictWarn, "no default"},
+		{"select fanfare.set_policy('', true, retention_age => '0')", "retention", VerdictOK, "a default retention_age"},
 		{"grant select on all tables in schema fanfare to analyst", "announcement-key", VerdictOK, "only superusers"},
 		{"grant usage on schema fanfare to analyst", "announcement-key", VerdictWarn, "NOTIFY: analyst"},
 		{"revoke select on all tables in schema fanfare from analyst; grant select (inner_prefix, outer_pad) on fanfare.announcement_config to analyst;" +

@@ -231,7 +231,7 @@ func TestSQL_AcceptsAnyCollation(t *testing.T) {
 		`send_change(s, s, '{"truncated": true}', 0)`, "signal(s, s, s)", "head(s, s)", "close_stream(s, s)", "seal_stream(s, s)", "set_policy(s, backlog => 1)",
 		"reset_policy(s, fields => array[left(s, 0) || 'backlog'])",
 		"enqueue(s, s, s, s, unique_key => s)", "enqueue_json(s, s, '1', s, unique_key => s)", "enqueue_bytes(s, s, '', s, unique_key => s)",
-		"revoke(s)",
+		"revoke(s)", "trim_stream(s, s)",
 		"stream_table('u', s, array[lower(s)], array[lower(s)])", "snapshot(s, s)", "unstream_table('u', s)",
 		"complete_task((task).id, left(s, 0) || (task).lease_token)",
 	}

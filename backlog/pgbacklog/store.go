@@ -204,7 +204,8 @@ const saveSettingsSQL = `
 update fanfare.settings
    set max_frame_bytes = coalesce(nullif($1::int, 0), max_frame_bytes),
        task_retention = coalesce(nullif($2::interval, '0'), task_retention),
-       dead_task_retention = coalesce(nullif($3::interval, '0'), dead_task_retention)`
+       dead_task_retention = coalesce(nullif($3::interval, '0'), dead_task_retention)
+ where only_row`
 
 // saveSettings stores the limits that the Config sets, so that stores without limits of
 // their own, such as the failover client's, follow the operator's choice.

@@ -124,8 +124,6 @@ declare
   v_last_expired bigint;      -- newest sequence that is outside the backlog
   v_new_floor    bigint;      -- newest sequence to delete
   v_sequence     bigint;      -- result of the latest sequence lookup
-  v_origin       bigint;
-  v_bytes        bigint;
 begin
   select * into s from streams where channel = p_channel and scope = p_scope
    order by generation desc limit 1 for no key update;
@@ -177,16 +175,69 @@ begin
     v_new_floor := least(v_new_floor, v_sequence);
   end if;
   if v_new_floor <= s.floor then return 0; end if;
-  select f.origin into v_origin from channel_frames f where f.stream_id = s.stream_id and f.sequence = v_new_floor;
+  perform _raise_floor(s, v_new_floor);
+  return v_new_floor - s.floor;
+end $$;
+
+-- Deletes a locked stream's frames up to the sequence p_floor, which must be above its floor and at
+-- most its head. Returns the number of rows.
+create or replace function _raise_floor(s streams, p_floor bigint) returns bigint
+language plpgsql volatile as $$
+declare
+  v_origin bigint;
+  v_rows   bigint;
+  v_bytes  bigint;
+begin
+  select f.origin into v_origin from channel_frames f where f.stream_id = s.stream_id and f.sequence = p_floor;
   with deleted as (
     delete from channel_frames f
-     where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_new_floor
+     where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= p_floor
     returning f.size)
-  select coalesce(sum(size), 0) into v_bytes from deleted;
-  update streams set floor = v_new_floor, floor_origin = coalesce(v_origin, s.floor_origin),
+  select count(*), coalesce(sum(size), 0) into v_rows, v_bytes from deleted;
+  update streams set floor = p_floor, floor_origin = coalesce(v_origin, s.floor_origin),
                      stored_bytes = stored_bytes - v_bytes
-   where channel = p_channel and scope = p_scope and generation = s.generation;
-  return v_new_floor - s.floor;
+   where channel = s.channel and scope = s.scope and generation = s.generation;
+  return v_rows;
+end $$;
+
+-- Deletes the frames of a stream's earlier epochs before their grace period ends, and returns how many.
+create or replace function _trim_retired(p_channel text, p_scope text) returns bigint
+language plpgsql volatile as $$
+declare
+  v_rows bigint;
+begin
+  with trimmed as (
+    update retired_streams set floor = head, floor_origin = head_origin
+     where channel = p_channel and scope = p_scope and floor < head returning stream_id)
+  delete from channel_frames f using trimmed r where f.stream_id = r.stream_id;
+  get diagnostics v_rows = row_count;
+  return v_rows;
+end $$;
+
+-- Implements trim_stream for validated arguments.
+create or replace function _trim_through(p_channel text, p_scope text, p_through bigint) returns bigint
+language plpgsql volatile
+  set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
+declare
+  v_locked record;
+  s        streams;
+  v_rows   bigint;
+begin
+  perform _pin_settings(null);
+  v_locked := _lock_and_flush(p_channel, p_scope, null);
+  s := v_locked.r;
+  v_rows := _trim_retired(p_channel, p_scope);
+  p_through := least(p_through, s.head);
+  if p_through <= s.floor then
+    perform _delete_unused_streams(array[s], array[v_locked.row_tid]);
+    return v_rows;
+  end if;
+  -- A trim counts as use. Otherwise an idle stream would expire, and lose its numbering, as soon as
+  -- it is empty. A sealed stream keeps the time of its seal.
+  update streams t set updated = case when t.sealed then t.updated else clock_timestamp() end,
+                       cleanup_at = least(t.cleanup_at, now())
+   where t.ctid = v_locked.row_tid;
+  return v_rows + _raise_floor(s, p_through);
 end $$;
 
 -- Implements set_policy and reset_policy for validated arguments. It clears the limits named in

@@ -293,6 +293,26 @@ begin
   "position" := format('%s-%s', epoch, sequence);
 end $$;
 
+-- Deletes a stream's frames up to the sequence "through", or all of them, in the caller's transaction,
+-- and returns how many. Frames that fanfare.send has queued for the stream are published first.
+-- Error: 22023 invalid argument.
+create or replace function trim_stream(channel text, scope text, through bigint default null) returns bigint
+language plpgsql volatile security definer set search_path from current as $$
+begin
+  if channel collate "C" = 'fanfare.revocations' then
+    raise exception using errcode = '22023',
+      message = 'fanfare: channel "fanfare.revocations" cannot be trimmed, because revoked tokens would work again';
+  elsif channel collate "C" is distinct from 'fanfare.feed' then
+    perform _check_text('channel', regexp_replace(channel collate "C", '^fanfare[.]presence[.]', ''), 1, 255);
+  end if;
+  -- A feed's scope is a channel, which can have the presence prefix.
+  perform _check_text('scope', scope, 0, case channel collate "C" when 'fanfare.feed' then 272 else 255 end);
+  if through < 0 then
+    raise exception using errcode = '22023', message = 'fanfare: through must not be negative';
+  end if;
+  return _trim_through(channel collate "C", scope, through);
+end $$;
+
 -- Raises 22023 for an interval outside the range that policies allow.
 create or replace function _check_age(p_field text, p_age interval) returns void
 language plpgsql immutable as $$

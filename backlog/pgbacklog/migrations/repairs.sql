@@ -33,7 +33,8 @@ select r.problem, r.statement, r.step = 7 as optional from (
   -- announcement_config caches the notification settings and the newest signing key. The
   -- outer_pad column is derived from the key, so a mismatch means that the key has changed.
   -- The repair is a no-op update, which fires the trigger that rebuilds the cache.
-  select 4, 'the cached notification settings are out of date', 'update settings set notify_channel = notify_channel'
+  select 4, 'the cached notification settings are out of date',
+         'update settings set notify_channel = notify_channel where only_row'
    where not exists (
      select from fanfare.announcement_config a join fanfare.settings g using (notify_channel, inline_bytes)
       where a.outer_pad = (select k.outer_pad from fanfare.announcement_keys k order by k.key_id desc limit 1))

@@ -194,6 +194,15 @@ func TestExistingApplication(t *testing.T) {
 	a.startFanfare()
 	awaitTickets(otherTenant, "<b>Fax</b>")
 
+	// A year later, the old signals and their streams are gone, and the open pages are still live.
+	pgtest.Exec(t, owner, `update fanfare.channel_frames set created = created - interval '1 year';
+		update fanfare.streams set updated = updated - interval '1 year', cleanup_at = cleanup_at - interval '1 year'`)
+	testenv.Eventually(t, "the signals to expire", func() bool {
+		return pgtest.Query[bool](t, owner, "select not exists (select from fanfare.channel_frames union all select from fanfare.streams)")
+	})
+	pgtest.Exec(t, app, `update tickets set title = 'Pager' where tenant_id = 'globex'`)
+	awaitTickets(otherTenant, "Pager")
+
 	otherTenant.Allow("status of 403")
 	otherTenant.Navigate(a.url + "/?tenant=acme")
 	awaitNotice(otherTenant, `token lacks "subscribe"`)
