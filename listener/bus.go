@@ -83,14 +83,14 @@ type busCounters struct {
 	skippedEntries, brokenEntries, overflows, resyncs, missed, reloads atomic.Uint64
 }
 
-// NewBus returns a bus for a notify channel. loadKeys returns all keys that publishers
-// may sign with; it is called when an envelope cannot be verified, at most once a
-// second. logger may be nil.
-func NewBus(l *Listener, notifyChannel string, loadKeys func(context.Context) ([]Key, error), logger *slog.Logger) *Bus {
+// NewBus attaches a bus to a notify channel of l, which must not be running yet. loadKeys returns
+// all keys that publishers may sign with; it is called when an envelope cannot be verified, at
+// most once a second. logger may be nil.
+func NewBus(l *Listener, notifyChannel string, loadKeys func(context.Context) ([]Key, error), logger *slog.Logger) (*Bus, error) {
 	if logger == nil {
 		logger = slog.New(slog.DiscardHandler)
 	}
-	return &Bus{
+	b := &Bus{
 		listener:       l,
 		notifyChannel:  notifyChannel,
 		loadKeys:       loadKeys,
@@ -100,18 +100,14 @@ func NewBus(l *Listener, notifyChannel string, loadKeys func(context.Context) ([
 		assembler:      newAssembler(),
 		sessionChanged: make(chan struct{}),
 	}
+	return b, l.Attach(notifyChannel, b.inbox)
 }
 
 // Run passes announcements to sink until ctx ends, and then returns nil. It may
 // be called once.
 func (b *Bus) Run(ctx context.Context, sink backlog.Sink) error {
 	b.inbox.fastPath = func(i *item) bool { return b.fastPath(sink, i) }
-	detach, err := b.listener.Attach(b.notifyChannel, b.inbox)
-	if err != nil {
-		return err
-	}
 	defer b.setSession(backlog.ListenSession{})
-	defer detach()
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for {
@@ -168,7 +164,7 @@ func (b *Bus) watchSession() (backlog.ListenSession, <-chan struct{}) {
 	b.mu.Lock()
 	reportedSession, sessionChanged := b.reportedSession, b.sessionChanged
 	b.mu.Unlock()
-	if reportedSession != b.listener.sessionFor(b.notifyChannel) {
+	if reportedSession != b.listener.Current() {
 		return backlog.ListenSession{}, sessionChanged
 	}
 	return reportedSession, sessionChanged

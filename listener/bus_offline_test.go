@@ -85,7 +85,8 @@ func newOfflineBus(t *testing.T) *offlineBus {
 	l, err := New(Config{URL: "postgres://127.0.0.1:1/none"})
 	require.NoError(t, err)
 	o := &offlineBus{sink: &traceSink{}, keys: &keyStore{keys: []Key{testKey}}, key: testKey, transaction: 100}
-	o.bus = NewBus(l, busChannel, o.keys.load, nil)
+	o.bus, err = NewBus(l, busChannel, o.keys.load, nil)
+	require.NoError(t, err)
 	run(t, func(ctx context.Context) error { return o.bus.Run(ctx, o.sink) })
 	o.connect()
 	synctest.Wait()
@@ -377,11 +378,7 @@ func TestBus_OverflowBetweenParts(t *testing.T) {
 func TestBus_ConcurrentSplitFrames(t *testing.T) {
 	t.Parallel()
 	s := &traceSink{}
-	b := newBusFixture(t, &recordingSink{})
-	tracedBus := NewBus(b.listener, busChannel, b.keys.load, nil)
-	run(t, func(ctx context.Context) error { return tracedBus.Run(ctx, s) })
-	_, err := tracedBus.Ensure(t.Context())
-	require.NoError(t, err)
+	b := startBus(t, s)
 	s.takeTrace()
 	const publishers, rounds = 3, 20
 	var wg sync.WaitGroup
@@ -410,13 +407,13 @@ func TestBus_ConcurrentSplitFrames(t *testing.T) {
 	var frames []string
 	testenv.Eventually(t, "all frames", func() bool {
 		frames = append(frames, strings.Fields(strings.ReplaceAll(s.takeTrace(), "resync", ""))...)
-		return len(frames) >= want && len(b.sink.announcedSequences()) == want
+		return len(frames) >= want
 	})
 	for i := 0; i+3 < len(frames); i += 4 {
 		n := frames[i][1:]
 		require.Equal(t, "d"+n+" e"+n+" d"+n+" e"+n, strings.Join(frames[i:i+4], " "))
 	}
-	st := tracedBus.Stats()
+	st := b.bus.Stats()
 	require.Len(t, frames, want)
 	require.Zero(t, st.BrokenEntries+st.Missed+st.Forged+st.Replayed+st.SkippedEntries)
 }
@@ -572,7 +569,9 @@ func TestAuthenticator_NonResidentDoesNotAllocate(t *testing.T) {
 func TestBus_SamplesOverflowLogs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		logs := &testenv.Logs{}
-		bus := NewBus(nil, busChannel, (&keyStore{}).load, logs.Logger())
+		l, _ := newListener(t, Config{URL: "postgres://127.0.0.1:1/none"})
+		bus, err := NewBus(l, busChannel, (&keyStore{}).load, logs.Logger())
+		require.NoError(t, err)
 		const text = "notification buffer overflow"
 		overflow := func(n int) {
 			for range n {

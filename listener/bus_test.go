@@ -157,8 +157,7 @@ func TestBus_BlockedSink(t *testing.T) {
 	b.pub.publish(1)
 	// An overflow would discard the frame if it were still in the inbox.
 	testenv.Eventually(t, "the bus to read the frame", func() bool { return b.bus.Stats().Envelopes == 1 })
-	otherConsumer := attachRecorder(t, b.listener, "other")
-	ensureListening(t, b.listener, "other")
+	otherConsumer := recorderOf(b.listener, "other")
 	largePayload := strings.Repeat("x", 7000)
 	for range 40 {
 		pgtest.Exec(t, b.db, "select pg_notify($1, g || $2) from generate_series(1, 100) g", busChannel, largePayload)
@@ -202,7 +201,8 @@ func TestInbox_OverflowKeepsConnectionEvents(t *testing.T) {
 func TestBus_Errors(t *testing.T) {
 	l, err := New(Config{URL: "postgres://127.0.0.1:1/none", EnsureTimeout: 50 * time.Millisecond})
 	require.NoError(t, err)
-	bus := NewBus(l, busChannel, (&keyStore{}).load, nil)
+	bus, err := NewBus(l, busChannel, (&keyStore{}).load, nil)
+	require.NoError(t, err)
 	_, err = bus.Ensure(t.Context())
 	require.ErrorIs(t, err, ErrNotListening)
 	ctx, cancel := context.WithCancel(t.Context())
@@ -210,7 +210,8 @@ func TestBus_Errors(t *testing.T) {
 	_, err = bus.Ensure(ctx)
 	require.ErrorIs(t, err, ErrNotListening)
 	require.ErrorIs(t, err, context.Canceled)
-	require.Error(t, NewBus(l, strings.Repeat("x", 64), nil, nil).Run(t.Context(), &recordingSink{}))
+	_, err = NewBus(l, strings.Repeat("x", 64), nil, nil)
+	require.Error(t, err)
 }
 
 // Announcements stay ordered and unique across reconnects and concurrent Ensure calls.
@@ -419,13 +420,23 @@ type busFixture struct {
 
 func newBusFixture(t *testing.T, s *recordingSink) *busFixture {
 	t.Helper()
-	b := &busFixture{url: pgtest.NewDatabase(t), sink: s, keys: &keyStore{keys: []Key{testKey}}, logs: &testenv.Logs{}}
-	b.listener, _ = startListener(t, Config{URL: b.url, OriginSQL: "select 5"})
-	b.bus = NewBus(b.listener, busChannel, b.keys.load, b.logs.Logger())
+	b := startBus(t, s)
+	b.sink = s
+	return b
+}
+
+func startBus(t *testing.T, s backlog.Sink) *busFixture {
+	t.Helper()
+	b := &busFixture{url: pgtest.NewDatabase(t), keys: &keyStore{keys: []Key{testKey}}, logs: &testenv.Logs{}}
+	b.listener, _ = newListener(t, Config{URL: b.url, OriginSQL: "select 5"}, "other")
+	var err error
+	b.bus, err = NewBus(b.listener, busChannel, b.keys.load, b.logs.Logger())
+	require.NoError(t, err)
+	run(t, b.listener.Run)
 	run(t, func(ctx context.Context) error { return b.bus.Run(ctx, s) })
 	b.pub = &publisher{t: t, conn: pgtest.Dial(t, b.url), key: testKey}
 	b.db = pgtest.Dial(t, b.url)
-	_, err := b.bus.Ensure(t.Context())
+	_, err = b.bus.Ensure(t.Context())
 	require.NoError(t, err)
 	return b
 }

@@ -8,13 +8,9 @@
 // # Concurrency
 //
 // Only the goroutine of [Listener.Run] uses the connection. The connection is never
-// returned to a pool, because the pool's next user would receive its notifications. Other
-// goroutines update the set of notify channels under a mutex and then interrupt Run's
-// blocking read, so that Run applies the change. The interruption leaves the connection
-// usable and loses no data.
+// returned to a pool, because the pool's next user would receive its notifications.
 //
-// The listener listens on a notify channel while a [Consumer] is attached to it
-// ([Listener.Attach]).
+// Each notify channel has one [Consumer], which is set before Run ([Listener.Attach]).
 //
 // Consumers run on the listener's goroutine and must not block: a session that stops
 // reading fills the server's notification queue, holds back vacuum and eventually fails

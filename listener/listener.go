@@ -6,8 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
-	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -75,42 +73,27 @@ type State struct {
 	ProbeErr error
 }
 
-// Listener keeps one connection that listens to a set of notify channels. Its
-// methods may be called from any goroutine.
+// Listener keeps one connection that listens to a fixed set of notify channels. Except for
+// Attach, its methods may be called from any goroutine.
 type Listener struct {
 	config Config
 	logger *slog.Logger
 	logs   *sampledLogger
+	// channels lists the notify channels in the order of Attach, and consumers is keyed by them.
+	channels  []string
+	consumers map[string]Consumer
 
 	// mu guards the fields below. Nothing blocks while it is held.
-	mu       sync.Mutex
-	started  bool
-	stopped  bool
-	channels map[string]*registration
-	// dirty is true if the channels or staleSession field has changed and the session has not
-	// yet acted on the change. Set it with wakeSessionLocked, which also interrupts the
-	// session's wait.
-	dirty               bool
-	interrupt           context.CancelFunc // ends the session's wait for a notification; nil if it is not waiting
+	mu                  sync.Mutex
+	started             bool
+	stopped             bool
 	state               State
 	poolerInSessionMode bool // true once a test notification has arrived through a pooler
-	// staleSession is the latest session that RefreshOrigin asked to end.
-	staleSession backlog.ListenSession
+	// endSession ends the latest session, and staleOrigin is that of RefreshOrigin's last use of it.
+	endSession  context.CancelCauseFunc
+	staleOrigin uint64
 	// changed is closed and replaced to wake callers of awaitSession.
 	changed chan struct{}
-}
-
-// registration tracks the consumers of one notify channel.
-type registration struct {
-	attachments []*attachment
-	// sessionID is the latest session that executed LISTEN for the channel.
-	sessionID uint64
-}
-
-// attachment is one consumer of one notify channel.
-type attachment struct {
-	consumer Consumer
-	active   bool // between OnListen and OnDisconnect; owned by Run's goroutine
 }
 
 // New validates config and returns a Listener. It does not connect until Run.
@@ -121,11 +104,11 @@ func New(config Config) (*Listener, error) {
 	}
 	pgurl.LogClientOptions(config.Logger, "listen", config.URL)
 	return &Listener{
-		config:   config,
-		logger:   config.Logger,
-		logs:     newSampledLogger(config.Logger, logBurst),
-		channels: map[string]*registration{},
-		changed:  make(chan struct{}),
+		config:    config,
+		logger:    config.Logger,
+		logs:      newSampledLogger(config.Logger, logBurst),
+		consumers: map[string]Consumer{},
+		changed:   make(chan struct{}),
 	}, nil
 }
 
@@ -146,40 +129,14 @@ func (l *Listener) Run(ctx context.Context) error {
 	return err
 }
 
-// Attach adds a consumer to a notify channel. If a session is active, OnListen is called
-// asynchronously. Detaching is asynchronous too: the consumer may still receive events
-// that are already being dispatched. The listener executes UNLISTEN once a channel has no
-// consumers.
-func (l *Listener) Attach(notifyChannel string, c Consumer) (detach func(), err error) {
+// Attach sets the consumer of a notify channel. Call it before Run, once per channel.
+func (l *Listener) Attach(notifyChannel string, c Consumer) error {
 	if err := checkNotifyChannel(notifyChannel); err != nil {
-		return nil, err
+		return err
 	}
-	a := &attachment{consumer: c}
-	l.updateChannels(func() {
-		reg := l.channels[notifyChannel]
-		if reg == nil {
-			reg = &registration{}
-			l.channels[notifyChannel] = reg
-		}
-		reg.attachments = append(slices.Clone(reg.attachments), a)
-	})
-	return func() {
-		l.updateChannels(func() {
-			reg := l.channels[notifyChannel]
-			i := -1
-			if reg != nil {
-				i = slices.Index(reg.attachments, a)
-			}
-			if i < 0 {
-				return // already detached
-			}
-			// Copy on write: the listener's goroutine iterates without the lock.
-			reg.attachments = slices.Delete(slices.Clone(reg.attachments), i, i+1)
-			if len(reg.attachments) == 0 {
-				delete(l.channels, notifyChannel)
-			}
-		})
-	}, nil
+	l.channels = append(l.channels, notifyChannel)
+	l.consumers[notifyChannel] = c
+	return nil
 }
 
 // Current returns the active session, or the zero value if there is none.
@@ -204,11 +161,11 @@ func (l *Listener) RefreshOrigin(origin uint64) {
 	if active.ID == 0 || active.Origin != origin {
 		return
 	}
-	if l.staleSession.Origin == origin && time.Since(l.state.Since) < minRefreshInterval {
+	if l.staleOrigin == origin && time.Since(l.state.Since) < minRefreshInterval {
 		return
 	}
-	l.staleSession = active
-	l.wakeSessionLocked()
+	l.staleOrigin = origin
+	l.endSession(backlog.ErrOriginMismatch)
 }
 
 // State returns the listener's state.
@@ -216,31 +173,6 @@ func (l *Listener) State() State {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.state
-}
-
-// updateChannels runs f under the lock and wakes the session to apply the new channel set.
-func (l *Listener) updateChannels(f func()) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	f()
-	l.wakeSessionLocked()
-}
-
-func (l *Listener) wakeSessionLocked() {
-	l.dirty = true
-	if l.interrupt != nil {
-		l.interrupt()
-	}
-}
-
-// sessionFor returns the active session if it listens on the notify channel.
-func (l *Listener) sessionFor(notifyChannel string) backlog.ListenSession {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if reg := l.channels[notifyChannel]; reg != nil && reg.sessionID != 0 && reg.sessionID == l.state.Session.ID {
-		return l.state.Session
-	}
-	return backlog.ListenSession{}
 }
 
 // awaitSession waits until getSession returns a session. It checks again when the
@@ -283,8 +215,8 @@ func (l *Listener) broadcastLocked() {
 	l.changed = make(chan struct{})
 }
 
-// markUp records s as the active session. Consumers must have been notified first.
-func (l *Listener) markUp(s *session) {
+// markUp records s as the active session, which end ends. Consumers must have been notified first.
+func (l *Listener) markUp(s *session, end context.CancelCauseFunc) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if s.connected.Session.ID > 1 {
@@ -295,18 +227,7 @@ func (l *Listener) markUp(s *session) {
 	l.state.Err = nil
 	l.state.BackendPID = s.backendPID
 	l.state.Pooled = s.pooled
-}
-
-// markReady records that LISTEN is active on the session's channels, and wakes callers of
-// awaitSession.
-func (l *Listener) markReady(s *session) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	for name := range s.activeChannels {
-		if reg := l.channels[name]; reg != nil {
-			reg.sessionID = s.connected.Session.ID
-		}
-	}
+	l.endSession = end
 	l.broadcastLocked()
 }
 
@@ -333,12 +254,8 @@ func (l *Listener) stop(cause error) {
 	l.broadcastLocked()
 }
 
-// channelNames lists the registered notify channels for log messages.
-func (l *Listener) channelNames() string {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return strings.Join(slices.Sorted(maps.Keys(l.channels)), ", ")
-}
+// channelNames lists the notify channels for log messages.
+func (l *Listener) channelNames() string { return strings.Join(l.channels, ", ") }
 
 // Frames are delayed while the listener is disconnected, so reconnect delays are short:
 //   - If the connection lasted at least Config.HealthyAfter, there is no delay.
@@ -434,16 +351,20 @@ func (l *Listener) runSession(ctx context.Context, lastSessionID *uint64, lastOu
 		l.markDown(err)
 		return -1, err
 	}
+	ctx, end := context.WithCancelCause(ctx)
+	defer end(nil)
+	l.markUp(s, end)
 	l.logConnected(s, lastOutage)
 	startTime := time.Now()
 	err = s.serve(ctx)
+	err = cmp.Or(context.Cause(ctx), err)
 	s.disconnect(err)
 	return time.Since(startTime), err
 }
 
 // begin executes LISTEN, assigns the session ID and notifies consumers.
 func (s *session) begin(ctx context.Context, lastSessionID *uint64) error {
-	if err := s.initialListen(ctx); err != nil {
+	if err := s.listen(ctx); err != nil {
 		return err
 	}
 	if *lastSessionID == 0 {
@@ -453,9 +374,9 @@ func (s *session) begin(ctx context.Context, lastSessionID *uint64) error {
 	}
 	*lastSessionID++
 	s.connected.Session.ID = *lastSessionID
-	s.activateConsumers()
-	s.listener.markUp(s)
-	s.listener.markReady(s)
+	for _, consumer := range s.listener.consumers {
+		consumer.OnListen(s.connected)
+	}
 	return nil
 }
 

@@ -10,7 +10,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/jackc/pgx/v5/pgproto3"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -18,24 +17,15 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/tlstest"
 )
 
-func TestListener_DeliversToAllConsumers(t *testing.T) {
+func TestListener_Delivers(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	db := pgtest.Dial(t, url)
 	l, logs := startListener(t, Config{URL: url, Instance: "röplica-1", OriginSQL: "select 77"}, "a")
-	first := ensureListening(t, l, "a")
+	first := ensureListening(t, l)
 	require.EqualValues(t, 1, first.ID)
 	require.EqualValues(t, 77, first.Origin)
-	r := attachRecorder(t, l, "a")
-	otherConsumer := attachRecorder(t, l, "a")
-	require.Equal(t, first, ensureListening(t, l, "a"))
-	testenv.Eventually(t, "OnListen on both consumers", func() bool {
-		a, _ := r.counts()
-		b, _ := otherConsumer.counts()
-		return a == 1 && b == 1
-	})
-	notify(t, db, "a", "one")
-	testenv.Eventually(t, "delivery to both consumers", func() bool { return r.has("one") && otherConsumer.has("one") })
+	recorderOf(l, "a").requireDelivery(t, l, db, "a", "one")
 
 	name := pgtest.Query[string](t, db, "select application_name from pg_stat_activity where application_name like 'fanfare-listen/%' and datname = current_database()")
 	require.True(t, strings.HasPrefix(name, "fanfare-listen/r"))
@@ -53,81 +43,24 @@ func TestListener_ChannelNames(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	db := pgtest.Dial(t, url)
-	l, _ := startListener(t, Config{URL: url})
-	for _, name := range []string{strings.Repeat("x", 63), `Mixed "Quotes" 'and' ; spaces`, "grüße", strings.Repeat("é", 31)} {
-		r := attachRecorder(t, l, name)
-		ensureListening(t, l, name)
-		notify(t, db, name, "hello")
-		testenv.Eventually(t, "a notification on "+name, func() bool { return r.has("hello") })
+	names := []string{strings.Repeat("x", 63), `Mixed "Quotes" 'and' ; spaces`, "grüße", strings.Repeat("é", 31)}
+	l, _ := startListener(t, Config{URL: url}, names...)
+	for _, name := range names {
+		recorderOf(l, name).requireDelivery(t, l, db, name, "hello")
 	}
+	l, _ = newListener(t, Config{URL: url})
 	for _, name := range []string{"", strings.Repeat("x", 64), strings.Repeat("é", 32), "nul\x00", "\xff"} {
-		_, err := l.Attach(name, &recorder{})
-		require.Error(t, err, name)
+		require.Error(t, l.Attach(name, &recorder{}), name)
 	}
-}
-
-func TestListener_Detach(t *testing.T) {
-	t.Parallel()
-	url := pgtest.NewDatabase(t)
-	db := pgtest.Dial(t, url)
-	// The listener discards notifications that have no consumer, so only the connection
-	// shows whether it has executed UNLISTEN.
-	proxy, onConnection := newWireProxy(t, url), &recorder{}
-	proxy.setHooks(nil, func(m pgproto3.BackendMessage) pgproto3.BackendMessage {
-		if n, ok := m.(*pgproto3.NotificationResponse); ok {
-			onConnection.OnNotify(Notification{Payload: n.Payload})
-		}
-		return m
-	})
-	l, _ := startListener(t, Config{URL: proxy.url(url)})
-	ensureListening(t, l, "kept")
-	first, second := &recorder{}, &recorder{}
-	detachFirst, detachSecond := attachAndAwaitListen(t, l, "detached", first), attachAndAwaitListen(t, l, "detached", second)
-	detachFirst()
-	detachFirst() // a repeated call is ignored
-	notify(t, db, "detached", "still wanted")
-	testenv.Eventually(t, "delivery to the consumer that is still attached", func() bool { return second.has("still wanted") })
-	detachSecond()
-
-	// Detaching a channel's last consumer causes an UNLISTEN. A consumer that is attached
-	// right afterward must still receive notifications.
-	for i := range 20 {
-		marker, consumer := fmt.Sprintf("round %d", i), &recorder{}
-		detach := attachAndAwaitListen(t, l, "toggled", consumer)
-		notify(t, db, "toggled", marker)
-		testenv.Eventually(t, marker, func() bool { return consumer.has(marker) })
-		detach()
-	}
-
-	// Notifications arrive in order. If "unwanted" has not arrived by the time "marker"
-	// does, it was never delivered.
-	notify(t, db, "detached", "unwanted")
-	notify(t, db, "kept", "marker")
-	testenv.Eventually(t, "the marker", func() bool { return onConnection.has("marker") })
-	require.False(t, onConnection.has("unwanted"))
-}
-
-// attachAndAwaitListen attaches r and waits until it has received OnListen.
-func attachAndAwaitListen(t *testing.T, l *Listener, name string, r *recorder) (detach func()) {
-	t.Helper()
-	detach, err := l.Attach(name, r)
-	require.NoError(t, err)
-	testenv.Eventually(t, "OnListen", func() bool { listens, _ := r.counts(); return listens > 0 })
-	return detach
 }
 
 func TestListener_ReconnectsAfterTermination(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	db := pgtest.Dial(t, url)
-	l, logs := startListener(t, Config{URL: url, HealthyAfter: time.Nanosecond})
-	names := []string{"a", "b", "c"}
-	consumers := map[string]*recorder{}
-	for _, name := range names {
-		consumers[name] = attachRecorder(t, l, name)
-		ensureListening(t, l, name)
-	}
-	sessionID := l.Current().ID
+	names := []string{"c", "a", "b"}
+	l, logs := startListener(t, Config{URL: url, HealthyAfter: time.Nanosecond}, names...)
+	sessionID := ensureListening(t, l).ID
 	for round := range 10 {
 		testenv.Eventually(t, "exactly one listener connection", func() bool { return countListeners(t, db) == 1 })
 		killListeners(t, db)
@@ -138,18 +71,18 @@ func TestListener_ReconnectsAfterTermination(t *testing.T) {
 		}
 		testenv.Eventually(t, "a new session", func() bool { return l.Current().ID > sessionID })
 		for _, name := range names {
-			require.Greater(t, ensureListening(t, l, name).ID, sessionID, "round=%v", round)
+			require.Greater(t, ensureListening(t, l).ID, sessionID, "round=%v", round)
 			marker := fmt.Sprintf("round %d on %s", round, name)
 			notify(t, db, name, marker)
-			testenv.Eventually(t, marker, func() bool { return consumers[name].has(marker) })
+			testenv.Eventually(t, marker, func() bool { return recorderOf(l, name).has(marker) })
 		}
 		sessionID = l.Current().ID
 	}
 	testenv.Eventually(t, "one connection", func() bool { return countListeners(t, db) == 1 })
-	require.NotZero(t, len(logs.Lines("channel reconnect a, b, c")))
+	require.NotZero(t, len(logs.Lines("channel reconnect c, a, b")))
 	require.NotEmpty(t, logs.Lines("57P01")) // SQLSTATE admin_shutdown
 	require.GreaterOrEqual(t, l.State().Reconnects, uint64(10))
-	sessions, disconnects := consumers["a"].counts()
+	sessions, disconnects := recorderOf(l, "a").counts()
 	require.Equal(t, sessionID, uint64(sessions))
 	require.Equal(t, sessions-1, disconnects)
 }
@@ -161,12 +94,11 @@ func TestListener_RepeatedTermination(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	db, publisher := pgtest.Dial(t, url), pgtest.Dial(t, url)
-	l, logs := startListener(t, Config{URL: url})
+	l, logs := newListener(t, Config{URL: url}, "other")
 	r := &gapChecker{}
-	detach, err := l.Attach("a", r)
-	require.NoError(t, err)
-	defer detach()
-	ensureListening(t, l, "a")
+	require.NoError(t, l.Attach("a", r))
+	run(t, l.Run)
+	ensureListening(t, l)
 
 	startTime := time.Now()
 	sentCount := make(chan int, 1)
@@ -273,13 +205,13 @@ func TestListener_ServerRestart(t *testing.T) {
 	server := pgtest.Start(t)
 	url := server.URL("postgres")
 	l, _ := startListener(t, Config{URL: url})
-	r := attachRecorder(t, l, "a")
+	r := recorderOf(l, "a")
 	for _, restart := range []func(){
 		func() { server.Stop("fast"); server.StartAgain() },
 		func() { server.Stop("immediate"); server.StartAgain() },
 		func() { crashBackend(t, url) },
 	} {
-		before := ensureListening(t, l, "a")
+		before := ensureListening(t, l)
 		restart()
 		testenv.Eventually(t, "the next session", func() bool { return l.Current().ID > before.ID })
 		r.requireDelivery(t, l, pgtest.Dial(t, url), "a", fmt.Sprintf("after %d", before.ID))
@@ -292,23 +224,19 @@ func TestListener_ServerUnavailable(t *testing.T) {
 	url := pgtest.NewDatabase(t)
 	proxy := pgtest.Proxy(t, url)
 	l, logs := startListener(t, Config{URL: proxy.URL(url), EnsureTimeout: 300 * time.Millisecond})
-	attachRecorder(t, l, "old")
 	testenv.Eventually(t, "the first session", func() bool { return l.Current().ID == 1 })
 	startTime := time.Now()
 	proxy.Refuse()
 	proxy.Cut()
 	testenv.Eventually(t, "the disconnect", func() bool { return l.Current().ID == 0 })
 	for range 3 {
-		require.ErrorIs(t, awaitEnsureError(t, l, "new", "connect"), ErrNotListening)
+		require.ErrorIs(t, awaitEnsureError(t, l, "connect"), ErrNotListening)
 	}
 	lines := logs.Lines("channel reconnect")
 	require.NotEmpty(t, lines)
 	require.LessOrEqual(t, len(lines), logBurst+int(logBurst*time.Since(startTime)/logInterval))
 	proxy.Restore()
 	testenv.Eventually(t, "recovery", func() bool { return l.Current().ID > 1 })
-	for _, name := range []string{"new", "old"} {
-		testenv.Eventually(t, name, func() bool { _, err := attachAndWait(t.Context(), l, name); return err == nil })
-	}
 }
 
 func TestListener_StopsInAnyState(t *testing.T) {
@@ -340,7 +268,7 @@ func TestListener_StopsInAnyState(t *testing.T) {
 		require.NoError(t, err)
 		stop := run(t, l.Run)
 		ensureErr := make(chan error, 1)
-		go func() { _, err := attachAndWait(context.Background(), l, "a"); ensureErr <- err }()
+		go func() { _, err := awaitListening(context.Background(), l); ensureErr <- err }()
 		testenv.Eventually(t, "the state to test: "+name, func() bool { return test.inState(l) })
 		if name == "pinging a dead server" {
 			stalledPingProxy.Blackhole(pgtest.BothWays)
@@ -348,7 +276,7 @@ func TestListener_StopsInAnyState(t *testing.T) {
 		}
 		stop()
 		<-ensureErr //nolint:errcheck // the wait must end, with or without an error
-		_, err = attachAndWait(t.Context(), l, "a")
+		_, err = awaitListening(t.Context(), l)
 		require.ErrorIs(t, err, ErrNotListening, name)
 		require.Error(t, l.Run(t.Context()), name)
 	}
@@ -361,11 +289,13 @@ func TestListener_StopsInAnyState(t *testing.T) {
 func TestBus_StopsDuringKeyLoad(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
-	l, _ := startListener(t, Config{URL: url})
+	l, _ := newListener(t, Config{URL: url})
 	r := &keyStore{gate: make(chan struct{})}
-	b := NewBus(l, busChannel, r.load, nil)
+	b, err := NewBus(l, busChannel, r.load, nil)
+	require.NoError(t, err)
+	run(t, l.Run)
 	stop := run(t, func(ctx context.Context) error { return b.Run(ctx, &recordingSink{}) })
-	_, err := b.Ensure(t.Context())
+	_, err = b.Ensure(t.Context())
 	require.NoError(t, err)
 	testenv.Eventually(t, "the key load to start", func() bool {
 		r.mu.Lock()
@@ -384,13 +314,13 @@ func TestListener_HonorsSSLMode(t *testing.T) {
 		l, _ := startListener(t, Config{URL: url, EnsureTimeout: 200 * time.Millisecond})
 		return l
 	}
-	require.ErrorIs(t, awaitEnsureError(t, start("require"), "a", "refused tls"), ErrNotListening)
+	require.ErrorIs(t, awaitEnsureError(t, start("require"), "refused tls"), ErrNotListening)
 
 	server.CopyFile(certs.Cert)
 	server.CopyFile(certs.Key)
 	pgtest.Exec(t, pgtest.Dial(t, server.URL("postgres")), "alter system set ssl = on")
 	server.Restart("fast")
-	require.ErrorIs(t, awaitEnsureError(t, start("verify-full&sslrootcert="+tlstest.New(t).CA), "a", "unknown authority"), ErrNotListening)
+	require.ErrorIs(t, awaitEnsureError(t, start("verify-full&sslrootcert="+tlstest.New(t).CA), "unknown authority"), ErrNotListening)
 	l := start("verify-full&sslrootcert=" + certs.CA)
 	testenv.Eventually(t, "a session", func() bool { return l.Current().ID != 0 })
 	require.True(t, pgtest.Query[bool](t, pgtest.Dial(t, server.URL("postgres")), "select ssl from pg_stat_ssl where pid = $1", l.State().BackendPID))
@@ -406,7 +336,7 @@ func TestNew_ParsesURL(t *testing.T) {
 	// The URL may be shared with the pool, so pool settings must be ignored.
 	url := pgtest.NewDatabase(t) + "&pool_max_conns=3&application_name=mine&default_query_exec_mode=exec&schema=public&keepalives=1"
 	l, _ := startListener(t, Config{URL: url})
-	ensureListening(t, l, "a")
+	ensureListening(t, l)
 }
 
 func TestListener_StopsOnRefusedParameter(t *testing.T) {
@@ -416,71 +346,6 @@ func TestListener_StopsOnRefusedParameter(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
 	require.ErrorContains(t, l.Run(ctx), "no_such_setting")
-}
-
-// To add or remove a channel, the listener interrupts its wait for notifications. This
-// must not lose any notification. The ping interval is long, so that a ping cannot end
-// the wait and hide a missing interrupt.
-func TestListener_AttachUnderLoad(t *testing.T) {
-	t.Parallel()
-	url := pgtest.NewDatabase(t)
-	publisher := pgtest.Dial(t, url)
-	l, _ := startListener(t, Config{URL: url, PingInterval: time.Hour})
-	r := &gapChecker{}
-	detach, err := l.Attach("steady", r)
-	require.NoError(t, err)
-	defer detach()
-	ensureListening(t, l, "steady")
-	stop := make(chan struct{})
-	var sent atomic.Int64
-	var wg sync.WaitGroup
-	wg.Go(func() {
-		for n := int64(1); ; n++ {
-			select {
-			case <-stop:
-				return
-			default:
-			}
-			if _, err := publisher.Exec(context.Background(), "select pg_notify('steady', $1)", fmt.Sprint(n)); err != nil {
-				t.Errorf("publish: %v", err)
-				return
-			}
-			sent.Store(n)
-		}
-	})
-
-	for range 50 {
-		detach := attachAndAwaitListen(t, l, "toggled", &recorder{})
-		detach()
-	}
-	ensureListening(t, l, "last")
-	close(stop)
-	wg.Wait()
-	testenv.Eventually(t, "the last notification", func() bool { return int64(r.lastPayload()) == sent.Load() })
-	require.NoError(t, r.firstError())
-	require.EqualValues(t, 1, l.Current().ID)
-}
-
-// Consumers that are attached while the listener is connecting must not be missed.
-func TestListener_AttachDuringStartup(t *testing.T) {
-	t.Parallel()
-	url := pgtest.NewDatabase(t)
-	db := pgtest.Dial(t, url)
-	for range testenv.Scale(3, 10) {
-		l, err := New(Config{URL: url})
-		require.NoError(t, err)
-		stop := run(t, l.Run)
-		recorders := map[string]*recorder{}
-		for i, name := range []string{"a", "b", "c"} {
-			time.Sleep(time.Duration(i) * 2 * time.Millisecond) // attach at different stages of connecting
-			recorders[name] = attachRecorder(t, l, name)
-		}
-		for name, r := range recorders {
-			testenv.Eventually(t, "OnListen", func() bool { listens, _ := r.counts(); return listens > 0 })
-			r.requireDelivery(t, l, db, name, "hello")
-		}
-		stop()
-	}
 }
 
 // If a listener stops reading, PostgreSQL's notification queue eventually fills and every
@@ -495,15 +360,14 @@ func TestListener_StalledSessionIsTerminated(t *testing.T) {
 	db := pgtest.Dial(t, url)
 	// The test uses OriginSQL to shorten tcp_user_timeout, because that query runs in the
 	// listener's session.
-	l, _ := startListener(t, Config{URL: url, OriginSQL: "select set_config('tcp_user_timeout', '1000', false)"})
+	l, _ := newListener(t, Config{URL: url, OriginSQL: "select set_config('tcp_user_timeout', '1000', false)"}, "flood")
 	pause := make(chan struct{})
+	pausedConsumer := recorderOf(l, "flood")
+	pausedConsumer.block = func() { <-pause }
+	run(t, l.Run)
 	resume := sync.OnceFunc(func() { close(pause) })
 	t.Cleanup(resume) // before the listener is stopped
-	pausedConsumer := &recorder{block: func() { <-pause }}
-	detach, err := l.Attach("flood", pausedConsumer)
-	require.NoError(t, err)
-	defer detach()
-	sessionID := ensureListening(t, l, "flood").ID
+	sessionID := ensureListening(t, l).ID
 	// Send about 64 MB, more than the socket buffers can hold.
 	for range 8 {
 		pgtest.Exec(t, db, "select pg_notify('flood', g || repeat('x', 7900)) from generate_series(1, 1050) g")
@@ -522,16 +386,16 @@ func TestListener_ReportsQueueUsage(t *testing.T) {
 	url := server.URL("postgres")
 	db, idleConn := pgtest.Dial(t, url), pgtest.Dial(t, url)
 	l, _ := startListener(t, Config{URL: url, PingInterval: 20 * time.Millisecond})
-	ensureListening(t, l, "a")
+	ensureListening(t, l)
 	// A listening session that is idle in a transaction prevents queue cleanup.
 	pgtest.Exec(t, idleConn, "listen a")
 	pgtest.Exec(t, idleConn, "begin; select 1")
 	// Queue about 8 MB, which is 0.001 of PostgreSQL's 8 GB notification queue.
 	pgtest.Exec(t, db, "select pg_notify('a', g || repeat('x', 7900)) from generate_series(1, 1050) g")
 	testenv.Eventually(t, "queue usage to rise", func() bool { return l.State().QueueUsage > 0.0005 })
-	newListener, _ := startListener(t, Config{URL: url, PingInterval: time.Hour})
-	ensureListening(t, newListener, "a")
-	require.Greater(t, newListener.State().QueueUsage, 0.0005, "queue usage must be known before the first ping")
+	later, _ := startListener(t, Config{URL: url, PingInterval: time.Hour})
+	ensureListening(t, later)
+	require.Greater(t, later.State().QueueUsage, 0.0005, "queue usage must be known before the first ping")
 	pgtest.Exec(t, idleConn, "rollback")
 	testenv.Eventually(t, "queue usage to fall", func() bool { return l.State().QueueUsage < 0.0005 })
 }
@@ -589,11 +453,12 @@ func TestListener_RefreshOriginReconnects(t *testing.T) {
 	db := pgtest.Dial(t, url)
 	pgtest.Exec(t, db, "create table origin as select 1::bigint as id")
 	l, _ := startListener(t, Config{URL: url, OriginSQL: "select id from origin", PingInterval: time.Hour})
-	first := ensureListening(t, l, "a")
+	first := ensureListening(t, l)
 	pgtest.Exec(t, db, "update origin set id = 2")
 
 	l.RefreshOrigin(7)
-	require.Equal(t, first, ensureListening(t, l, "b"), "RefreshOrigin must not reconnect unless it is given the session's origin")
+	recorderOf(l, "a").requireDelivery(t, l, db, "a", "marker")
+	require.Equal(t, first, l.Current(), "RefreshOrigin must not reconnect unless it is given the session's origin")
 
 	l.RefreshOrigin(first.Origin)
 	testenv.Eventually(t, "a session with the new origin", func() bool { return l.Current().Origin == 2 })

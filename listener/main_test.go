@@ -57,9 +57,17 @@ func run(t testing.TB, f func(context.Context) error) (stop func()) {
 }
 
 // startListener runs a Listener until the test ends. Timeouts that config leaves unset
-// default to testenv.Timeout, so that a busy machine causes no reconnects. The channels
-// are registered before the Listener first connects.
+// default to testenv.Timeout, so that a busy machine causes no reconnects. The channels, by
+// default "a", each have a recorder.
 func startListener(t testing.TB, config Config, channels ...string) (*Listener, *testenv.Logs) {
+	t.Helper()
+	l, logs := newListener(t, config, channels...)
+	run(t, l.Run)
+	return l, logs
+}
+
+// newListener is like startListener, but leaves Run to the caller.
+func newListener(t testing.TB, config Config, channels ...string) (*Listener, *testenv.Logs) {
 	t.Helper()
 	logs := &testenv.Logs{}
 	config.Logger = logs.Logger()
@@ -68,10 +76,12 @@ func startListener(t testing.TB, config Config, channels ...string) (*Listener, 
 	}
 	l, err := New(config)
 	require.NoError(t, err)
-	for _, name := range channels {
-		attachRecorder(t, l, name)
+	if len(channels) == 0 {
+		channels = []string{"a"}
 	}
-	run(t, l.Run)
+	for _, name := range channels {
+		require.NoError(t, l.Attach(name, &recorder{}))
+	}
 	t.Cleanup(func() {
 		if t.Failed() {
 			t.Logf("listener log:\n%s", logs)
@@ -80,25 +90,14 @@ func startListener(t testing.TB, config Config, channels ...string) (*Listener, 
 	return l, logs
 }
 
-// attachAndWait attaches a consumer to the named notify channel and waits for its session,
-// like Bus.Ensure. Consumers that were attached earlier have then received OnListen too.
-func attachAndWait(ctx context.Context, l *Listener, name string) (backlog.ListenSession, error) {
-	r := &recorder{}
-	if _, err := l.Attach(name, r); err != nil {
-		return backlog.ListenSession{}, err
-	}
-	return l.awaitSession(ctx, func() (backlog.ListenSession, <-chan struct{}) {
-		if listens, _ := r.counts(); listens == 0 {
-			return backlog.ListenSession{}, nil
-		}
-		return l.sessionFor(name), nil
-	})
+// awaitListening waits for a session, like Bus.Ensure.
+func awaitListening(ctx context.Context, l *Listener) (backlog.ListenSession, error) {
+	return l.awaitSession(ctx, func() (backlog.ListenSession, <-chan struct{}) { return l.Current(), nil })
 }
 
-// ensureListening waits until l is listening on the named notify channel.
-func ensureListening(t testing.TB, l *Listener, name string) backlog.ListenSession {
+func ensureListening(t testing.TB, l *Listener) backlog.ListenSession {
 	t.Helper()
-	listenSession, err := attachAndWait(t.Context(), l, name)
+	listenSession, err := awaitListening(t.Context(), l)
 	require.NoError(t, err)
 	return listenSession
 }
@@ -109,7 +108,7 @@ func (r *recorder) requireDelivery(t testing.TB, l *Listener, conn *pgx.Conn, na
 	t.Helper()
 	for deadline := time.Now().Add(testenv.Timeout); !r.has(payload); {
 		require.False(t, time.Now().After(deadline), "timed out waiting for %q", payload)
-		listenSession := ensureListening(t, l, name)
+		listenSession := ensureListening(t, l)
 		notify(t, conn, name, payload)
 		testenv.Eventually(t, fmt.Sprintf("delivery of %q or a reconnect", payload), func() bool {
 			return r.has(payload) || l.Current().ID > listenSession.ID
@@ -117,12 +116,12 @@ func (r *recorder) requireDelivery(t testing.TB, l *Listener, conn *pgx.Conn, na
 	}
 }
 
-// awaitEnsureError retries attachAndWait until its error contains substring. On a busy
+// awaitEnsureError retries awaitListening until its error contains substring. On a busy
 // machine, the first calls may time out before the cause is known.
-func awaitEnsureError(t testing.TB, l *Listener, name, substring string) (err error) {
+func awaitEnsureError(t testing.TB, l *Listener, substring string) (err error) {
 	t.Helper()
-	testenv.Eventually(t, "attachAndWait to fail because of "+substring, func() bool {
-		_, err = attachAndWait(t.Context(), l, name)
+	testenv.Eventually(t, "awaitListening to fail because of "+substring, func() bool {
+		_, err = awaitListening(t.Context(), l)
 		require.Error(t, err)
 		return strings.Contains(strings.ToLower(err.Error()), substring)
 	})
@@ -189,14 +188,7 @@ func (r *recorder) counts() (sessions, disconnects int) {
 	return len(r.sessions), r.disconnects
 }
 
-func attachRecorder(t testing.TB, l *Listener, name string) *recorder {
-	t.Helper()
-	r := &recorder{}
-	detach, err := l.Attach(name, r)
-	require.NoError(t, err)
-	t.Cleanup(detach)
-	return r
-}
+func recorderOf(l *Listener, name string) *recorder { return l.consumers[name].(*recorder) }
 
 // crashBackend sends SIGKILL to a PostgreSQL backend process, which forces crash recovery.
 func crashBackend(t testing.TB, url string) {
@@ -393,3 +385,12 @@ func fatalResponse(code string) *pgproto3.ErrorResponse {
 }
 
 func isListen(sql string) bool { return strings.Contains(sql, "listen ") }
+
+// originResponse is the result of the origin query, which precedes the LISTENs.
+func originResponse(origin string) []pgproto3.BackendMessage {
+	return []pgproto3.BackendMessage{
+		&pgproto3.RowDescription{Fields: []pgproto3.FieldDescription{{Name: []byte("origin")}}},
+		&pgproto3.DataRow{Values: [][]byte{[]byte(origin)}},
+		&pgproto3.CommandComplete{CommandTag: []byte("SELECT 1")},
+	}
+}

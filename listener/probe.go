@@ -38,7 +38,7 @@ func Verify(ctx context.Context, config Config) error {
 		return err
 	}
 	defer s.close()
-	if err := s.initialListen(ctx); err != nil {
+	if err := s.listen(ctx); err != nil {
 		return err
 	}
 	if err := s.runInitialProbe(ctx); err != nil {
@@ -89,7 +89,6 @@ func (s *session) startProbe(ctx context.Context, onSent func()) error {
 	if _, err := s.execute(ctx, "listen "+quoteIdentifier(p.notifyChannel)); err != nil {
 		return withAdvice(err)
 	}
-	s.activeChannels[p.notifyChannel] = nil
 	commitCtx, cancel := context.WithTimeout(ctx, probeCommitTimeout)
 	p.cancel = cancel
 	s.probe = p
@@ -104,7 +103,6 @@ func (s *session) startProbe(ctx context.Context, onSent func()) error {
 func (s *session) endProbe(ctx context.Context) error {
 	name := s.probe.notifyChannel
 	s.cancelProbe()
-	delete(s.activeChannels, name)
 	if _, err := s.execute(ctx, "unlisten "+quoteIdentifier(name)); err != nil {
 		return withAdvice(err)
 	}

@@ -34,7 +34,7 @@ func TestProbe_DetectsTransactionPooler(t *testing.T) {
 	l, err := New(Config{URL: proxy.url(url), Probe: newProbeFunc(url), ProbeTimeout: 300 * time.Millisecond})
 	require.NoError(t, err)
 	ensureErr := make(chan error, 1)
-	go func() { _, err := attachAndWait(context.Background(), l, "a"); ensureErr <- err }()
+	go func() { _, err := awaitListening(context.Background(), l); ensureErr <- err }()
 	var probeErr *ProbeError
 	err = l.Run(t.Context())
 	require.ErrorAs(t, err, &probeErr)
@@ -59,7 +59,7 @@ func TestProbe_AcceptsSessionPooler(t *testing.T) {
 		return m
 	})
 	l, logs := startListener(t, Config{URL: proxy.url(url), Probe: newProbeFunc(url)})
-	ensureListening(t, l, "a")
+	ensureListening(t, l)
 	s := l.State()
 	require.True(t, s.Pooled)
 	require.NoError(t, s.ProbeErr)
@@ -98,7 +98,7 @@ func TestProbe_CommitFailure(t *testing.T) {
 		}
 		return probeSameDB(ctx, name, payload)
 	}})
-	firstSession := ensureListening(t, l, "a")
+	firstSession := ensureListening(t, l)
 	err := l.State().ProbeErr
 	require.ErrorContains(t, err, "pool unavailable")
 	failProbe.Store(false)
@@ -117,8 +117,8 @@ func TestProbe_FailureAfterReconnectIsNotFatal(t *testing.T) {
 		}
 		return probeSameDB(ctx, name, payload)
 	}})
-	r := attachRecorder(t, l, "a")
-	ensureListening(t, l, "a")
+	r := recorderOf(l, "a")
+	ensureListening(t, l)
 	useOtherDB.Store(true)
 	db := pgtest.Dial(t, url)
 	killListeners(t, db)

@@ -1,11 +1,11 @@
 package listener
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"net"
-	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -13,8 +13,6 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
-
-	"github.com/fanfare-io/fanfare/backlog"
 )
 
 var (
@@ -48,19 +46,16 @@ type session struct {
 	connected  Connected
 	backendPID uint32
 	pooled     bool // connected through a pooler or proxy
-	// activeChannels maps the notify channels with an active LISTEN to their consumers.
-	activeChannels map[string][]*attachment
 	// inbox buffers notifications from pgconn's callback until they are delivered.
-	inbox    []pgconn.Notification
-	nextPing time.Time
-	probe    *probe // the test notification in flight, or nil
-	probed   bool   // a probe has been committed on this connection
+	inbox  []pgconn.Notification
+	probe  *probe // the test notification in flight, or nil
+	probed bool   // a probe has been committed on this connection
 }
 
 // connect dials, applies sessionSettings and rejects servers that are in recovery or do
 // not match target_session_attrs.
 func (l *Listener) connect(ctx context.Context) (*session, error) {
-	s := &session{listener: l, dialer: newDialer(), timeout: l.config.CommandTimeout, activeChannels: map[string][]*attachment{}}
+	s := &session{listener: l, dialer: newDialer(), timeout: l.config.CommandTimeout}
 	// Parse the URL again for each connection. Parsing reads the password, service and
 	// certificate files, which may have been rotated.
 	config, err := l.config.connConfig()
@@ -135,15 +130,14 @@ func (s *session) execute(ctx context.Context, sql string) ([]*pgconn.Result, er
 	return s.conn.Exec(ctx, sql).ReadAll()
 }
 
-// initialListen reads the server's origin and executes the initial LISTENs. It uses one
-// round trip to keep reconnects short.
-func (s *session) initialListen(ctx context.Context) error {
-	changes := s.diffChannels()
-	originSQL := s.listener.config.OriginSQL
-	if originSQL == "" {
-		return s.applyChannelDiff(ctx, changes)
+// listen reads the server's origin and executes the LISTENs. It uses one round trip to keep
+// reconnects short.
+func (s *session) listen(ctx context.Context) error {
+	sql := cmp.Or(s.listener.config.OriginSQL, "select 0")
+	for _, name := range s.listener.channels {
+		sql += "; listen " + quoteIdentifier(name)
 	}
-	results, err := s.execute(ctx, originSQL+";"+changes.sql)
+	results, err := s.execute(ctx, sql)
 	if err != nil {
 		if len(results) > 0 && results[0].Err == nil {
 			return s.handleListenError(ctx, err)
@@ -157,55 +151,6 @@ func (s *session) initialListen(ctx context.Context) error {
 	if s.connected.Session.Origin, err = strconv.ParseUint(string(row[0]), 10, 63); err != nil {
 		return fmt.Errorf("read the server's origin: %w", err)
 	}
-	s.activeChannels = changes.wanted
-	return nil
-}
-
-// updateListens applies pending LISTENs and UNLISTENs and returns the added channels.
-func (s *session) updateListens(ctx context.Context) ([]string, error) {
-	changes := s.diffChannels()
-	return changes.added, s.applyChannelDiff(ctx, changes)
-}
-
-// channelDiff is the difference between the channels that the session listens on and the
-// channels registered with the Listener.
-type channelDiff struct {
-	wanted map[string][]*attachment
-	added  []string
-	sql    string // empty if there is nothing to do
-}
-
-func (s *session) diffChannels() channelDiff {
-	c := channelDiff{wanted: s.listener.snapshotChannels()}
-	var sql strings.Builder
-	for name := range c.wanted {
-		if _, ok := s.activeChannels[name]; !ok {
-			c.added = append(c.added, name)
-		}
-	}
-	slices.Sort(c.added)
-	for _, name := range c.added {
-		sql.WriteString("listen " + quoteIdentifier(name) + ";")
-	}
-	for name := range s.activeChannels {
-		if _, ok := c.wanted[name]; !ok && (s.probe == nil || name != s.probe.notifyChannel) {
-			sql.WriteString("unlisten " + quoteIdentifier(name) + ";")
-		}
-	}
-	c.sql = sql.String()
-	if s.probe != nil {
-		c.wanted[s.probe.notifyChannel] = nil
-	}
-	return c
-}
-
-func (s *session) applyChannelDiff(ctx context.Context, c channelDiff) error {
-	if c.sql != "" {
-		if _, err := s.execute(ctx, c.sql); err != nil {
-			return s.handleListenError(ctx, err)
-		}
-	}
-	s.activeChannels = c.wanted
 	return nil
 }
 
@@ -224,42 +169,12 @@ func (s *session) handleListenError(ctx context.Context, err error) error {
 	return withAdvice(err)
 }
 
-// snapshotChannels returns the registered channels with their consumers and clears
-// l.dirty.
-func (l *Listener) snapshotChannels() map[string][]*attachment {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.dirty = false
-	snapshot := make(map[string][]*attachment, len(l.channels)+1)
-	for name, channel := range l.channels {
-		snapshot[name] = channel.attachments
-	}
-	return snapshot
-}
-
-// activateConsumers calls OnListen on new consumers.
-func (s *session) activateConsumers() {
-	for _, attachments := range s.activeChannels {
-		for _, a := range attachments {
-			if !a.active {
-				a.active = true
-				a.consumer.OnListen(s.connected)
-			}
-		}
-	}
-}
-
 // disconnect delivers the remaining notifications and reports the end of the session.
 func (s *session) disconnect(err error) {
 	s.deliver()
 	s.listener.markDown(err)
-	for _, attachments := range s.activeChannels {
-		for _, a := range attachments {
-			if a.active {
-				a.active = false
-				a.consumer.OnDisconnect(err)
-			}
-		}
+	for _, consumer := range s.listener.consumers {
+		consumer.OnDisconnect(err)
 	}
 }
 
@@ -275,71 +190,26 @@ func (s *session) close() {
 // returns nil.
 func (s *session) serve(ctx context.Context) error {
 	s.timeout = s.listener.config.PingTimeout
-	s.nextPing = time.Now().Add(s.listener.config.PingInterval)
-	for ctx.Err() == nil {
-		if err := s.syncChannels(ctx); err != nil {
+	s.deliver() // notifications may have arrived during the last command
+	for {
+		if err := s.receiveUntilPing(ctx); err != nil {
 			return err
 		}
-		// RefreshOrigin marks the session as stale and wakes this loop by setting the dirty
-		// flag. syncChannels clears that flag, so this check must come after syncChannels.
-		// Otherwise a RefreshOrigin call between the two steps would be missed.
-		if s.listener.isStale(s.connected.Session) {
-			return backlog.ErrOriginMismatch
+		if ctx.Err() != nil {
+			return ctx.Err()
 		}
-		if !time.Now().Before(s.nextPing) {
-			if err := s.ping(ctx); err != nil {
-				return err
-			}
-		}
-		if err := s.receiveNotifications(ctx); err != nil {
+		if err := s.ping(ctx); err != nil {
 			return err
 		}
 	}
-	return ctx.Err()
 }
 
-// syncChannels applies changes to the registered channels.
-func (s *session) syncChannels(ctx context.Context) error {
-	if !s.listener.isDirty() {
-		return nil
-	}
-	added, err := s.updateListens(ctx)
-	s.deliver()
-	if err != nil {
-		return err
-	}
-	s.activateConsumers()
-	s.listener.markReady(s)
-	for _, name := range added {
-		s.listener.logger.Info("channel listen "+name, "session", s.connected.Session.ID)
-	}
-	return nil
-}
-
-func (l *Listener) isStale(session backlog.ListenSession) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.staleSession == session
-}
-
-func (l *Listener) isDirty() bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.dirty
-}
-
-// receiveNotifications dispatches notifications until the next ping is due, the set of
-// channels changes or ctx ends.
-func (s *session) receiveNotifications(ctx context.Context) error {
-	ctx, cancel := context.WithDeadline(ctx, s.nextPing)
+// receiveUntilPing dispatches notifications until the next ping is due or ctx ends.
+func (s *session) receiveUntilPing(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, s.listener.config.PingInterval)
 	defer cancel()
-	if !s.listener.trySetInterrupt(cancel) {
-		return nil
-	}
-	defer s.listener.clearInterrupt()
 	defer s.interruptReadsOn(ctx)()
-	// Check ctx on every iteration, so that steady traffic cannot starve pings and
-	// channel changes.
+	// Check ctx on every iteration, so that steady traffic cannot starve pings.
 	for ctx.Err() == nil {
 		// Passing ctx would make pgconn set up a context watcher per notification.
 		err := s.conn.WaitForNotification(context.Background())
@@ -368,36 +238,13 @@ func (s *session) interruptReadsOn(ctx context.Context) (stop func()) {
 	}
 }
 
-// trySetInterrupt registers the function that interrupts the wait for notifications. It
-// returns false instead if a channel change is already pending. Checking and registering
-// under the same lock prevents a lost wake-up.
-func (l *Listener) trySetInterrupt(interrupt context.CancelFunc) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.dirty {
-		return false
-	}
-	l.interrupt = interrupt
-	return true
-}
-
-func (l *Listener) clearInterrupt() {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.interrupt = nil
-}
-
 // deliver dispatches buffered notifications, which can arrive during any command.
 func (s *session) deliver() {
 	for _, n := range s.inbox {
 		if s.probe != nil && n.Channel == s.probe.notifyChannel {
 			s.probe.markArrivedIfMatches(n.Payload)
-			continue
-		}
-		for _, a := range s.activeChannels[n.Channel] {
-			if a.active {
-				a.consumer.OnNotify(Notification{PID: n.PID, Payload: n.Payload})
-			}
+		} else if consumer := s.listener.consumers[n.Channel]; consumer != nil && s.connected.Session.ID != 0 {
+			consumer.OnNotify(Notification{PID: n.PID, Payload: n.Payload})
 		}
 	}
 	clear(s.inbox) // release the payloads
@@ -422,14 +269,17 @@ func (s *session) ping(ctx context.Context) error {
 	if string(row[0]) != "f" {
 		return errServerInRecovery
 	}
+	channels := len(s.listener.channels)
+	if s.probe != nil {
+		channels++
+	}
 	// A mismatch means that a pooler swapped or reset the session.
-	if string(row[2]) != strconv.Itoa(len(s.activeChannels)) {
+	if string(row[2]) != strconv.Itoa(channels) {
 		return errRegistrationLost
 	}
 	if usage, err := strconv.ParseFloat(string(row[1]), 64); err == nil {
 		s.listener.setQueueUsage(usage)
 	}
-	s.nextPing = time.Now().Add(s.listener.config.PingInterval)
 	return nil
 }
 

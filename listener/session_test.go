@@ -1,7 +1,6 @@
 package listener
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"net"
@@ -40,7 +39,7 @@ func TestSession_Settings(t *testing.T) {
 		// Use OriginSQL to read the setting, because that query runs in the listener's session.
 		// Its result is returned as Origin.
 		l, _ := startListener(t, Config{URL: url, OriginSQL: fmt.Sprintf("select setting::bigint from pg_settings where name = '%s'", name)})
-		require.Equal(t, want, ensureListening(t, l, "a").Origin, name)
+		require.Equal(t, want, ensureListening(t, l).Origin, name)
 	}
 }
 
@@ -54,8 +53,8 @@ func TestSession_HalfOpenConnection(t *testing.T) {
 			url := pgtest.NewDatabase(t)
 			proxy := pgtest.Proxy(t, url)
 			l, _ := startListener(t, Config{URL: proxy.URL(url), PingInterval: 50 * time.Millisecond, PingTimeout: 500 * time.Millisecond}, "a")
-			r := attachRecorder(t, l, "a")
-			oldSession := ensureListening(t, l, "a")
+			r := recorderOf(l, "a")
+			oldSession := ensureListening(t, l)
 			proxy.Blackhole(directions)
 			testenv.Eventually(t, "the disconnect", func() bool { return l.Current().ID == 0 })
 			proxy.Restore()
@@ -68,34 +67,21 @@ func TestSession_HalfOpenConnection(t *testing.T) {
 // Any command may be the first to hit a dead connection, so all must use PingTimeout.
 func TestSession_PingTimeoutAppliesToAllCommands(t *testing.T) {
 	t.Parallel()
-	for name, test := range map[string]struct {
-		// Before a ping, the listener probes a new connection by sending itself a test
-		// NOTIFY. The "probe" case therefore needs only a short pingInterval.
-		pingInterval time.Duration
-		command      func(*Listener)
-	}{
-		"probe":  {100 * time.Millisecond, func(*Listener) {}},
-		"listen": {time.Hour, func(l *Listener) { go func() { _, _ = attachAndWait(context.Background(), l, "b") }() }},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			url := pgtest.NewDatabase(t)
-			proxy := pgtest.Proxy(t, url)
-			l, _ := startListener(t, Config{
-				URL: proxy.URL(url), Probe: newProbeFunc(url),
-				PingInterval: test.pingInterval, PingTimeout: 200 * time.Millisecond, CommandTimeout: time.Hour,
-			})
-			ensureListening(t, l, "a")
-			killListeners(t, pgtest.Dial(t, url))
-			testenv.Eventually(t, "a connection that has not been probed", func() bool { return l.Current().ID >= 2 })
-			sessionID := l.Current().ID
-			proxy.Blackhole(pgtest.ToServer)
-			test.command(l)
-			testenv.Eventually(t, "the disconnect", func() bool { return l.Current().ID == 0 })
-			proxy.Restore()
-			testenv.Eventually(t, "the next session", func() bool { return l.Current().ID > sessionID })
-		})
-	}
+	url := pgtest.NewDatabase(t)
+	proxy := pgtest.Proxy(t, url)
+	// Before its first ping, the listener probes a new connection by sending itself a test NOTIFY.
+	l, _ := startListener(t, Config{
+		URL: proxy.URL(url), Probe: newProbeFunc(url),
+		PingInterval: 100 * time.Millisecond, PingTimeout: 200 * time.Millisecond, CommandTimeout: time.Hour,
+	})
+	ensureListening(t, l)
+	killListeners(t, pgtest.Dial(t, url))
+	testenv.Eventually(t, "a connection that has not been probed", func() bool { return l.Current().ID >= 2 })
+	sessionID := l.Current().ID
+	proxy.Blackhole(pgtest.ToServer)
+	testenv.Eventually(t, "the disconnect", func() bool { return l.Current().ID == 0 })
+	proxy.Restore()
+	testenv.Eventually(t, "the next session", func() bool { return l.Current().ID > sessionID })
 }
 
 func TestSession_SurvivesSlowNetwork(t *testing.T) {
@@ -104,8 +90,8 @@ func TestSession_SurvivesSlowNetwork(t *testing.T) {
 	proxy := pgtest.Proxy(t, url)
 	proxy.Delay(100 * time.Millisecond)
 	l, _ := startListener(t, Config{URL: proxy.URL(url), PingInterval: 50 * time.Millisecond})
-	r := attachRecorder(t, l, "a")
-	firstSession := ensureListening(t, l, "a")
+	r := recorderOf(l, "a")
+	firstSession := ensureListening(t, l)
 	db := pgtest.Dial(t, url)
 	for i := range 3 {
 		marker := fmt.Sprint(i)
@@ -120,7 +106,7 @@ func TestSession_ReconnectsOnAnyError(t *testing.T) {
 	url := pgtest.NewDatabase(t)
 	proxy := newWireProxy(t, url)
 	l, _ := startListener(t, Config{URL: proxy.url(url), PingInterval: 100 * time.Millisecond, PingTimeout: 500 * time.Millisecond, HealthyAfter: time.Nanosecond})
-	r := attachRecorder(t, l, "a")
+	r := recorderOf(l, "a")
 	db := pgtest.Dial(t, url)
 	// The raw messages that start with 'A' are notifications. The next four bytes are the
 	// message length.
@@ -144,7 +130,7 @@ func TestSession_ReconnectsOnAnyError(t *testing.T) {
 		"a broken notification queue": func(conn *proxiedConn) { conn.write(fatalResponse("58P01")) },
 	}
 	for name, inject := range faults {
-		oldSession := ensureListening(t, l, "a")
+		oldSession := ensureListening(t, l)
 		proxy.forEachConn(inject)
 		testenv.Eventually(t, "the next session after: "+name, func() bool { return l.Current().ID > oldSession.ID })
 		r.requireDelivery(t, l, db, "a", name)
@@ -156,7 +142,7 @@ func TestSession_RetriesAnyConnectError(t *testing.T) {
 	url := pgtest.NewDatabase(t)
 	proxy := newWireProxy(t, url)
 	l, logs := startListener(t, Config{URL: proxy.url(url)})
-	ensureListening(t, l, "a")
+	ensureListening(t, l)
 	// These SQLSTATEs mean: cannot connect now, too many connections, invalid
 	// authorization, wrong password, unknown database, insufficient privilege and internal
 	// error.
@@ -190,7 +176,7 @@ func TestSession_RecoversFromQueueBug(t *testing.T) {
 		switch {
 		case isListen(sql):
 			listens.Add(1)
-			return errorResponse("58P01", "could not access status of transaction 4711")
+			return append(originResponse("0"), errorResponse("58P01", "could not access status of transaction 4711")...)
 		case strings.HasPrefix(sql, "select pg_notification_queue_usage()"):
 			usageQueries.Add(1)
 		}
@@ -198,7 +184,7 @@ func TestSession_RecoversFromQueueBug(t *testing.T) {
 	}, nil)
 	l, logs := startListener(t, Config{URL: proxy.url(url), EnsureTimeout: 100 * time.Millisecond}, "a")
 	startTime := time.Now()
-	require.ErrorIs(t, awaitEnsureError(t, l, "a", "58p01"), ErrNotListening)
+	require.ErrorIs(t, awaitEnsureError(t, l, "58p01"), ErrNotListening)
 	testenv.Eventually(t, "another LISTEN", func() bool { return listens.Load() >= 2 })
 	require.Zero(t, l.Current().ID)
 	// Backoff must limit the LISTEN attempts: the test allows 15 quick retries plus one per
@@ -212,7 +198,7 @@ func TestSession_RecoversFromQueueBug(t *testing.T) {
 	proxy.setHooks(nil, nil)
 	// Retry, because the backoff may be longer than EnsureTimeout.
 	testenv.Eventually(t, "recovery", func() bool {
-		_, err := attachAndWait(t.Context(), l, "a")
+		_, err := awaitListening(t.Context(), l)
 		return err == nil
 	})
 }
@@ -223,7 +209,7 @@ func TestSession_InitialQueryErrors(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	noSchemaListener, _ := startListener(t, Config{URL: url, OriginSQL: "select gone.origin()", EnsureTimeout: 300 * time.Millisecond})
-	err := awaitEnsureError(t, noSchemaListener, "a", "origin")
+	err := awaitEnsureError(t, noSchemaListener, "origin")
 	require.ErrorIs(t, err, ErrNotListening)
 	require.ErrorContains(t, err, "schema has been migrated")
 
@@ -232,45 +218,20 @@ func TestSession_InitialQueryErrors(t *testing.T) {
 	proxy.setHooks(func(sql string) []pgproto3.BackendMessage {
 		switch {
 		case isListen(sql):
-			return append([]pgproto3.BackendMessage{
-				&pgproto3.RowDescription{Fields: []pgproto3.FieldDescription{{Name: []byte("origin")}}},
-				&pgproto3.DataRow{Values: [][]byte{[]byte("5")}},
-				&pgproto3.CommandComplete{CommandTag: []byte("SELECT 1")},
-			}, errorResponse("58P01", "could not access status of transaction 4711")...)
+			return append(originResponse("5"), errorResponse("58P01", "could not access status of transaction 4711")...)
 		case strings.HasPrefix(sql, "select pg_notification_queue_usage()"):
 			usageQueries.Add(1)
 		}
 		return nil
 	}, nil)
 	l, _ := startListener(t, Config{URL: proxy.url(url), OriginSQL: "select 5", EnsureTimeout: 300 * time.Millisecond}, "a")
-	err = awaitEnsureError(t, l, "a", "4711")
+	err = awaitEnsureError(t, l, "4711")
 	require.ErrorIs(t, err, ErrNotListening)
 	require.NotContains(t, err.Error(), "origin")
 	require.Zero(t, l.Current().ID)
 	require.NotZero(t, usageQueries.Load())
 	proxy.setHooks(nil, nil)
 	testenv.Eventually(t, "recovery", func() bool { return l.Current() == backlog.ListenSession{ID: 1, Origin: 5} })
-}
-
-// A failed LISTEN for a new channel must not break existing channels.
-func TestSession_LaterListenFails(t *testing.T) {
-	t.Parallel()
-	url := pgtest.NewDatabase(t)
-	proxy := newWireProxy(t, url)
-	l, _ := startListener(t, Config{URL: proxy.url(url)})
-	r := attachRecorder(t, l, "a")
-	ensureListening(t, l, "a")
-	var failed atomic.Bool
-	proxy.setHooks(func(sql string) []pgproto3.BackendMessage {
-		if isListen(sql) && failed.CompareAndSwap(false, true) {
-			return errorResponse("XX000", "injected error")
-		}
-		return nil
-	}, nil)
-	require.EqualValues(t, 2, ensureListening(t, l, "b").ID)
-	ensureListening(t, l, "a")
-	notify(t, pgtest.Dial(t, url), "a", "delivered")
-	testenv.Eventually(t, "a notification", func() bool { return r.has("delivered") })
 }
 
 // A pooler that swaps or resets the session loses its LISTEN registrations. The proxy
@@ -280,16 +241,14 @@ func TestSession_DetectsLostRegistration(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	proxy := newWireProxy(t, url)
-	l, _ := startListener(t, Config{URL: proxy.url(url), PingInterval: 50 * time.Millisecond})
-	ensureListening(t, l, "a")
 	var listenDropped atomic.Bool
 	proxy.setHooks(func(sql string) []pgproto3.BackendMessage {
-		if strings.Contains(sql, `listen "b"`) && listenDropped.CompareAndSwap(false, true) {
-			return []pgproto3.BackendMessage{&pgproto3.CommandComplete{CommandTag: []byte("LISTEN")}, &pgproto3.ReadyForQuery{TxStatus: 'I'}}
+		if isListen(sql) && listenDropped.CompareAndSwap(false, true) {
+			return append(originResponse("0"), &pgproto3.CommandComplete{CommandTag: []byte("LISTEN")}, &pgproto3.ReadyForQuery{TxStatus: 'I'})
 		}
 		return nil
 	}, nil)
-	ensureListening(t, l, "b")
+	l, _ := startListener(t, Config{URL: proxy.url(url), PingInterval: 50 * time.Millisecond})
 	testenv.Eventually(t, "the next session", func() bool { return l.Current().ID >= 2 })
 }
 
@@ -301,10 +260,10 @@ func TestSession_RejectsStandby(t *testing.T) {
 	multiHostURL := fmt.Sprintf("postgres://postgres@%s,%s/postgres?sslmode=disable", host(standby.URL("")), host(primary.URL("")))
 	// With this OriginSQL, Origin is the port of the server that the listener chose.
 	l, _ := startListener(t, Config{URL: multiHostURL, OriginSQL: "select inet_server_port()"})
-	require.Equal(t, strings.Split(host(primary.URL("")), ":")[1], fmt.Sprint(ensureListening(t, l, "a").Origin))
+	require.Equal(t, strings.Split(host(primary.URL("")), ":")[1], fmt.Sprint(ensureListening(t, l).Origin))
 
 	standbyListener, _ := startListener(t, Config{URL: standby.URL("postgres"), EnsureTimeout: 100 * time.Millisecond})
-	require.ErrorIs(t, awaitEnsureError(t, standbyListener, "a", "in recovery"), ErrNotListening)
+	require.ErrorIs(t, awaitEnsureError(t, standbyListener, "in recovery"), ErrNotListening)
 	primary.Stop("immediate")
 	pgtest.Exec(t, pgtest.Dial(t, standby.URL("postgres")), "select pg_promote()")
 	testenv.Eventually(t, "the switch to the new primary", func() bool { return standbyListener.Current().ID == 1 && l.Current().ID == 2 })
@@ -316,7 +275,7 @@ func TestSession_DetectsDemotion(t *testing.T) {
 	url := pgtest.NewDatabase(t)
 	proxy := newWireProxy(t, url)
 	l, _ := startListener(t, Config{URL: proxy.url(url), PingInterval: 50 * time.Millisecond})
-	ensureListening(t, l, "a")
+	ensureListening(t, l)
 	proxy.setHooks(func(sql string) []pgproto3.BackendMessage {
 		if !strings.HasPrefix(sql, "select pg_is_in_recovery(), pg_notification_queue_usage()") {
 			return nil
@@ -334,7 +293,7 @@ func TestSession_DetectsDemotion(t *testing.T) {
 		return s.Reconnects > 0 || errors.Is(s.Err, errServerInRecovery)
 	})
 	proxy.setHooks(nil, nil)
-	ensureListening(t, l, "a")
+	ensureListening(t, l)
 }
 
 func TestSession_OverridesRoleDefaults(t *testing.T) {
@@ -345,8 +304,8 @@ func TestSession_OverridesRoleDefaults(t *testing.T) {
 		pgtest.Exec(t, db, "alter role current_user in database "+db.Config().Database+" set "+setting)
 	}
 	l, _ := startListener(t, Config{URL: url, PingInterval: time.Hour})
-	r := attachRecorder(t, l, "a")
-	firstSession := ensureListening(t, l, "a")
+	r := recorderOf(l, "a")
+	firstSession := ensureListening(t, l)
 	time.Sleep(time.Second) // longer than idle_session_timeout
 	notify(t, db, "a", "grüße")
 	testenv.Eventually(t, "a notification", func() bool { return r.has("grüße") })
@@ -358,7 +317,7 @@ func TestSession_TooManyConnections(t *testing.T) {
 	server := pgtest.Start(t, "max_connections=5", "superuser_reserved_connections=0", "max_wal_senders=0")
 	url := server.URL("postgres")
 	l, logs := startListener(t, Config{URL: url, EnsureTimeout: 300 * time.Millisecond})
-	testenv.Eventually(t, "the first session", func() bool { _, err := attachAndWait(t.Context(), l, "a"); return err == nil })
+	testenv.Eventually(t, "the first session", func() bool { _, err := awaitListening(t.Context(), l); return err == nil })
 	db := pgtest.Dial(t, url)
 	killListeners(t, db)
 	var otherConns []*pgx.Conn

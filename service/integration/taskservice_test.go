@@ -127,6 +127,19 @@ func TestTaskService_NotificationsShareListenConnection(t *testing.T) {
 	}
 }
 
+func TestTaskService_ClaimsOnceListenIsActive(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t))
+	proxy := fx.startWithListenerProxy()
+	proxy.Refuse()
+	proxy.Cut()
+	fx.awaitListening(false)
+	stream := fx.openIdleWorker(time.Hour)
+	id := pgtest.Query[int64](t, fx.dialSQL(), `select task_id from fanfare.enqueue('jobs', 'emails', 'x')`)
+	proxy.Restore()
+	receiveClaim(t, stream, id)
+}
+
 func TestTaskService_PollsWithoutNotifications(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.PostgreSQL.DisableTaskNotify = true })

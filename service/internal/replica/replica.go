@@ -46,7 +46,7 @@ type Config struct {
 	// the store. It also disables ephemeral frames if the store polls instead of using LISTEN,
 	// and creates Revocations if there is a Verifier.
 	Service service.Config
-	// Work configures the delivery of tasks to workers. Start sets Work.Listen from the store.
+	// Work configures the delivery of tasks to workers.
 	Work work.Config
 	// Logger overrides the loggers in Hub, Service and Work. The default is slog.Default().
 	Logger *slog.Logger
@@ -69,7 +69,6 @@ func Start(store *Store, cfg Config) *Replica {
 	logger := cmp.Or(cfg.Logger, slog.Default())
 	cfg.Hub.Logger, cfg.Service.Logger = logger, logger
 	cfg.Work.Logger = logger
-	cfg.Work.Listen = store.listenForTasks
 	loops := store.Loops()
 	cfg.Hub.Loops, cfg.Work.Loops, cfg.Service.Loops = loops, loops, loops
 	cfg.Hub.StatusNotices = true
@@ -98,6 +97,7 @@ func Start(store *Store, cfg Config) *Replica {
 	r := &Replica{lifecycle: NewLifecycle()}
 	r.Hub = hub.New(store.Bus, store.Backend, service.EncodeFrame, cfg.Hub)
 	r.Tasks = work.New(store.Backend, cfg.Work)
+	store.wakeTasks = r.Tasks.Wake
 	r.Server = service.New(store.Backend, r.Hub, store.Bus, r.Tasks, cfg.Service)
 	r.GRPC = grpc.NewServer(r.Server.ServerOptions()...)
 	r.Server.Register(r.GRPC)

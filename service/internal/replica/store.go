@@ -43,8 +43,8 @@ type Store struct {
 
 	busKind      string
 	pollInterval time.Duration
-	// listenForTasks is nil unless the store uses task notifications.
-	listenForTasks func(wake func(group string)) (stop func(), err error)
+	// wakeTasks receives the task notifications. Start sets it before it runs the listener.
+	wakeTasks func(group string)
 	// outbox is nil for embedded stores.
 	outbox backlog.OutboxReader
 	// runSequencer runs the sequencer, which moves frames from the outbox table into their
@@ -94,38 +94,43 @@ func NewPostgreSQLStore(ctx context.Context, cfg PostgreSQLConfig) (*Store, erro
 	cfg.Listener.Logger = logger
 	cfg.Listener.OriginSQL = backend.OriginSQL()
 	cfg.Listener.Probe = backend.Notify
-	l, err := listener.New(cfg.Listener)
+	store, err := newListeningStore(backend, cfg)
 	if err != nil {
 		backend.Close()
+	}
+	return store, err
+}
+
+// newListeningStore sets up the notify channels. The announcements' channel comes first, because
+// log messages begin with its name.
+func newListeningStore(backend *pgbacklog.Store, cfg PostgreSQLConfig) (*Store, error) {
+	l, err := listener.New(cfg.Listener)
+	if err != nil {
 		return nil, err
 	}
 	backend.SetListener(l)
-	bus := listener.NewBus(l, backend.NotifyChannel(), keyLoader(backend), logger)
-	store := &Store{Backend: backend, Bus: bus, Listener: l, outbox: backend, busKind: service.BusPostgreSQL}
-	store.runSequencer = func(ctx context.Context) error { return runListeningSequencer(ctx, backend, l, cfg.OutboxPollInterval) }
-	if !cfg.Store.DisableTaskNotify {
-		store.listenForTasks = func(wake func(string)) (func(), error) {
-			return l.Attach(backend.TaskNotifyChannel(), wakeConsumer(wake))
-		}
+	bus, err := listener.NewBus(l, backend.NotifyChannel(), keyLoader(backend), cfg.Store.Logger)
+	if err != nil {
+		return nil, err
 	}
-	return store, nil
-}
-
-// runListeningSequencer runs the outbox sequencer and wakes it whenever l receives an
-// outbox notification.
-func runListeningSequencer(ctx context.Context, backend *pgbacklog.Store, l *listener.Listener, pollInterval time.Duration) error {
-	wake := make(chan struct{}, 1)
-	detach, err := l.Attach(backend.OutboxNotifyChannel(), wakeConsumer(func(string) {
+	store := &Store{Backend: backend, Bus: bus, Listener: l, outbox: backend, busKind: service.BusPostgreSQL}
+	wakeSequencer := make(chan struct{}, 1)
+	store.runSequencer = func(ctx context.Context) error {
+		return backend.RunSequencer(ctx, pgbacklog.SequencerConfig{Wake: wakeSequencer, PollInterval: cfg.OutboxPollInterval})
+	}
+	err = l.Attach(backend.OutboxNotifyChannel(), wakeConsumer(func(string) {
 		select {
-		case wake <- struct{}{}:
+		case wakeSequencer <- struct{}{}:
 		default:
 		}
 	}))
-	if err != nil {
-		return err
+	if err == nil && !cfg.Store.DisableTaskNotify {
+		err = l.Attach(backend.TaskNotifyChannel(), wakeConsumer(func(group string) { store.wakeTasks(group) }))
 	}
-	defer detach()
-	return backend.RunSequencer(ctx, pgbacklog.SequencerConfig{Wake: wake, PollInterval: pollInterval})
+	if err != nil {
+		return nil, err
+	}
+	return store, nil
 }
 
 // wakeConsumer is a function that is called for each task or outbox notification, and

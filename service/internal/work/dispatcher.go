@@ -8,7 +8,7 @@
 //
 // If a query reaches its count or size limit, the goroutine claims again as soon as a
 // worker has credits. Otherwise, it waits for the poll interval or a wake-up.
-// Wake-ups come from writes through the Dispatcher and from [Config.Listen]. They only
+// Wake-ups come from writes through the Dispatcher and from [Dispatcher.Wake]. They only
 // reduce latency: polling finds every task without them.
 package work
 
@@ -35,24 +35,13 @@ const (
 	MaxCredits = 10_000
 )
 
-const (
-	// listenTimeout limits how long the first claim waits for LISTEN.
-	listenTimeout = time.Second
-	// closeTimeout is how long Close lets claims and releases finish before canceling them.
-	closeTimeout = 2 * time.Second
-)
+// closeTimeout is how long Close lets claims and releases finish before canceling them.
+const closeTimeout = 2 * time.Second
 
 // Config configures a Dispatcher. Zero values select the defaults.
 type Config struct {
 	// PollInterval applies to subscriptions that do not set their own. Default: 1s.
 	PollInterval time.Duration
-	// Listen starts receiving wake-ups from other processes. It is called when the first
-	// subscription opens, and stop is called after the last subscription closes. Listen and
-	// stop must not block or call wake synchronously.
-	//
-	// wake takes a group name, or "" for all groups. It must be called with "" each time
-	// listening begins or resumes. Default: no remote wake-ups.
-	Listen func(wake func(group string)) (stop func(), err error)
 	// Logger defaults to slog.Default().
 	Logger *slog.Logger
 	// Loops, if not nil, tracks the claim queries as "dispatcher".
@@ -81,10 +70,7 @@ type Dispatcher struct {
 	// groups is keyed by group name and then by channel, because a notification names only
 	// the group.
 	groups map[string]map[string]*group
-	// listenWaitDone is closed once LISTEN is active or listenTimeout has passed.
-	listenWaitDone <-chan struct{}
-	stopListening  func()
-	closed         bool
+	closed bool
 }
 
 // New returns a Dispatcher. Close it before stopping the store.
@@ -138,15 +124,12 @@ func (d *Dispatcher) Subscribe(name backlog.GroupName, lease, pollInterval time.
 	if d.closed {
 		return nil, fmt.Errorf("%w: dispatcher is closed", backlog.ErrUnavailable)
 	}
-	if len(d.groups) == 0 {
-		d.listenLocked()
-	}
 	if d.groups[name.Group] == nil {
 		d.groups[name.Group] = map[string]*group{}
 	}
 	g := d.groups[name.Group][name.Channel]
 	if g == nil {
-		g = newGroup(d, name, d.listenWaitDone)
+		g = newGroup(d, name)
 		d.groups[name.Group][name.Channel] = g
 		d.wg.Go(g.run)
 	}
@@ -166,34 +149,12 @@ func (d *Dispatcher) unsubscribe(s *Subscription) {
 	if len(d.groups[name.Group]) == 0 {
 		delete(d.groups, name.Group)
 	}
-	if len(d.groups) == 0 {
-		d.stopListening()
-	}
 }
 
-func (d *Dispatcher) listenLocked() {
-	waitCtx, endWait := context.WithTimeout(d.ctx, listenTimeout)
-	d.listenWaitDone = waitCtx.Done()
-	d.stopListening = endWait
-	if d.cfg.Listen == nil {
-		endWait()
-		return
-	}
-	stop, err := d.cfg.Listen(func(group string) {
-		d.onNotify(group)
-		endWait()
-	})
-	if err != nil {
-		d.logs.Log(d.ctx, d.cfg.Logger, slog.LevelWarn, "cannot listen for task notifications; polling instead", "error", err)
-		endWait()
-		return
-	}
-	d.stopListening = stop
-}
-
-// onNotify wakes the groups with the given name on every channel, or all groups if name is
-// empty.
-func (d *Dispatcher) onNotify(name string) {
+// Wake wakes the groups with the given name on every channel, or all groups if name is empty. Call
+// it for each notification from another process, and with "" whenever listening begins. It does
+// not block.
+func (d *Dispatcher) Wake(name string) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	for _, g := range d.groups[name] {

@@ -2,7 +2,6 @@ package work
 
 import (
 	"context"
-	"errors"
 	"log/slog"
 	"sync/atomic"
 	"testing"
@@ -110,7 +109,7 @@ func (fx *fixture) enqueue(delay time.Duration) {
 // enqueueRemotely simulates another process that enqueues n tasks and sends a notification.
 func (fx *fixture) enqueueRemotely(n int64) {
 	fx.store.due.Add(n)
-	fx.onNotify(emailGroup.Group)
+	fx.Wake(emailGroup.Group)
 }
 
 // requireClaims reads all claims that are ready on s and checks how many there are.
@@ -200,7 +199,7 @@ func TestWake_NotificationSelectsGroups(t *testing.T) {
 		}
 		fx.takeQueryCount()
 		for payload, want := range map[string]int{"unknown": 0, "reports": 1, "emails": 2, "": 3} {
-			fx.onNotify(payload)
+			fx.Wake(payload)
 			require.Equal(t, want, fx.takeQueryCount(), "payload %q", payload)
 		}
 	})
@@ -229,36 +228,6 @@ func TestClaim_FailureIsReportedAndDelaysRetry(t *testing.T) {
 		fx.requireClaims(s, 0)
 		time.Sleep(time.Nanosecond)
 		fx.requireClaims(s, 1)
-	})
-}
-
-func TestListen_PrecedesFirstClaimAndEndsWithLastSubscription(t *testing.T) {
-	withDispatcher(t, func(t *testing.T, fx *fixture) {
-		var wake func(string)
-		listeners := 0
-		fx.cfg.Listen = func(w func(string)) (func(), error) {
-			wake = w
-			listeners++
-			return func() { listeners-- }, nil
-		}
-		a, b := fx.subscribe(1), fx.subscribeTo(backlog.GroupName{Channel: "a", Group: "b"}, 1, time.Minute, 0)
-		require.Zero(t, fx.takeQueryCount())
-		wake("")
-		require.Equal(t, 2, fx.takeQueryCount())
-		a.Close()
-		require.Equal(t, 1, listeners)
-		b.Close()
-		require.Zero(t, listeners)
-		wake("") // a notification may arrive after the listener has stopped
-
-		a = fx.subscribe(1)
-		time.Sleep(listenTimeout)
-		require.Equal(t, 1, fx.takeQueryCount(), "claims start even if LISTEN never becomes active")
-		a.Close()
-
-		fx.cfg.Listen = func(func(string)) (func(), error) { return nil, errors.New("invalid channel") }
-		fx.subscribe(1)
-		require.Equal(t, 1, fx.takeQueryCount())
 	})
 }
 

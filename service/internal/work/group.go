@@ -29,12 +29,11 @@ const (
 // group claims the tasks of one task group from the store and distributes them to the
 // workers that have subscribed on this replica.
 type group struct {
-	dispatcher     *Dispatcher
-	name           backlog.GroupName
-	listenWaitDone <-chan struct{} // closed once LISTEN is active, or after listenTimeout
-	wake           chan struct{}   // signals that tasks may be due
-	waiterAdded    chan struct{}   // signals that a subscription was added to the waiting list
-	done           chan struct{}   // closed when the last subscription closes
+	dispatcher  *Dispatcher
+	name        backlog.GroupName
+	wake        chan struct{} // signals that tasks may be due
+	waiterAdded chan struct{} // signals that a subscription was added to the waiting list
+	done        chan struct{} // closed when the last subscription closes
 
 	mu sync.Mutex // guards the fields below and the state of the subscriptions
 	// waiting lists the subscriptions that can accept tasks, in the order they began waiting.
@@ -46,16 +45,15 @@ type group struct {
 	lastAccount *limits.Account
 }
 
-func newGroup(d *Dispatcher, name backlog.GroupName, listenWaitDone <-chan struct{}) *group {
+func newGroup(d *Dispatcher, name backlog.GroupName) *group {
 	return &group{
-		dispatcher:     d,
-		name:           name,
-		listenWaitDone: listenWaitDone,
-		wake:           make(chan struct{}, 1),
-		waiterAdded:    make(chan struct{}, 1),
-		done:           make(chan struct{}),
-		pollIntervals:  map[time.Duration]int{},
-		timers:         map[time.Time]*time.Timer{},
+		dispatcher:    d,
+		name:          name,
+		wake:          make(chan struct{}, 1),
+		waiterAdded:   make(chan struct{}, 1),
+		done:          make(chan struct{}),
+		pollIntervals: map[time.Duration]int{},
+		timers:        map[time.Time]*time.Timer{},
 	}
 }
 
@@ -93,7 +91,7 @@ func (g *group) remove(s *Subscription) (empty bool) {
 }
 
 func (g *group) run() {
-	for running := g.wait(g.listenWaitDone, nil); running; {
+	for running := true; running; {
 		limit, lease, account := g.nextClaimParams()
 		if limit == 0 {
 			running = g.wait(g.waiterAdded, nil)
