@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/logsample"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 const (
@@ -58,7 +60,8 @@ type Bus struct {
 	listener      *Listener
 	notifyChannel string
 	loadKeys      func(context.Context) ([]Key, error)
-	logs          *sampledLogger
+	logger        *slog.Logger
+	sampler       logsample.Sampler
 	inbox         *inbox
 	counters      busCounters
 
@@ -94,7 +97,7 @@ func NewBus(l *Listener, notifyChannel string, loadKeys func(context.Context) ([
 		listener:       l,
 		notifyChannel:  notifyChannel,
 		loadKeys:       loadKeys,
-		logs:           newSampledLogger(logger, 1),
+		logger:         logger,
 		inbox:          newInbox(),
 		authenticator:  NewAuthenticator(),
 		assembler:      newAssembler(),
@@ -126,8 +129,8 @@ func (b *Bus) Run(ctx context.Context, sink backlog.Sink) error {
 			// have arrived on time and been queued while the sink was busy.
 			b.expireSplitEntry()
 		}
-		if wait := b.runDueCallbacks(sink); wait > 0 {
-			timer.Reset(wait)
+		if delay := b.runDueCallbacks(sink); delay > 0 {
+			timer.Reset(delay)
 		}
 	}
 }
@@ -353,7 +356,7 @@ func (b *Bus) reject(n Notification, err error) {
 }
 
 func (b *Bus) log(message string, attributes ...any) {
-	b.logs.log(message, slog.LevelWarn, message, append(attributes, "notify_channel", b.notifyChannel)...)
+	b.sampler.Log(context.Background(), b.logger, slog.LevelWarn, message, append(attributes, "notify_channel", b.notifyChannel)...)
 }
 
 // runDueCallbacks makes the OnMissed and Resync calls that are due. It returns the time
@@ -367,11 +370,11 @@ func (b *Bus) runDueCallbacks(sink backlog.Sink) time.Duration {
 		b.counters.resyncs.Add(1)
 		sink.Resync()
 	}
-	var wait time.Duration
+	var delay time.Duration
 	wakeWithin := func(d time.Duration) {
 		d = max(d, time.Millisecond)
-		if wait == 0 || d < wait {
-			wait = d
+		if delay == 0 || d < delay {
+			delay = d
 		}
 	}
 	for _, c := range []*callSchedule{&b.onMissedSchedule, &b.resyncSchedule} {
@@ -382,7 +385,7 @@ func (b *Bus) runDueCallbacks(sink backlog.Sink) time.Duration {
 	if remaining, waiting := b.assembler.timeUntilExpiry(time.Now()); waiting {
 		wakeWithin(remaining)
 	}
-	return wait
+	return delay
 }
 
 // reportMissed calls Sink.OnMissed. It also cancels any pending Sink.Resync call, because
@@ -476,10 +479,7 @@ func (in *inbox) add(i item) {
 		in.bytes += len(i.notification.Payload)
 	}
 	in.items = append(in.items, i)
-	select {
-	case in.ready <- struct{}{}:
-	default:
-	}
+	wait.Signal(in.ready)
 }
 
 // overflowLocked drops the notifications and keeps connection events in order.

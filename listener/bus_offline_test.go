@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/logsample"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -581,7 +582,7 @@ func TestBus_SamplesOverflowLogs(t *testing.T) {
 		bus.log("rejected notification")
 		overflow(5)
 		require.Equal(t, 1, len(logs.Lines(text)))
-		time.Sleep(logInterval)
+		time.Sleep(logsample.DefaultInterval)
 		overflow(1)
 		lines := logs.Lines()
 		last := lines[len(lines)-1]

@@ -13,7 +13,9 @@ import (
 	"github.com/cenkalti/backoff/v7"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/logsample"
 	"github.com/fanfare-io/fanfare/backlog/pgurl"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 // ErrNotListening means that LISTEN is not active on the notify channel. It is returned
@@ -76,9 +78,9 @@ type State struct {
 // Listener keeps one connection that listens to a fixed set of notify channels. Except for
 // Attach, its methods may be called from any goroutine.
 type Listener struct {
-	config Config
-	logger *slog.Logger
-	logs   *sampledLogger
+	config  Config
+	logger  *slog.Logger
+	sampler logsample.Sampler
 	// channels lists the notify channels in the order of Attach, and consumers is keyed by them.
 	channels  []string
 	consumers map[string]Consumer
@@ -106,7 +108,7 @@ func New(config Config) (*Listener, error) {
 	return &Listener{
 		config:    config,
 		logger:    config.Logger,
-		logs:      newSampledLogger(config.Logger, logBurst),
+		sampler:   logsample.Sampler{Burst: logBurst},
 		consumers: map[string]Consumer{},
 		changed:   make(chan struct{}),
 	}, nil
@@ -321,20 +323,9 @@ func (l *Listener) keepConnected(ctx context.Context) error {
 		lastOutage.attempts++
 		delay := retryBackoff.nextDelay(uptime, l.config.HealthyAfter)
 		l.log(slog.LevelWarn, "channel reconnect "+l.channelNames(), "error", err, "attempt", lastOutage.attempts, "retry_in", delay)
-		if !sleep(ctx, delay) {
+		if !wait.Sleep(ctx, delay) {
 			return nil
 		}
-	}
-}
-
-func sleep(ctx context.Context, d time.Duration) bool {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return true
-	case <-ctx.Done():
-		return false
 	}
 }
 
@@ -392,8 +383,12 @@ func (l *Listener) logConnected(s *session, lastOutage *outage) {
 	}
 }
 
+// logBurst is the number of connection events that are logged in one sampling interval. It
+// lets a short outage and the recovery be logged in full.
+const logBurst = 4
+
 // log writes a rate-limited log record. The limit applies per level rather than per
 // message, because messages contain channel names.
 func (l *Listener) log(level slog.Level, message string, attributes ...any) {
-	l.logs.log(level.String(), level, message, attributes...)
+	l.sampler.LogKey(context.Background(), l.logger, level, level.String(), message, attributes...)
 }

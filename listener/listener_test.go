@@ -12,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/fanfare-io/fanfare/backlog/logsample"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 	"github.com/fanfare-io/fanfare/service/servicetest/tlstest"
@@ -234,7 +235,7 @@ func TestListener_ServerUnavailable(t *testing.T) {
 	}
 	lines := logs.Lines("channel reconnect")
 	require.NotEmpty(t, lines)
-	require.LessOrEqual(t, len(lines), logBurst+int(logBurst*time.Since(startTime)/logInterval))
+	require.LessOrEqual(t, len(lines), logBurst*int(2+time.Since(startTime)/logsample.DefaultInterval))
 	proxy.Restore()
 	testenv.Eventually(t, "recovery", func() bool { return l.Current().ID > 1 })
 }

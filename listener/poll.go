@@ -12,6 +12,8 @@ import (
 	"github.com/cenkalti/backoff/v7"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/logsample"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 // DefaultPollInterval is the default of PollConfig.Interval.
@@ -45,9 +47,9 @@ type PollConfig struct {
 // sink must query the database for new frames itself, and the server must reject ephemeral
 // frames. Poll's methods are safe for concurrent use.
 type Poll struct {
-	config PollConfig
-	logs   *sampledLogger
-	wake   chan struct{} // ends the wait between two queries
+	config  PollConfig
+	sampler logsample.Sampler
+	wake    chan struct{} // ends the wait between two queries
 
 	// Owned by Run's goroutine.
 	lastSessionID uint64
@@ -68,7 +70,7 @@ func NewPoll(cfg PollConfig) *Poll {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
-	return &Poll{config: cfg, logs: newSampledLogger(cfg.Logger, logBurst), wake: make(chan struct{}, 1), changed: make(chan struct{})}
+	return &Poll{config: cfg, sampler: logsample.Sampler{Burst: logBurst}, wake: make(chan struct{}, 1), changed: make(chan struct{})}
 }
 
 // Run polls until ctx ends and then returns nil. It reports a new session to sink after
@@ -83,16 +85,16 @@ func (p *Poll) Run(ctx context.Context, sink backlog.Sink) error {
 		if ctx.Err() != nil {
 			return nil
 		}
-		wait := p.config.Interval
+		delay := p.config.Interval
 		if err == nil {
 			retry.Reset()
 			p.handleSuccess(sink, origin)
 		} else {
-			wait = retry.NextBackOff()
-			p.handleFailure(sink, err, wait)
+			delay = retry.NextBackOff()
+			p.handleFailure(sink, err, delay)
 		}
 		select {
-		case <-time.After(wait):
+		case <-time.After(delay):
 		case <-p.wake:
 		case <-ctx.Done():
 			return nil
@@ -137,10 +139,7 @@ func (p *Poll) RefreshOrigin(origin uint64) {
 	if active := p.Current(); active.ID == 0 || active.Origin != origin {
 		return
 	}
-	select {
-	case p.wake <- struct{}{}:
-	default:
-	}
+	wait.Signal(p.wake)
 }
 
 func (p *Poll) query(ctx context.Context) (uint64, error) {
@@ -166,12 +165,12 @@ func (p *Poll) handleSuccess(sink backlog.Sink, origin uint64) {
 	session := backlog.ListenSession{ID: p.lastSessionID, Origin: origin}
 	sink.OnListen(session)
 	p.setSession(session, nil)
-	p.logs.log("started", slog.LevelInfo, "database polling started", "session", session.ID, "origin", session.Origin, "interval", p.config.Interval)
+	p.sampler.Log(context.Background(), p.config.Logger, slog.LevelInfo, "database polling started", "session", session.ID, "origin", session.Origin, "interval", p.config.Interval)
 }
 
-func (p *Poll) handleFailure(sink backlog.Sink, err error, wait time.Duration) {
+func (p *Poll) handleFailure(sink backlog.Sink, err error, delay time.Duration) {
 	p.endSession(sink, err)
-	p.logs.log("failed", slog.LevelWarn, "database poll failed", "error", err, "retry_in", wait)
+	p.sampler.Log(context.Background(), p.config.Logger, slog.LevelWarn, "database poll failed", "error", err, "retry_in", delay)
 }
 
 // endSession clears the session before it calls OnDisconnect, so that Current never returns

@@ -13,9 +13,9 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
+	"github.com/fanfare-io/fanfare/backlog/logsample"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
-	"github.com/fanfare-io/fanfare/service/internal/logsample"
 )
 
 // errorLogBurst is the number of similar ERROR records logged per sampling interval.

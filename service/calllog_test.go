@@ -17,9 +17,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/logsample"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
-	"github.com/fanfare-io/fanfare/service/internal/logsample"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 

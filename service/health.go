@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
@@ -199,7 +200,7 @@ func (h *healthService) watchStore(ctx context.Context) {
 		if ctx.Err() != nil {
 			return
 		}
-		wait := pingInterval
+		delay := pingInterval
 		h.updateState(func(s *healthState) {
 			// One ping is never enough, even if the process was suspended during it. An embedded
 			// store announces every commit even while it fails pings, and has no other replica.
@@ -208,13 +209,13 @@ func (h *healthService) watchStore(ctx context.Context) {
 				s.store.markHealthy(time.Now())
 				return
 			}
-			wait = pingRetryInterval
+			delay = pingRetryInterval
 			s.store.markUnhealthy(start, toReadError(err))
 		})
 		if h.onPing != nil {
 			h.onPing(h.current().storeFailing)
 		}
-		sleep(ctx, wait)
+		wait.Sleep(ctx, delay)
 	}
 }
 
@@ -250,7 +251,7 @@ func (h *healthService) watchBus(ctx context.Context) {
 		if sessionID == 0 {
 			h.awaitListening(ctx)
 		} else {
-			sleep(ctx, busPollInterval)
+			wait.Sleep(ctx, busPollInterval)
 		}
 	}
 }
@@ -262,15 +263,6 @@ func (h *healthService) awaitListening(ctx context.Context) {
 	defer cancel()
 	if _, err := h.bus.Ensure(ctx); err != nil {
 		<-ctx.Done() // avoid a busy loop if Ensure failed immediately
-	}
-}
-
-func sleep(ctx context.Context, d time.Duration) {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-	case <-ctx.Done():
 	}
 }
 

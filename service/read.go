@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
@@ -97,7 +98,7 @@ func (s *Server) loadStream(ctx context.Context, request backlog.LoadRequest) (b
 		if next := s.bus.Current(); next.ID > session.ID {
 			return s.store.Load(ctx, next.Origin, requests)
 		}
-		sleep(waitCtx, busPollInterval)
+		wait.Sleep(waitCtx, busPollInterval)
 	}
 	return result, err
 }

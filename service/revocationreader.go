@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 )
@@ -48,8 +49,8 @@ func (r *RevocationReader) Run(ctx context.Context) error {
 	var watching sync.WaitGroup
 	defer watching.Wait()
 	watching.Go(func() {
-		for ; ctx.Err() == nil; sleep(ctx, interval) {
-			r.Watch(ctx, func() { signal(wakeup) })
+		for ; ctx.Err() == nil; wait.Sleep(ctx, interval) {
+			r.Watch(ctx, func() { wait.Signal(wakeup) })
 		}
 	})
 	loop := r.Loops.Add("revocations")
@@ -67,7 +68,7 @@ func (r *RevocationReader) Run(ctx context.Context) error {
 		r.OnResult(err)
 		failing = err != nil
 		if failing {
-			sleep(ctx, revocationRetryDelay)
+			wait.Sleep(ctx, revocationRetryDelay)
 			continue
 		}
 		select {
@@ -106,13 +107,5 @@ func (r *RevocationReader) catchUp(ctx context.Context) error {
 		case !advanced:
 			return fmt.Errorf("no progress after sequence %d of %d", r.after.GetSequence(), page.GetHead().GetSequence())
 		}
-	}
-}
-
-// signal sends to c, which has a buffer, without blocking.
-func signal(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
 	}
 }

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/reflection"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
@@ -366,7 +367,7 @@ func (s *Server) Drain(ctx context.Context, g *grpc.Server) error {
 	s.health.drain()
 	s.presence.Drain()
 	s.logger.Info("draining", "delay", s.cfg.DrainDelay, "grace", s.cfg.DrainGrace)
-	sleep(ctx, s.cfg.DrainDelay)
+	wait.Sleep(ctx, s.cfg.DrainDelay)
 
 	gracefulStopDone := make(chan struct{})
 	go func() {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/subscriptionlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
@@ -271,7 +272,7 @@ func (s *session) onSentLocked() bool {
 		if len(s.control) == 0 {
 			s.control = nil
 		}
-		signal(s.controlSent)
+		wait.Signal(s.controlSent)
 	case kindDelivery:
 		s.advanceMemberLocked()
 	default:

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
@@ -131,7 +132,7 @@ func (c *workCall) serve(ctx context.Context) (err error) {
 		}
 	}()
 	pauseChanged := make(chan struct{}, 1)
-	defer c.server.cfg.Revocations.Watch(c.caller.Subject, func() { signal(pauseChanged) })()
+	defer c.server.cfg.Revocations.Watch(c.caller.Subject, func() { wait.Signal(pauseChanged) })()
 	for err == nil && ctx.Err() == nil {
 		requests := c.requests
 		if c.pending == maxPendingRequests {

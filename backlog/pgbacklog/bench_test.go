@@ -17,6 +17,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 // BenchmarkPublishers compares Store publishes with two baselines. The first baseline
@@ -342,7 +343,7 @@ func BenchmarkShortStreams(b *testing.B) {
 		ctx, stopJanitor := context.WithCancel(b.Context())
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			for sleep(ctx, 5*time.Second) {
+			for wait.Sleep(ctx, 5*time.Second) {
 				_ = s.janitor.sweep(ctx)
 			}
 		})

@@ -11,6 +11,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 // committerConfig holds a committer's limits. Zero values select the defaults.
@@ -261,8 +262,8 @@ func (c *committer) failWaitingLocked(completed *completions, q *queue, err erro
 // runBatches commits the shared queue, one transaction at a time, until stop.
 func (c *committer) runBatches(ctx context.Context) {
 	c.items.Run(ctx, func() {
-		if wait := c.commitBatch(ctx); wait > 0 {
-			sleep(ctx, wait)
+		if delay := c.commitBatch(ctx); delay > 0 {
+			wait.Sleep(ctx, delay)
 		}
 	})
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 // listenerConns is the number of connections a replica uses outside the store's pools.
@@ -192,7 +193,7 @@ func awaitAdmission(ctx context.Context, tx pgx.Tx, schema string) error {
 		if acquired || time.Now().After(deadline) {
 			return nil
 		}
-		if !sleep(ctx, admissionPollInterval) {
+		if !wait.Sleep(ctx, admissionPollInterval) {
 			return errors.Join(backlog.ErrUnavailable, ctx.Err())
 		}
 	}

@@ -5,6 +5,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 // Load is the sequencer's work for the copies that feeds add to the outbox, in the unit of the
@@ -56,10 +58,7 @@ func (t *feedThrottle) setLoadLocked(load int64) {
 		if t.resumed == nil {
 			t.resumed = make(chan struct{})
 		}
-		select {
-		case t.wake <- struct{}{}:
-		default:
-		}
+		wait.Signal(t.wake)
 	case t.resumed != nil:
 		close(t.resumed)
 		t.resumed = nil

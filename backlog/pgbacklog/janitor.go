@@ -14,6 +14,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/internal/leaseexpiry"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 // Batch sizes that keep each janitor transaction to a few milliseconds.
@@ -185,7 +186,7 @@ func (j *janitor) run(ctx context.Context) error {
 	// Jitter keeps replicas that start together from sweeping together.
 	delay := rand.N(j.interval)
 	lastSweepFailed := false
-	for sleep(ctx, delay) {
+	for wait.Sleep(ctx, delay) {
 		err := j.sweep(ctx)
 		if ctx.Err() != nil {
 			return nil
@@ -201,18 +202,6 @@ func (j *janitor) run(ctx context.Context) error {
 		}
 	}
 	return nil
-}
-
-// sleep waits for d. It returns false if ctx ends first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-ctx.Done():
-		return false
-	case <-timer.C:
-		return true
-	}
 }
 
 var errJanitorLockHeld = errors.New("another replica holds the janitor lock")

@@ -9,6 +9,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 // An operation is a write that needs its own transaction: an atomic batch, a close, a seal
@@ -318,7 +319,7 @@ func (c *committer) runDirect(ctx context.Context, slots slots, opItem *item, ru
 		default:
 			return opItem.ErrOrUnknown(err)
 		}
-		if !sleep(ctx, q.backoff(time.Since(sample.Start))) {
+		if !wait.Sleep(ctx, q.backoff(time.Since(sample.Start))) {
 			return opItem.ErrOrUnknown(ctx.Err())
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 // DefaultOutboxPollInterval is the default of [SequencerConfig.PollInterval].
@@ -302,7 +303,7 @@ func (f *outboxFlusher) flushSkipped(ctx context.Context, cursor string) {
 			<-f.slots
 			if rejected {
 				f.feedLoop.End(err)
-				sleep(ctx, rejectedFeedDelay)
+				wait.Sleep(ctx, rejectedFeedDelay)
 			}
 		})
 	}

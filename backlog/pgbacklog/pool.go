@@ -13,6 +13,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 const (
@@ -118,7 +119,7 @@ func (p *pool) acquireInTurn(ctx context.Context) (*pgxpool.Conn, error) {
 			}
 			return nil, fmt.Errorf("no free PostgreSQL connections: %w", err)
 		}
-		if !sleep(ctx, releasePollInterval) {
+		if !wait.Sleep(ctx, releasePollInterval) {
 			return nil, waitError(ctx.Err())
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 //go:embed queries/table_problems.sql
@@ -103,13 +104,13 @@ func (c *TableCheck) Run(ctx context.Context) error {
 		pause := min(tableCheckPauseFactor*time.Since(start), tableCheckMaxPause)
 		if err == nil {
 			c.report(problems)
-			sleep(ctx, max(pause, tableCheckInterval))
+			wait.Sleep(ctx, max(pause, tableCheckInterval))
 		} else {
 			if !hasCode(err, codeQueryCanceled) {
 				pause = 0 // only a statement timeout shows that the query is slow, and not the network
 			}
 			c.loop.Begin() // otherwise the loop would count as idle during a long pause
-			sleep(ctx, max(pause, tableCheckRetryInterval))
+			wait.Sleep(ctx, max(pause, tableCheckRetryInterval))
 			c.loop.End(err)
 		}
 		if ctx.Err() != nil {

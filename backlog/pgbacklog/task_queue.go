@@ -18,6 +18,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 const (
@@ -278,16 +279,13 @@ func (s *Store) notifyGroup(group backlog.GroupName) {
 	s.tasks.mu.Lock()
 	defer s.tasks.mu.Unlock()
 	s.tasks.groupsToNotify[group.Group] = true
-	select {
-	case s.tasks.notifyReady <- struct{}{}:
-	default:
-	}
+	wait.Signal(s.tasks.notifyReady)
 }
 
 func (s *Store) runTaskNotifier(ctx context.Context) {
 	loop := s.loops.Add("task_notifier")
 	lastAttemptFailed := false
-	for sleep(ctx, minNotifyInterval) {
+	for wait.Sleep(ctx, minNotifyInterval) {
 		select {
 		case <-ctx.Done():
 			return
@@ -412,7 +410,7 @@ func (s *Store) retryWhileLocked(ctx context.Context, start time.Time, attempt f
 		if !errors.Is(err, errTaskLocked) || time.Since(start) > s.committer.cfg.RetryTimeout {
 			return err
 		}
-		if !sleep(ctx, delay-rand.N(delay/2)) {
+		if !wait.Sleep(ctx, delay-rand.N(delay/2)) {
 			return ctx.Err()
 		}
 	}

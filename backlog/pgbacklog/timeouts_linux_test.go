@@ -18,6 +18,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -132,7 +133,7 @@ func (l *faultyLink) send(t *testing.T, server *net.TCPConn, request []byte) {
 	// Wait for the acknowledgment. Retransmissions would show the server that its peer is alive.
 	raw, _ := server.SyscallConn()
 	_ = raw.Control(func(fd uintptr) {
-		for unacknowledged := 1; unacknowledged > 0 && sleep(t.Context(), time.Millisecond); {
+		for unacknowledged := 1; unacknowledged > 0 && wait.Sleep(t.Context(), time.Millisecond); {
 			unacknowledged, _ = unix.IoctlGetInt(int(fd), unix.SIOCOUTQ)
 		}
 	})

@@ -7,6 +7,7 @@ import (
 	"sync"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 // maxDeliveryBatch limits the announcements per Sink.Announce call, so that queue
@@ -206,10 +207,7 @@ func (b *Bus) takeResync() bool {
 }
 
 func (b *Bus) wake() {
-	select {
-	case b.ready <- struct{}{}:
-	default:
-	}
+	wait.Signal(b.ready)
 }
 
 // deliver sends the next batch to the sink and reports whether there was one. The batch

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 // A janitor transaction blocks publishers, so these batch sizes keep each transaction
@@ -68,7 +69,7 @@ type janitor struct {
 
 // runJanitor runs step periodically until ctx ends, then returns nil.
 func (s *Store) runJanitor(ctx context.Context, step sweepStep) error {
-	j := &janitor{store: s, loop: s.loops.Add("janitor"), sleep: sleep}
+	j := &janitor{store: s, loop: s.loops.Add("janitor"), sleep: wait.Sleep}
 	previousFailed := false
 	for j.sleep(ctx, s.cfg.JanitorInterval) {
 		j.loop.Begin()
@@ -84,18 +85,6 @@ func (s *Store) runJanitor(ctx context.Context, step sweepStep) error {
 		previousFailed = err != nil
 	}
 	return nil
-}
-
-// sleep waits for d. It returns false if ctx ends first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-ctx.Done():
-		return false
-	case <-timer.C:
-		return true
-	}
 }
 
 // A sweepStep is one kind of cleanup.

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -206,19 +205,6 @@ func TestJanitor_Throttles(t *testing.T) {
 	for i := range workTimes {
 		require.GreaterOrEqual(t, delays[i], (throttleFactor-1)*workTimes[i])
 	}
-}
-
-func TestSleep(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
-		defer cancel()
-		start := time.Now()
-		require.True(t, sleep(ctx, time.Minute))
-		require.Equal(t, time.Minute, time.Since(start))
-		require.False(t, sleep(ctx, 2*time.Hour))
-		require.Equal(t, time.Hour, time.Since(start), "sleep must end at the context's deadline")
-	})
 }
 
 // Frames must not expire early or be kept forever, and their timestamps must stay in order,

@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -108,7 +109,7 @@ func (v *volume) keepReading(t *testing.T, channel string) (stop func()) {
 	var readers sync.WaitGroup
 	for range 2 {
 		readers.Go(func() {
-			for sleep(ctx, time.Millisecond) {
+			for wait.Sleep(ctx, time.Millisecond) {
 				_, err := v.Load(context.Background(), 0, []backlog.LoadRequest{{Stream: backlog.StreamName{Channel: channel}, MaxFrames: 5, MaxBytes: 1 << 20}})
 				assert.NoError(t, err)
 			}

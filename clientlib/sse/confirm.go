@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
@@ -185,10 +186,7 @@ func (r *relay) awaitState(ctx context.Context, state *clientlib.Subscribed) boo
 	defer cancel()
 	changed := make(chan struct{}, 1)
 	watcher := &cursor{wake: func() {
-		select {
-		case changed <- struct{}{}:
-		default:
-		}
+		wait.Signal(changed)
 	}}
 	r.watch(watcher)
 	defer r.unwatch(watcher)

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
@@ -131,10 +132,7 @@ func (c *conn) wake() {
 		h.wake()
 		return
 	}
-	select {
-	case c.wakeup <- struct{}{}:
-	default:
-	}
+	wait.Signal(c.wakeup)
 }
 
 // serve streams events until the connection ends or is hijacked. c must have been added to the

@@ -18,6 +18,7 @@ import (
 	"github.com/rs/cors"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/logsample"
 	"github.com/fanfare-io/fanfare/backlog/turns"
 	"github.com/fanfare-io/fanfare/clientlib"
 )
@@ -35,8 +36,7 @@ type Handler struct {
 	// maxDirectWakes is the most cursors that a relay wakes without turns. Tests lower it.
 	maxDirectWakes int
 	wakeToken      *turns.Token
-	// logSamplers maps the keys passed to log to their *logSampler.
-	logSamplers sync.Map
+	sampler        logsample.Sampler
 	// tasks tracks the background goroutines that Close waits for.
 	tasks sync.WaitGroup
 
@@ -399,7 +399,7 @@ func (h *Handler) logAuthorizeError(r *http.Request, err error) {
 // ignored.
 func (h *Handler) logError(ctx context.Context, level slog.Level, msg string, err error, args ...any) {
 	if ctx.Err() == nil && !errors.Is(err, context.Canceled) {
-		h.log(ctx, level, msg, msg, append(args, "error", err)...)
+		h.sampler.Log(ctx, h.config.Logger, level, msg, append(args, "error", err)...)
 	}
 }
 
@@ -421,7 +421,7 @@ func (h *Handler) writeRejection(w http.ResponseWriter, r *http.Request, rejecti
 		key, err = key+" with cause", rejection.Cause
 	}
 	if ctx := r.Context(); ctx.Err() == nil && !errors.Is(err, context.Canceled) {
-		h.log(ctx, level, key, "SSE request rejected", "subject", rejection.Subject, "peer.address", r.RemoteAddr, "reason", body.Reason, "error", err)
+		h.sampler.LogKey(ctx, h.config.Logger, level, key, "SSE request rejected", "subject", rejection.Subject, "peer.address", r.RemoteAddr, "reason", body.Reason, "error", err)
 	}
 	h.writeError(w, rejection.status(), body)
 }

@@ -17,7 +17,7 @@ import (
 
 	"google.golang.org/grpc/credentials"
 
-	"github.com/fanfare-io/fanfare/service/internal/logsample"
+	"github.com/fanfare-io/fanfare/backlog/logsample"
 )
 
 // TLSFiles names the PEM files of one side of a TLS connection. Empty names are skipped.

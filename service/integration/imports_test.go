@@ -37,8 +37,8 @@ var importBans = []struct {
 	directOnly bool
 }{
 	{
-		reason:    "the backlog, turns and logsample packages are imported everywhere, so they may use only the standard library",
-		packages:  "./backlog ./backlog/turns ./service/internal/logsample",
+		reason:    "these packages are imported everywhere, so they may use only the standard library",
+		packages:  "./backlog ./backlog/logsample ./backlog/turns ./backlog/wait",
 		forbidden: "./... google.golang.org/... github.com/...",
 	},
 	{

@@ -18,6 +18,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -374,7 +375,7 @@ func (db Database) Retry(ctx context.Context, description string, fn func(contex
 		if err == nil {
 			return nil
 		}
-		if sleep(ctx, 20*time.Millisecond); ctx.Err() != nil {
+		if wait.Sleep(ctx, 20*time.Millisecond); ctx.Err() != nil {
 			return fmt.Errorf("%s: %w", description, err)
 		}
 	}
@@ -421,7 +422,7 @@ func (db Database) CrashBackend(ctx context.Context) error {
 			return err
 		}
 		for observer.Ping(ctx) == nil {
-			sleep(ctx, time.Millisecond)
+			wait.Sleep(ctx, time.Millisecond)
 		}
 		return nil
 	})

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
@@ -86,25 +87,16 @@ func (f *Follower) Run(ctx context.Context) error {
 			if f.cfg.ResubscribeAfterClose == 0 {
 				return nil
 			}
-			sleep(ctx, f.cfg.ResubscribeAfterClose)
+			wait.Sleep(ctx, f.cfg.ResubscribeAfterClose)
 		case codes.Unavailable, codes.ResourceExhausted, codes.Canceled, codes.DeadlineExceeded:
 		default:
 			if ctx.Err() == nil {
 				return fmt.Errorf("follower %s: %w", f.name, err)
 			}
 		}
-		sleep(ctx, f.cfg.ReconnectDelay+5*time.Millisecond+rand.N(20*time.Millisecond))
+		wait.Sleep(ctx, f.cfg.ReconnectDelay+5*time.Millisecond+rand.N(20*time.Millisecond))
 	}
 	return nil
-}
-
-func sleep(ctx context.Context, d time.Duration) {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-	case <-ctx.Done():
-	}
 }
 
 // subscribeOnce runs one Subscribe call from the last position.
@@ -134,7 +126,7 @@ func (f *Follower) subscribeOnce(ctx context.Context) error {
 		f.trackResponse(response)
 		f.recordResponse(request, response)
 		if f.cfg.ReadDelay > 0 {
-			sleep(ctx, f.cfg.ReadDelay)
+			wait.Sleep(ctx, f.cfg.ReadDelay)
 		}
 		_ = f.await(ctx, "end of stall", func() bool { return f.stalls == 0 }) // if ctx ends, the next Recv fails
 	}

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
@@ -59,7 +60,7 @@ func retryTransient[T any](ctx context.Context, call func() (T, error)) (T, erro
 		if err == nil || ctx.Err() != nil || !IsNilOrTransient(err) {
 			return response, err
 		}
-		sleep(ctx, rand.N(backoff))
+		wait.Sleep(ctx, rand.N(backoff))
 	}
 }
 
@@ -139,7 +140,7 @@ func (p *Publisher) PublishInTransaction(ctx context.Context, conn *pgx.Conn, fr
 	}
 	attempts, positions, err := p.publishBySQL(ctx, tx, frames)
 	if err == nil {
-		sleep(ctx, holdTime)
+		wait.Sleep(ctx, holdTime)
 	}
 	if err != nil || !commit {
 		_ = tx.Rollback(ctx) // a broken connection also rolls back

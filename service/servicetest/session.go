@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/protoadapt"
 
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service"
 )
@@ -265,10 +266,7 @@ func (stream *sessionStream) end(err error) {
 }
 
 func (stream *sessionStream) notify() {
-	select {
-	case stream.changed <- struct{}{}:
-	default:
-	}
+	wait.Signal(stream.changed)
 }
 
 // Recv implements grpc.ServerStreamingClient.

@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -92,7 +93,7 @@ func (tr *Traffic) AddSQLPublisher(conn *pgx.Conn) {
 	tr.startPublisher(fmt.Sprint("SQL ", len(tr.publishers)), func(p *trafficPublisher, ctx context.Context) error {
 		// Each transaction locks a stream. Pause between transactions, so that the other
 		// publishers often find the stream unlocked and use the server's normal commit path.
-		sleep(ctx, rand.N(5*time.Millisecond))
+		wait.Sleep(ctx, rand.N(5*time.Millisecond))
 		return p.PublishInTransaction(context.WithoutCancel(ctx), conn, []*fanfarev1.FrameInput{p.nextFrame()}, 0, rand.N(8) != 0)
 	})
 }
@@ -232,6 +233,6 @@ func ignoreTransient(ctx context.Context, err error) error {
 	if err == nil || !IsNilOrTransient(err) {
 		return err
 	}
-	sleep(ctx, rand.N(10*time.Millisecond))
+	wait.Sleep(ctx, rand.N(10*time.Millisecond))
 	return nil
 }

@@ -29,6 +29,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/logsample"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/gen/openapi"
@@ -36,7 +37,6 @@ import (
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/gateway/transcode"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
-	"github.com/fanfare-io/fanfare/service/internal/logsample"
 	"github.com/fanfare-io/fanfare/service/internal/presence"
 )
 

@@ -13,8 +13,9 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/logsample"
 	"github.com/fanfare-io/fanfare/backlog/turns"
-	"github.com/fanfare-io/fanfare/service/internal/logsample"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 // ErrNotListening ends a new subscription if no listen session becomes active within
@@ -356,7 +357,7 @@ func (h *Hub) release(s *stream) {
 	if s.references == 0 {
 		s.idleSince = time.Now()
 		h.idle = append(h.idle, idleStream{s, s.idleSince})
-		signal(h.idleSignal)
+		wait.Signal(h.idleSignal)
 	}
 }
 
@@ -438,7 +439,7 @@ func (h *Hub) removeExpired(now time.Time) (expired []*stream, nextDelay time.Du
 // limit.
 func (h *Hub) addTailBytes(delta int) {
 	if h.tailBytes.Add(int64(delta)) > h.cfg.MaxTailBytes {
-		signal(h.overLimitSignal)
+		wait.Signal(h.overLimitSignal)
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -388,7 +389,7 @@ func (c *scriptClient) read() error {
 			return err
 		}
 	}
-	signal(c.sub.wakeup) // a slow client has more to read
+	wait.Signal(c.sub.wakeup) // a slow client has more to read
 	return nil
 }
 

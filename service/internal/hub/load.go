@@ -10,6 +10,7 @@ import (
 	"github.com/cenkalti/backoff/v7"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 // A streamLoad is the read of one stream from the store. Loads are grouped into batches,
@@ -38,7 +39,7 @@ func (h *Hub) runLoader(ctx context.Context) error {
 			retry.Reset()
 			continue
 		}
-		if !sleep(ctx, retry.NextBackOff()) {
+		if !wait.Sleep(ctx, retry.NextBackOff()) {
 			return nil
 		}
 	}
@@ -98,7 +99,7 @@ func (h *Hub) runRefresher(ctx context.Context) error {
 		if ctx.Err() == nil {
 			h.warn(ctx, "refresh failed", "streams", len(streams), "error", err)
 		}
-		if !sleep(ctx, retry.NextBackOff()) {
+		if !wait.Sleep(ctx, retry.NextBackOff()) {
 			return nil
 		}
 	}
@@ -432,7 +433,7 @@ func (q *streamQueue) push(streams ...*stream) {
 	q.mu.Lock()
 	q.streams = append(q.streams, streams...)
 	q.mu.Unlock()
-	signal(q.ready)
+	wait.Signal(q.ready)
 }
 
 // take blocks until the queue is not empty and removes up to n streams. It returns nil
@@ -463,27 +464,6 @@ func (q *streamQueue) poll(n int) []*stream {
 		q.streams = nil
 	}
 	return taken
-}
-
-// signal does a non-blocking send on a channel of capacity 1, so repeated signals
-// coalesce.
-func signal(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
-}
-
-// sleep waits for d. It returns false if ctx ends first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-ctx.Done():
-		return false
-	case <-timer.C:
-		return true
-	}
 }
 
 // newBackoff returns the jittered retry schedule for failed store reads.

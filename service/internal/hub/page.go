@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 // page is a range of frames that are read from the store because they are too old to be
@@ -219,7 +220,7 @@ func (h *Hub) runPageReader(ctx context.Context) error {
 		if err != nil {
 			h.warn(ctx, "page read failed", "channel", p.stream.name.Channel, "scope", p.stream.name.Scope, "error", err)
 			h.retryPage(p)
-			if !sleep(ctx, retry.NextBackOff()) {
+			if !wait.Sleep(ctx, retry.NextBackOff()) {
 				return nil
 			}
 			continue
@@ -374,7 +375,7 @@ func (q *pageQueue) push(p *page) {
 	}
 	q.queued[p.stream] = append(q.queued[p.stream], p)
 	q.mu.Unlock()
-	signal(q.ready)
+	wait.Signal(q.ready)
 }
 
 // take blocks until a page is queued. It returns nil when ctx ends.
@@ -412,7 +413,7 @@ func (q *pageQueue) poll() *page {
 	}
 	if len(q.order)+len(q.prefetches) > 0 {
 		// Wake another runPageReader goroutine.
-		signal(q.ready)
+		wait.Signal(q.ready)
 	}
 	return p
 }
@@ -584,7 +585,7 @@ func (q *pageQueue) pushPrefetch(p *page) bool {
 		return false
 	}
 	q.prefetches = append(q.prefetches, p)
-	signal(q.ready)
+	wait.Signal(q.ready)
 	return true
 }
 
@@ -595,7 +596,7 @@ func (q *pageQueue) pollPrefetchLocked() *page {
 	p := q.prefetches[0]
 	q.prefetches = q.prefetches[1:]
 	if len(q.prefetches) > 0 {
-		signal(q.ready)
+		wait.Signal(q.ready)
 	}
 	return p
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 var _ backlog.Sink = (*Hub)(nil)
@@ -32,7 +33,7 @@ func (h *Hub) OnListen(session backlog.ListenSession) {
 	h.disconnected.Store(false)
 	h.waitingSince.Store(nil)
 	h.setFault(&h.faults.bus, false)
-	signal(h.listenSignal)
+	wait.Signal(h.listenSignal)
 }
 
 // OnDisconnect implements [backlog.Sink]. Subscriptions stay open and catch up from the
@@ -45,7 +46,7 @@ func (h *Hub) OnDisconnect(error) {
 	// begin waiting. The scheduler then queues a store read for the subscriptions that are
 	// already waiting.
 	h.disconnected.Store(true)
-	signal(h.disconnectSignal)
+	wait.Signal(h.disconnectSignal)
 }
 
 // IsResident implements [backlog.Sink]. The bus may skip announcements for streams that
@@ -71,7 +72,7 @@ func (h *Hub) Announce(announcements []backlog.Announcement) {
 // most once per second.
 func (h *Hub) Resync() {
 	h.counters.resyncs.Add(1)
-	signal(h.resyncSignal)
+	wait.Signal(h.resyncSignal)
 }
 
 // OnMissed implements [backlog.Sink].
@@ -162,7 +163,7 @@ func (h *Hub) setFault(fault *bool, active bool) {
 	listening := !h.faults.bus && !h.faults.store
 	if n := h.statusVersion.Load(); h.cfg.StatusNotices && (n%2 == 0) != listening {
 		h.statusVersion.Store(n + 1)
-		signal(h.statusSignal)
+		wait.Signal(h.statusSignal)
 	}
 }
 

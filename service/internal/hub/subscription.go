@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 // ErrSubscriptionClosed is returned by reads after [Subscription.Close].
@@ -208,7 +209,7 @@ func (s *Subscription) ensureWakeupChannel() chan struct{} {
 	if s.wakeup == nil {
 		wakeup := make(chan struct{}, 1)
 		s.wakeup = wakeup
-		s.wakeHook = func() { signal(wakeup) }
+		s.wakeHook = func() { wait.Signal(wakeup) }
 	}
 	return s.wakeup
 }
@@ -241,7 +242,7 @@ func (s *Subscription) close() bool {
 	s.stream.subscribers.remove(s)
 	// Unblock a concurrent Next.
 	if s.wakeup != nil {
-		signal(s.wakeup)
+		wait.Signal(s.wakeup)
 	}
 	return true
 }

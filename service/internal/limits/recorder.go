@@ -11,7 +11,7 @@ import (
 	"maps"
 	"sync"
 
-	"github.com/fanfare-io/fanfare/service/internal/logsample"
+	"github.com/fanfare-io/fanfare/backlog/logsample"
 )
 
 // Limit names a limit in logs and metrics. The name is used as a metric label, so it must

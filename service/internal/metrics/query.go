@@ -7,8 +7,9 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/logsample"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
-	"github.com/fanfare-io/fanfare/service/internal/logsample"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	"github.com/fanfare-io/fanfare/service/internal/replica"
 )
 
@@ -80,10 +81,7 @@ func (q *Query) collect(s sampleWriter) {
 }
 
 func (q *Query) schedule() {
-	select {
-	case q.scraped <- struct{}{}:
-	default:
-	}
+	wait.Signal(q.scraped)
 }
 
 // Run queries the store after scrapes until ctx is canceled, and then returns nil.

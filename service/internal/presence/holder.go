@@ -27,8 +27,9 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/logsample"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
-	"github.com/fanfare-io/fanfare/service/internal/logsample"
 )
 
 // DefaultGrace is the default of [Config.Grace].
@@ -143,10 +144,7 @@ func (h *Holder) enqueueLocked(m *member) {
 	if m.queued == nil {
 		m.queued = h.queue.PushBack(m)
 	}
-	select {
-	case h.wakeup <- struct{}{}:
-	default:
-	}
+	wait.Signal(h.wakeup)
 }
 
 func (h *Holder) dequeueLocked(m *member) {

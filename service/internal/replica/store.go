@@ -7,6 +7,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	"github.com/fanfare-io/fanfare/listener"
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
@@ -119,10 +120,7 @@ func newListeningStore(backend *pgbacklog.Store, cfg PostgreSQLConfig) (*Store, 
 		return backend.RunSequencer(ctx, pgbacklog.SequencerConfig{Wake: wakeSequencer, PollInterval: cfg.OutboxPollInterval})
 	}
 	err = l.Attach(backend.OutboxNotifyChannel(), wakeConsumer(func(string) {
-		select {
-		case wakeSequencer <- struct{}{}:
-		default:
-		}
+		wait.Signal(wakeSequencer)
 	}))
 	if err == nil && !cfg.Store.DisableTaskNotify {
 		err = l.Attach(backend.TaskNotifyChannel(), wakeConsumer(func(group string) { store.wakeTasks(group) }))

@@ -22,8 +22,9 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/logsample"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
-	"github.com/fanfare-io/fanfare/service/internal/logsample"
 )
 
 // Subscription limits and defaults.
@@ -158,14 +159,14 @@ func (d *Dispatcher) Wake(name string) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	for _, g := range d.groups[name] {
-		signal(g.wake)
+		wait.Signal(g.wake)
 	}
 	if name != "" {
 		return
 	}
 	for _, channels := range d.groups {
 		for _, g := range channels {
-			signal(g.wake)
+			wait.Signal(g.wake)
 		}
 	}
 }
@@ -244,12 +245,4 @@ func (d *Dispatcher) release(claims []backlog.Claim, account *limits.Account) {
 			})
 		}
 	})
-}
-
-// signal sends on a channel of capacity 1 unless a signal is already pending.
-func signal(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
 }

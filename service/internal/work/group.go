@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
@@ -61,7 +62,7 @@ func (g *group) add(lease, pollInterval time.Duration, account *limits.Account) 
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.pollIntervals[pollInterval]++
-	signal(g.wake)
+	wait.Signal(g.wake)
 	return &Subscription{group: g, account: account, lease: lease, pollInterval: pollInterval, ready: make(chan struct{}, 1)}
 }
 
@@ -189,7 +190,7 @@ func (g *group) reportError(err error) {
 	for e := g.waiting.Front(); e != nil; e = e.Next() {
 		s := e.Value.(*Subscription)
 		s.err = err
-		signal(s.ready)
+		wait.Signal(s.ready)
 	}
 }
 
@@ -205,7 +206,7 @@ func (g *group) pollInterval() time.Duration {
 
 func (g *group) wakeAfter(delay time.Duration) {
 	if delay <= 0 {
-		signal(g.wake)
+		wait.Signal(g.wake)
 		return
 	}
 	at := time.Now().Add(delay + timerResolution).Truncate(timerResolution)
@@ -218,6 +219,6 @@ func (g *group) wakeAfter(delay time.Duration) {
 		g.mu.Lock()
 		defer g.mu.Unlock()
 		delete(g.timers, at)
-		signal(g.wake)
+		wait.Signal(g.wake)
 	})
 }

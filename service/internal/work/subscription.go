@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
@@ -101,7 +102,7 @@ func (s *Subscription) pushLocked(claim backlog.Claim) {
 		defer s.group.mu.Unlock()
 		s.releaseQueueLocked()
 	})
-	signal(s.ready)
+	wait.Signal(s.ready)
 }
 
 func (s *Subscription) releaseQueueLocked() {
@@ -115,7 +116,7 @@ func (s *Subscription) updateWaitingLocked() {
 	switch waiting := s.credits > 0 && !s.sending; {
 	case waiting && s.element == nil:
 		s.element = s.group.waiting.PushBack(s)
-		signal(s.group.waiterAdded)
+		wait.Signal(s.group.waiterAdded)
 	case !waiting && s.element != nil:
 		s.group.waiting.Remove(s.element)
 		s.element = nil

@@ -6,6 +6,8 @@ import (
 	"context"
 	"io"
 	"sync"
+
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 // capacity is the size of the buffer in bytes, about 40,000 lines. Low-priority lines may fill
@@ -50,10 +52,7 @@ func (q *Queue) add(line []byte, limit int) (int, error) {
 		q.lines = append(q.lines, append([]byte(nil), line...))
 		q.bytes += len(line)
 	}
-	select {
-	case q.wake <- struct{}{}:
-	default:
-	}
+	wait.Signal(q.wake)
 	return len(line), nil
 }
 

@@ -1,5 +1,5 @@
 // Package logsample limits repeated log messages, so that an outage or a misbehaving
-// client cannot flood the log. It depends only on the standard library.
+// client cannot flood the log.
 package logsample
 
 import (
