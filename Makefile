@@ -6,7 +6,11 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 BIN := bin
 # VERSION, if set, replaces the version that the binary reports.
 VERSION ?=
-BUILD := CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X main.version=$(VERSION)'
+# The server and the tests compile with the same settings, so that they share the build cache.
+# Only the race detector needs cgo.
+export GOFLAGS := $(filter-out -trimpath,$(shell go env GOFLAGS)) -trimpath
+export CGO_ENABLED := $(if $(filter -race,$(TESTFLAGS)),1,0)
+BUILD := CGO_ENABLED=0 go build -ldflags '-s -w -X main.version=$(VERSION)'
 CONSOLE := service/internal/gateway/console/web
 
 .PHONY: help
@@ -180,7 +184,7 @@ release-check: release # Also install each artifact and run the README's example
 	$(WITH_RELEASE_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags deploy,release -count 1 -timeout 30m -run '^TestRelease' ./deploy/dev
 
 vulncheck: $(GOVULNCHECK) # Check the Go code and toolchain against the Go vulnerability database
-	CGO_ENABLED=0 $(GOVULNCHECK) ./...
+	$(GOVULNCHECK) ./...
 
 proto-baseline: $(BUF) # Record the protobuf API of a release, which lint-proto then protects
 	$(BUF) build --exclude-source-info --output proto/baseline.binpb
