@@ -51,18 +51,21 @@ clean: ## Remove binaries and downloaded tools
 UNINSTRUMENTED := modernc.org/sqlite/lib modernc.org/libc/... modernc.org/memory
 RACE_FLAGS := $(if $(filter -race,$(TESTFLAGS)),$(foreach p,$(UNINSTRUMENTED),-gcflags=$(p)=-race=false))
 # Most tests wait on I/O, so use more parallelism than the number of CPU cores.
-GO_TEST := go test -parallel 8 $(RACE_FLAGS) $(TESTFLAGS)
+TEST_ARGS := -parallel 8 $(RACE_FLAGS) $(TESTFLAGS)
+GO_TEST := go test $(TEST_ARGS)
+# gotestsum prints each package as it finishes, and then the failures and the counts.
+TEST_WITH_PROGRESS := $(GOTESTSUM) --format $(if $(filter -v,$(TESTFLAGS)),standard-verbose,pkgname) --format-hide-empty-pkg --hide-summary skipped -- $(TEST_ARGS)
 WITH_POSTGRES := deploy/dev/postgres.sh env
 E2E_PACKAGES = $(sort $(dir $(shell grep -rlE --include='*_test.go' --exclude-dir=.tools --exclude-dir=node_modules '^//go:build e2e( && unix)?$$' .)))
 TIME ?= 10m
 
 .PHONY: test-unit test test-e2e test-clients test-compat test-long test-deploy test-containers chaos chaos-tasks bench bench-peers bench-tasks bench-go
 
-test-unit: ## Run the unit tests (needs only Go)
-	$(GO_TEST) -short ./...
+test-unit: $(GOTESTSUM) ## Run the unit tests (needs only Go)
+	$(TEST_WITH_PROGRESS) -short ./...
 
-test: ## Run the unit and PostgreSQL integration tests; pass go test flags in TESTFLAGS
-	$(WITH_POSTGRES) $(GO_TEST) ./...
+test: $(GOTESTSUM) ## Run the unit and PostgreSQL integration tests; pass go test flags in TESTFLAGS
+	$(WITH_POSTGRES) $(TEST_WITH_PROGRESS) ./...
 
 test-e2e: $(E2E_TOOLS) test-clients ## Run the browser, proxy, client and short chaos tests
 	$(WITH_POSTGRES) $(GO_TEST) -tags e2e -timeout 20m $(E2E_PACKAGES)

@@ -3,8 +3,8 @@
 TOOLS := $(CURDIR)/.tools
 
 # Make cannot quote file names, and the tools also put their paths into scripts and search paths.
-# If the checkout's path has special characters, allow only targets that use neither a tool nor
-# an absolute path. The shell reads the path itself, so that it is never parsed as a command.
+# If the checkout's path has special characters, allow only targets that use no
+# absolute path. The shell reads the path itself, so that it is never parsed as a command.
 PORTABLE_TARGETS := help build run test test-unit orders approvals docs clean
 PLAIN_PATH := $(shell LC_ALL=C; cd -P . && [[ $${PWD//[\/._+@-]} != *[[:space:][:punct:]]* ]] && echo yes)
 ifneq ($(findstring \,$(CURDIR)),)
@@ -17,6 +17,8 @@ endif
 TOOLS := .tools
 endif
 
+# Portable targets use gotestsum, so its path is relative.
+GOTESTSUM := .tools/gotestsum-v1.13.0/gotestsum
 GOLANGCI_LINT := $(TOOLS)/golangci-lint-v2.15.0/golangci-lint
 ACTIONLINT := $(TOOLS)/actionlint-v1.7.12/actionlint
 GOVULNCHECK := $(TOOLS)/govulncheck-v1.11.0/govulncheck
@@ -26,6 +28,9 @@ PROTOC_GEN_GO_GRPC := $(TOOLS)/protoc-gen-go-grpc-v1.6.2/protoc-gen-go-grpc
 PROTOC_GEN_OPENAPIV2 := $(TOOLS)/protoc-gen-openapiv2-v2.33.0/protoc-gen-openapiv2
 BUF := $(TOOLS)/buf-1.75.0/node_modules/.bin/buf
 PROTOC_GEN_ES := $(TOOLS)/protoc-gen-es-2.17.0/node_modules/.bin/protoc-gen-es
+
+.tools/gotestsum-%/gotestsum:
+	GOBIN="$$PWD/$(@D)" go install gotest.tools/gotestsum@$*
 
 $(TOOLS)/golangci-lint-%/golangci-lint:
 	GOBIN='$(@D)' go install github.com/golangci/golangci-lint/v2/cmd/golangci-lint@$*
