@@ -262,6 +262,8 @@ type modelClient struct {
 	position backlog.Position
 	frames   int
 	notices  []Notice
+	// awaitsEpochChange is true after a GapEphemeralMaybeMissed that no outage explains.
+	awaitsEpochChange bool
 }
 
 func (c *modelClient) readUntilFinalFrame(ctx context.Context) error {
@@ -303,7 +305,7 @@ func (c *modelClient) readSubscription(ctx context.Context, sub *Subscription, s
 	if subscribed.Resumed && s.position.Sequence != c.position.Sequence {
 		return false, fmt.Errorf("resumed after %s, asked for %s", s.position, c.position)
 	}
-	c.notices = nil
+	c.notices, c.awaitsEpochChange = nil, false
 	for range c.random.IntN(60) {
 		readCtx, cancel := context.WithTimeout(ctx, time.Duration(1+c.random.IntN(30))*time.Millisecond)
 		framesBefore := len(s.durable)
@@ -321,7 +323,7 @@ func (c *modelClient) readSubscription(ctx context.Context, sub *Subscription, s
 		if err := s.record(d); err != nil {
 			return false, err
 		}
-		if err := c.checkNotice(sub, d.Notice); err != nil {
+		if err := c.checkNotice(d.Notice); err != nil {
 			return false, err
 		}
 		if err := c.checkEphemeral(tracker, s, d.Notice); err != nil {
@@ -348,8 +350,13 @@ func (c *modelClient) readSubscription(ctx context.Context, sub *Subscription, s
 func (c *modelClient) stall() { time.Sleep(time.Duration(c.random.IntN(5000)) * time.Microsecond) }
 
 // checkNotice verifies that every Gap is explained by an injected fault, and that every
-// reported seal was committed.
-func (c *modelClient) checkNotice(sub *Subscription, n Notice) error {
+// reported seal was committed. n is nil for a delivery of frames.
+func (c *modelClient) checkNotice(n Notice) error {
+	g, isGap := n.(Gap)
+	if c.awaitsEpochChange && (!isGap || g.Reason != GapEpochChanged) {
+		return fmt.Errorf("ephemeral gap without a cause, followed by %+v", n)
+	}
+	c.awaitsEpochChange = false
 	if n == nil {
 		return nil
 	}
@@ -357,28 +364,22 @@ func (c *modelClient) checkNotice(sub *Subscription, n Notice) error {
 	if closed, ok := n.(Closed); ok && closed.Sealed && !c.stream.wasSealedAt(closed.Last) {
 		return fmt.Errorf("the stream was never sealed at %s", closed.Last)
 	}
-	g, ok := n.(Gap)
-	if !ok {
+	if !isGap {
 		return nil
 	}
 	if g.Reason == GapEphemeralMaybeMissed && (c.bus.hadOutage() || c.hub.Stats().Missed > 0) {
 		c.ephemeralGapCount.Add(1)
 		return nil
 	}
-	closed, trimmed, lost := c.stream.closes.Load() > 0, c.stream.trims.Load() > 0, c.stream.commitLosses.Load() > 0
-	if g.Reason == GapEphemeralMaybeMissed && closed && movesToAnotherTail(sub) {
-		return nil // a close interrupted the replay, and the move can skip whole epochs
+	if g.Reason == GapEphemeralMaybeMissed {
+		c.awaitsEpochChange = true // a move to another epoch can skip ephemeral frames
+		return nil
 	}
+	closed, trimmed, lost := c.stream.closes.Load() > 0, c.stream.trims.Load() > 0, c.stream.commitLosses.Load() > 0
 	if (g.Reason == GapTrimmed && trimmed) || (g.Reason == GapEpochChanged && (closed || lost)) || (g.Reason == GapAhead && (lost || closed)) {
 		return nil
 	}
 	return fmt.Errorf("gap without a cause: %+v (%s)", g, g.Reason)
-}
-
-func movesToAnotherTail(sub *Subscription) bool {
-	sub.stream.mu.Lock()
-	defer sub.stream.mu.Unlock()
-	return sub.pendingGap != nil && sub.pendingGap.tail != sub.tail
 }
 
 // checkComplete verifies that a client of the first stream received every frame.
