@@ -121,7 +121,7 @@ func (s *stream) cachedState(sessionID uint64) (state backlog.StreamState, ok bo
 		return state, false
 	}
 	for _, f := range s.formerTails {
-		if f.isFinishing() {
+		if f.state == tailDraining {
 			return state, false
 		}
 	}

@@ -50,7 +50,7 @@
 //     [ErrSlowSubscriber].
 //  6. Memory for frames is bounded whatever clients do. The hub limits the size of each
 //     tail, each load and each stream's held announcements. It also limits the total
-//     size of all tails and of all pages; see [Config].
+//     size of all tails and parked reads, and of all pages; see [Config].
 //
 // # Reads
 //
@@ -63,8 +63,8 @@
 //	page     fetches frames older than the window
 //
 // One load runs at a time. Subscriptions that arrive during a load share the next one,
-// which begins as soon as that load ends. A load can overlap with a refresh of the same stream,
-// and the one that finishes second does not change the stream.
+// which begins as soon as that load ends. A stream has one load or refresh at a time: a load
+// replaces a refresh, and a refresh waits for a load.
 //
 // A page can be reused for five seconds after its read, by any subscription whose cursor is
 // inside it. A replay that consists of many short subscriptions, as over SSE, therefore reads
@@ -90,12 +90,10 @@
 // On such a stream, that Gap also precedes every Gap that moves a subscription to another
 // tail, because the move can skip whole epochs.
 //
-// A read can return a durable frame before the announcement of an earlier ephemeral frame
-// has arrived. To preserve commit order, the hub withholds the durable frame from
-// subscribers until that frame is announced too. Closes and seals are withheld in the same
-// way. This applies only to streams that carry ephemeral frames. If the announcements do
-// not arrive within about a second, or the listen session changes, the hub reports an
-// outage and delivers everything that it withheld.
+// A read can return a durable frame, a close or a seal before the announcement of an earlier
+// ephemeral frame has arrived. To preserve commit order, the hub parks the whole result until
+// its last event is announced. This applies only to streams that carry ephemeral frames. After a
+// second or an outage, the hub queues an outage marker and applies the result anyway.
 //
 // # Tail states
 //

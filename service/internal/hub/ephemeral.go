@@ -205,18 +205,25 @@ func (s *stream) hasUndeliverableEphemeralsLocked() bool {
 }
 
 // reportNewOutagesLocked updates the stream's copy of the hub's outage count. If the count has
-// increased and the stream has ephemeral frames, it reports the outage to the subscriptions
-// and returns true.
-func (s *stream) reportNewOutagesLocked(hubOutageCount uint64, hooks *wakeHooks) bool {
+// increased and the stream has ephemeral frames, it reports the outage to the subscriptions.
+func (s *stream) reportNewOutagesLocked(hubOutageCount uint64, hooks *wakeHooks) {
 	if s.handledOutages >= hubOutageCount {
-		return false
+		return
 	}
 	s.handledOutages = hubOutageCount
-	if !s.hasEphemerals {
-		return false
+	if s.hasEphemerals {
+		s.reportOutageToAllLocked(hooks)
 	}
-	s.reportOutageToAllLocked(hooks)
-	return true
+}
+
+// reportOutagesAfterReadLocked reports the outages that precede all held frames. A read that found
+// no ephemeral frames proves that there were none only for the outages before it began.
+func (s *stream) reportOutagesAfterReadLocked(snap readSnapshot, hooks *wakeHooks) {
+	count := snap.outages
+	if s.hasEphemerals {
+		count = s.hub.outages.Load()
+	}
+	s.reportNewOutagesLocked(s.held.reportableOutageCount(count), hooks)
 }
 
 // reportOutageToAllLocked queues an outage marker in every tail that can still receive
@@ -224,7 +231,7 @@ func (s *stream) reportNewOutagesLocked(hubOutageCount uint64, hooks *wakeHooks)
 func (s *stream) reportOutageToAllLocked(hooks *wakeHooks) {
 	s.reportOutageLocked(s.current, hooks)
 	for _, t := range s.formerTails {
-		if t.isFinishing() {
+		if t.state == tailDraining || t.state == tailClosed {
 			s.reportOutageLocked(t, hooks)
 		}
 	}

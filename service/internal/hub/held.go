@@ -158,11 +158,6 @@ func (s *stream) reconcileHeldAnnouncementsLocked(snap readSnapshot, loaded back
 	s.updateHeldBytesLocked()
 	for len(list) > 0 && list[0].id <= snap.lastHeldID {
 		a := &list[0]
-		if s.isWithheldLocked(a, loaded) {
-			// The read found this frame, but did not add it to the tail yet. This
-			// announcement and the later ones are handled below as new arrivals.
-			break
-		}
 		list = list[1:]
 		s.applyHeldLocked(a, arrivalState{origin, a.outages}, hooks)
 		s.recordIfDroppedLocked(&a.Announcement)
@@ -182,17 +177,11 @@ func (s *stream) reportEvictedEphemeralsLocked(hooks *wakeHooks) {
 	}
 }
 
-// applyHeldLocked applies a held announcement after a store read. It skips durable frames,
-// which come from the store. It applies ephemeral frames, and it applies a close or seal
-// announcement if the tail is waiting for that announcement before it ends its
-// subscriptions.
+// applyHeldLocked applies an announcement that was held before a read started. The read has
+// supplied its durable frames, closes and seals, so only ephemeral frames remain.
 func (s *stream) applyHeldLocked(a *heldAnnouncement, atArrival arrivalState, hooks *wakeHooks) {
-	if t := s.finishingTailLocked(a.StreamEpoch); t != nil {
-		s.applyToFinishingTailLocked(t, &a.Announcement, a.ephemeralFrame, atArrival, hooks)
+	if s.applyToFormerTailLocked(&a.Announcement, a.ephemeralFrame, atArrival, hooks) {
 		return
-	}
-	if t := s.current; a.Kind == backlog.AnnounceSealed && a.Frame.Position == t.head && !t.endReadAt.IsZero() {
-		s.transitionLocked(t, tailSealed, hooks)
 	}
 	if a.ephemeralFrame != nil && s.current.state != tailWaiting && s.current.streamEpoch == a.StreamEpoch {
 		s.handleEphemeralLocked(s.current, &a.Announcement, a.ephemeralFrame, atArrival, hooks)
@@ -267,5 +256,5 @@ func (s *stream) recordDropped(a *backlog.Announcement) {
 
 // isPastEpochLocked reports whether a stream epoch has ended or is ending.
 func (s *stream) isPastEpochLocked(streamEpoch uint64) bool {
-	return s.endedEpochs.has(streamEpoch) || s.finishingTailLocked(streamEpoch) != nil
+	return s.endedEpochs.has(streamEpoch) || slices.ContainsFunc(s.formerTails, func(t *tail) bool { return t.streamEpoch == streamEpoch })
 }

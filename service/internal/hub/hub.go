@@ -161,18 +161,14 @@ type Hub struct {
 	loads, refreshes *streamQueue
 	// checks passes one batch of streams at a time from runScheduler to runChecker, which
 	// compares their cached state with the store.
-	checks chan []*stream
-	// awaitingAnnouncements queues the streams that have read frames from the store before
-	// those frames were announced. runScheduler limits how long each stream waits for the
-	// announcements.
-	awaitingAnnouncements *streamQueue
-	pageQueue             *pageQueue
-	pages                 *pageCache
-	tailBytes             atomic.Int64
+	checks    chan []*stream
+	pageQueue *pageQueue
+	pages     *pageCache
+	tailBytes atomic.Int64
 
 	// These channels wake the background goroutines. Each has capacity 1, so repeated
 	// signals are coalesced.
-	listenSignal, disconnectSignal, resyncSignal, statusSignal, idleSignal, overLimitSignal chan struct{}
+	listenSignal, resyncSignal, statusSignal, idleSignal, overLimitSignal chan struct{}
 	// stopped is closed when Run returns.
 	stopped chan struct{}
 	rounds  roundGroup
@@ -193,30 +189,28 @@ type Hub struct {
 func New(bus Bus, reader Reader, encode func(backlog.Frame) []byte, cfg Config) *Hub {
 	cfg.setDefaults()
 	h := &Hub{
-		bus:                   bus,
-		reader:                reader,
-		encode:                encode,
-		cfg:                   cfg,
-		log:                   cfg.Logger,
-		streams:               make(map[backlog.StreamName]*stream),
-		loads:                 newStreamQueue(),
-		refreshes:             newStreamQueue(),
-		awaitingAnnouncements: newStreamQueue(),
-		checks:                make(chan []*stream, 1),
-		pageQueue:             newPageQueue(),
-		pages:                 newPageCache(cfg.MaxPageBytes),
-		listenSignal:          make(chan struct{}, 1),
-		disconnectSignal:      make(chan struct{}, 1),
-		resyncSignal:          make(chan struct{}, 1),
-		statusSignal:          make(chan struct{}, 1),
-		idleSignal:            make(chan struct{}, 1),
-		overLimitSignal:       make(chan struct{}, 1),
-		stopped:               make(chan struct{}),
-		rounds:                roundGroup{token: turns.NewToken()},
-		loaderLoop:            cfg.Loops.Add("loader"),
-		refresherLoop:         cfg.Loops.Add("refresher"),
-		pageLoop:              cfg.Loops.Add("page_reader"),
-		sampler:               logsample.Sampler{Interval: logInterval},
+		bus:             bus,
+		reader:          reader,
+		encode:          encode,
+		cfg:             cfg,
+		log:             cfg.Logger,
+		streams:         make(map[backlog.StreamName]*stream),
+		loads:           newStreamQueue(),
+		refreshes:       newStreamQueue(),
+		checks:          make(chan []*stream, 1),
+		pageQueue:       newPageQueue(),
+		pages:           newPageCache(cfg.MaxPageBytes),
+		listenSignal:    make(chan struct{}, 1),
+		resyncSignal:    make(chan struct{}, 1),
+		statusSignal:    make(chan struct{}, 1),
+		idleSignal:      make(chan struct{}, 1),
+		overLimitSignal: make(chan struct{}, 1),
+		stopped:         make(chan struct{}),
+		rounds:          roundGroup{token: turns.NewToken()},
+		loaderLoop:      cfg.Loops.Add("loader"),
+		refresherLoop:   cfg.Loops.Add("refresher"),
+		pageLoop:        cfg.Loops.Add("page_reader"),
+		sampler:         logsample.Sampler{Interval: logInterval},
 	}
 	h.waitingSince.Store(new(time.Now()))
 	return h

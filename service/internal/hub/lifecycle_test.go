@@ -68,14 +68,16 @@ func TestLifecycle_KnownCases(t *testing.T) {
 		"missed epoch was partly trimmed":              "jdPTPCP",
 		"announced sequences lost and reused":          "EPjmPbPFFhwlEPr",
 		"end of a replay lost after a Gap":             "PjPFPF",
-		"subscribed while a close is withheld":         "jlPECk",
-		"expired while a start is deferred":            "jlEPjXr",
+		"subscribed while a close is parked":           "jlPECk",
+		"expired while a start is parked":              "jlEPjXr",
 		"Gap skips an epoch with an ephemeral frame":   "PCjXbECE",
 		"Gap leads to a closed epoch":                  "PCjXbEC",
 		"Gap skips a trimmed epoch":                    "jlECET",
 		"slow subscriber skips an ephemeral frame":     "PjPCEXr",
 		"older read finishes after a newer one":        "PjsPjFPPT",
 		"seal lost, then expired unobserved":           "ESjFdPX",
+		"opened and expired while a read is parked":    "mjwhsjEmjPmkTkCXPErkkmShCXbhdbEC",
+		"disconnected while a read is parked":          "EjrbmPSmwjCsEhCXdEj",
 		"predecessor of an ephemeral frame lost":       "jmPsPEFFP",
 	} {
 		t.Run(name, func(t *testing.T) {

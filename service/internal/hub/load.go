@@ -22,6 +22,14 @@ type streamLoad struct {
 	// starts holds the subscriptions waiting for the load. It is empty for a refresh, which
 	// only brings an already loaded stream up to date.
 	starts []*pendingStart
+
+	// The remaining fields are set when the query returns.
+	session backlog.ListenSession
+	loaded  backlog.Loaded
+	// newEntries holds the loaded frames that the tail did not have at the snapshot.
+	newEntries []*entry
+	// parked is set if the result waits for an announcement.
+	parked *parking
 }
 
 // runLoader loads streams for pending subscriptions, one batch at a time. Requests that
@@ -48,9 +56,9 @@ func (h *Hub) runLoader(ctx context.Context) error {
 // loadBatch runs one batch. It returns true if the batch failed and will be retried.
 func (h *Hub) loadBatch(ctx context.Context, streams []*stream, size *batchSize) (willRetry bool) {
 	session, err := h.ensureSession(ctx)
-	var loads []streamLoad
+	var loads []*streamLoad
 	for _, s := range streams {
-		if load, ok := s.beginLoad(size.bytesPerStream(len(streams))); ok {
+		if load := s.beginLoad(size.bytesPerStream(len(streams))); load != nil {
 			loads = append(loads, load)
 		}
 	}
@@ -73,9 +81,7 @@ func (h *Hub) loadBatch(ctx context.Context, streams []*stream, size *batchSize)
 	var hooks wakeHooks
 	defer hooks.call()
 	for _, load := range loads {
-		load.stream.mu.Lock()
-		willRetry = load.stream.retryOrFailStartsLocked(load.starts, err, &hooks) || willRetry
-		load.stream.mu.Unlock()
+		willRetry = load.stream.failLoad(load, err, &hooks) || willRetry
 	}
 	return willRetry
 }
@@ -107,9 +113,9 @@ func (h *Hub) runRefresher(ctx context.Context) error {
 
 func (h *Hub) refreshBatch(ctx context.Context, streams []*stream, size *batchSize) error {
 	session, err := h.bus.Ensure(ctx)
-	var loads []streamLoad
+	var loads []*streamLoad
 	for _, s := range streams {
-		if load, ok := s.beginRefresh(session, size.bytesPerStream(len(streams))); ok {
+		if load := s.beginRefresh(size.bytesPerStream(len(streams))); load != nil {
 			loads = append(loads, load)
 		}
 	}
@@ -123,17 +129,15 @@ func (h *Hub) refreshBatch(ctx context.Context, streams []*stream, size *batchSi
 		h.refresherLoop.End(err)
 	}
 	if err != nil {
-		failedStreams := make([]*stream, len(loads))
-		for i := range loads {
-			failedStreams[i] = loads[i].stream
+		for _, load := range loads {
+			load.stream.retryRead(load)
 		}
-		h.queueRefreshes(failedStreams)
 	}
 	return err
 }
 
 // loadAndApply runs a batch's query and applies the results.
-func (h *Hub) loadAndApply(ctx context.Context, session backlog.ListenSession, loads []streamLoad, size *batchSize) error {
+func (h *Hub) loadAndApply(ctx context.Context, session backlog.ListenSession, loads []*streamLoad, size *batchSize) error {
 	timeoutCtx, cancel := context.WithTimeout(ctx, h.cfg.ReadTimeout)
 	defer cancel()
 	requests := make([]backlog.LoadRequest, len(loads))
@@ -155,48 +159,52 @@ func (h *Hub) loadAndApply(ctx context.Context, session backlog.ListenSession, l
 		return fmt.Errorf("load of %d streams returned %d results", len(loads), len(result.Streams))
 	}
 	size.adapt(result.Streams)
-	if h.bus.Current().ID != session.ID {
-		// The session ended, so commits after this load might not be announced. Passing a zero
-		// session makes finishLoad retry the load.
-		session = backlog.ListenSession{}
-	}
+	// If the session has ended, commits after this load might not be announced.
+	sessionEnded := h.bus.Current().ID != session.ID
 	var hooks wakeHooks
-	for i := range loads {
-		loads[i].stream.finishLoad(&loads[i], session, result.Streams[i], &hooks)
+	for i, load := range loads {
+		if sessionEnded {
+			load.stream.retryRead(load)
+		} else {
+			load.stream.finishRead(load, session, result.Streams[i], &hooks)
+		}
 	}
 	hooks.call()
 	return nil
 }
 
-// beginLoad prepares a load for the pending subscriptions. It returns false if they have
-// all been closed.
-func (s *stream) beginLoad(maxBytes int) (streamLoad, bool) {
+// beginLoad prepares a load for the pending subscriptions. It returns nil if they have all been
+// closed, or must wait for a parked load. The load replaces a refresh, since it reads a newer state.
+func (s *stream) beginLoad(maxBytes int) *streamLoad {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.pending = slices.DeleteFunc(s.pending, func(p *pendingStart) bool { return p.sub.closed })
 	s.loadQueued = false
-	if len(s.pending) == 0 {
-		return streamLoad{}, false
+	if len(s.pending) == 0 || s.read != nil && len(s.read.starts) > 0 {
+		return nil
 	}
-	if s.current == nil {
-		s.refreshForced = false // this load covers earlier refresh requests
-	}
-	load := streamLoad{stream: s, snapshot: s.snapshotLocked(), starts: s.pending}
+	s.dropReadLocked()
+	starts := s.pending
 	s.pending = nil
-	load.request = s.loadRequestLocked(load.starts, maxBytes)
-	return load, true
+	return s.beginReadLocked(starts, maxBytes)
 }
 
-// beginRefresh prepares a refresh. It returns false if none is needed anymore.
-func (s *stream) beginRefresh(session backlog.ListenSession, maxBytes int) (streamLoad, bool) {
+// beginRefresh prepares a refresh. It returns nil if none is needed anymore, or if the stream
+// is being read.
+func (s *stream) beginRefresh(maxBytes int) *streamLoad {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.refreshQueued = false
-	if s.removed || s.current == nil || !s.refreshDueLocked() {
-		return streamLoad{}, false
+	if s.removed || s.read != nil || !s.refreshDueLocked() {
+		return nil
 	}
-	s.refreshForced = false
-	return streamLoad{stream: s, snapshot: s.snapshotLocked(), request: s.loadRequestLocked(nil, maxBytes)}, true
+	return s.beginReadLocked(nil, maxBytes)
+}
+
+func (s *stream) beginReadLocked(starts []*pendingStart, maxBytes int) *streamLoad {
+	s.refreshForced = false // this read covers earlier requests
+	s.read = &streamLoad{stream: s, snapshot: s.snapshotLocked(), request: s.loadRequestLocked(starts, maxBytes), starts: starts}
+	return s.read
 }
 
 // loadRequestLocked builds a request for the frames after the tail's head. It includes
@@ -214,9 +222,6 @@ func (s *stream) loadRequestLocked(starts []*pendingStart, maxBytes int) backlog
 			r.NextEpochAfter = new(t.previousEpoch)
 		}
 		r.LookupSequences = append(r.LookupSequences, t.head.Sequence)
-		if announcedSeq := t.maxAnnouncedSequence(); s.hasEphemerals && announcedSeq > t.head.Sequence {
-			r.LookupSequences = append(r.LookupSequences, announcedSeq)
-		}
 	}
 	for _, p := range starts {
 		if sequence, ok := p.start.lookupSequence(); ok {
@@ -304,71 +309,59 @@ func (t *tail) recordExhaustedLoad(request backlog.LoadRequest, loaded backlog.L
 	}
 }
 
-// finishLoad applies a load and sets the cursors of the subscriptions waiting for it. It
-// retries the load instead if the listen session ended or the stream epoch changed during
-// the read.
-//
-// A load and a refresh of one stream can overlap, and the hub cannot tell which of them saw the
-// newer state. A read is therefore applied only if no other read was applied since it began.
-func (s *stream) finishLoad(load *streamLoad, session backlog.ListenSession, loaded backlog.Loaded, hooks *wakeHooks) {
+// finishRead handles the result of a load or refresh, unless a load has replaced that read.
+func (s *stream) finishRead(load *streamLoad, session backlog.ListenSession, loaded backlog.Loaded, hooks *wakeHooks) {
 	newEntries := s.hub.newEntries(load.snapshot.newFrames(loaded))
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	switch snap := load.snapshot; {
-	case s.removed:
-		return
-	case session.ID == 0, s.hub.sessionID.Load() > session.ID, s.current != snap.tail:
-		s.retryLoadLocked(load)
-		return
-	case s.appliedReads != snap.appliedReads:
-		s.discardOvertakenLoadLocked(load, session.ID, loaded, hooks)
+	if s.read != load {
 		return
 	}
-	s.appliedReads++
-	s.applyLoadLocked(load.snapshot, loaded, newEntries, session.ID, hooks)
-	if t := s.current; s.lastReadSessionID != 0 && s.lastReadSessionID != session.ID {
-		// Commits announced in the previous session may have been lost in a failover, so forget
-		// the sequences that were announced.
-		t.maxHeldSequence = t.head.Sequence
-	}
-	if s.current == load.snapshot.tail || load.snapshot.tail == nil {
+	load.session, load.loaded, load.newEntries = session, loaded, newEntries
+	s.markHasEphemeralsLocked(loaded.State.Ephemeral, hooks)
+	s.applyOrParkLocked(hooks)
+}
+
+// applyReadLocked applies the result of s.read, and sets the cursors of the subscriptions that
+// were waiting for it.
+func (s *stream) applyReadLocked(hooks *wakeHooks) {
+	load := s.read
+	snap, loaded := load.snapshot, load.loaded
+	s.applyLoadLocked(snap, loaded, load.newEntries, hooks)
+	if s.current == snap.tail || snap.tail == nil {
 		s.current.recordExhaustedLoad(load.request, loaded)
 	}
-	s.lastReadSessionID, s.origin = session.ID, session.Origin
+	s.lastReadSessionID, s.origin = load.session.ID, load.session.Origin
 	s.lastUsed = time.Now()
-	s.resolveStartsLocked(load.starts, loaded, session.ID, hooks)
-	s.timeOutCloseAnnouncementsLocked(session.ID, hooks)
-	s.reconcileHeldAnnouncementsLocked(load.snapshot, loaded, s.hub.origin.Load(), hooks)
-	s.completeDeferredStartsLocked(hooks)
-	if len(s.pending) > 0 {
-		s.queueLoadLocked()
-	}
-	if s.refreshForced { // a refresh cannot be queued during the first load
-		s.queueRefreshLocked()
+	s.resolveStartsLocked(load.starts, loaded, hooks)
+	s.reconcileHeldAnnouncementsLocked(snap, loaded, s.hub.origin.Load(), hooks)
+	s.reportOutagesAfterReadLocked(snap, hooks) // those that followed the held frames
+	s.endReadLocked()
+}
+
+// retryRead discards a load or refresh, unless a load has replaced it, and queues it again.
+func (s *stream) retryRead(load *streamLoad) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.read == load {
+		s.retryReadLocked()
 	}
 }
 
-// discardOvertakenLoadLocked arranges for another read. On a busy stream, refreshes could overtake
-// every load, so the load's subscriptions start at once if it shows the tail's epoch still open.
-func (s *stream) discardOvertakenLoadLocked(load *streamLoad, sessionID uint64, loaded backlog.Loaded, hooks *wakeHooks) {
-	t, state := s.current, loaded.State
-	stillOpen := t.state == tailActive && t.streamEpoch == state.StreamEpoch && !state.Closed && !state.Sealed
-	if stillOpen && (s.hasEphemerals || !state.Ephemeral) {
-		s.resolveStartsLocked(load.starts, loaded, sessionID, hooks)
-		load.starts = nil
-	}
-	s.retryLoadLocked(load)
+func (s *stream) retryReadLocked() {
+	s.pending = append(s.read.starts, s.pending...)
+	s.refreshForced = true // in case the subscriptions are closed before their load
+	s.endReadLocked()
 }
 
-// retryLoadLocked repeats a read: as a load if it has subscriptions, and otherwise as a refresh.
-func (s *stream) retryLoadLocked(load *streamLoad) {
-	s.pending = append(load.starts, s.pending...)
-	if len(load.starts) == 0 {
-		s.refreshForced = true
-		s.queueRefreshLocked()
-	}
+// endReadLocked ends s.read, and queues the reads that had to wait for it.
+func (s *stream) endReadLocked() {
+	s.dropReadLocked()
 	if len(s.pending) > 0 {
 		s.queueLoadLocked()
+	}
+	if s.refreshDueLocked() {
+		s.queueRefreshLocked()
 	}
 }
 

@@ -2,7 +2,6 @@ package hub
 
 import (
 	"context"
-	"math"
 	"slices"
 	"sync"
 	"time"
@@ -41,12 +40,7 @@ func (h *Hub) OnListen(session backlog.ListenSession) {
 func (h *Hub) OnDisconnect(error) {
 	h.waitingSince.CompareAndSwap(nil, new(time.Now()))
 	h.setFault(&h.faults.bus, true)
-	// Some subscriptions wait for announcements before they start, but no announcements
-	// arrive while disconnected. Set h.disconnected first, so that no more subscriptions
-	// begin waiting. The scheduler then queues a store read for the subscriptions that are
-	// already waiting.
 	h.disconnected.Store(true)
-	wait.Signal(h.disconnectSignal)
 }
 
 // IsResident implements [backlog.Sink]. The bus may skip announcements for streams that
@@ -83,15 +77,13 @@ func (h *Hub) OnMissed() {
 }
 
 // runScheduler handles work that spans streams: refreshes after a reconnect or resync,
-// wake-ups for Status notices, timeouts of expected announcements, and periodic
-// comparisons with the store.
+// wake-ups for Status notices, and periodic comparisons with the store.
 func (h *Hub) runScheduler(ctx context.Context) error {
 	schedule := checkSchedule{interval: h.cfg.ResyncInterval, chunkSize: h.cfg.BatchStreams}
 	timer := time.NewTimer(schedule.interval)
 	defer timer.Stop()
 	resyncRequests := h.resyncSignal
-	var resyncCooldown, overdueCheck <-chan time.Time
-	var awaitingStreams []*stream
+	var resyncCooldown <-chan time.Time
 	for {
 		select {
 		case <-ctx.Done():
@@ -106,23 +98,6 @@ func (h *Hub) runScheduler(ctx context.Context) error {
 			resyncRequests, resyncCooldown = h.resyncSignal, nil
 		case <-h.statusSignal:
 			h.wakeAll()
-		case <-h.disconnectSignal:
-			for _, s := range h.residentStreams() {
-				s.requeueDeferredStarts()
-			}
-		case <-h.awaitingAnnouncements.ready:
-			awaitingStreams = append(awaitingStreams, h.awaitingAnnouncements.poll(math.MaxInt)...)
-			if overdueCheck == nil {
-				overdueCheck = time.After(overdueCheckInterval)
-			}
-		case <-overdueCheck:
-			var overdueStreams []*stream
-			overdueCheck = nil
-			overdueStreams, awaitingStreams = splitOverdue(awaitingStreams)
-			if len(awaitingStreams) > 0 {
-				overdueCheck = time.After(overdueCheckInterval)
-			}
-			h.queueRefreshes(overdueStreams)
 		case <-timer.C:
 			streams, nextDelay := schedule.next(h.residentStreams)
 			h.queueCheck(streams)
@@ -198,8 +173,10 @@ func (s *stream) wakeAll(hooks *wakeHooks) {
 	for _, p := range s.pending {
 		p.wakeIfRepositioning(hooks)
 	}
-	for _, p := range s.deferred {
-		p.wakeIfRepositioning(hooks)
+	if s.read != nil {
+		for _, p := range s.read.starts {
+			p.wakeIfRepositioning(hooks)
+		}
 	}
 }
 

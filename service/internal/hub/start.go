@@ -319,14 +319,7 @@ func (s *stream) placementForLocked(res StartResult, state backlog.StreamState) 
 }
 
 // resolveStartsLocked sets the cursors of the subscriptions that were waiting for a load.
-//
-// The tail can be behind the load, because the hub may keep loaded frames out of the tail
-// until their announcements (normally NOTIFY messages) arrive. The subscriptions are then
-// deferred until the tail catches up. A disconnected hub receives no announcements, so in
-// that case the subscriptions wait for another load instead.
-func (s *stream) resolveStartsLocked(starts []*pendingStart, loaded backlog.Loaded, sessionID uint64, hooks *wakeHooks) {
-	tailIsBehind := s.isBehindLocked(loaded)
-	canDefer := tailIsBehind && !s.hub.disconnected.Load()
+func (s *stream) resolveStartsLocked(starts []*pendingStart, loaded backlog.Loaded, hooks *wakeHooks) {
 	feedErr := loaded.CheckFeedEnabled()
 	for _, p := range starts {
 		if feedErr != nil && p.isNew && !p.sub.closed {
@@ -345,14 +338,7 @@ func (s *stream) resolveStartsLocked(starts []*pendingStart, loaded backlog.Load
 			}
 			res = StartResult{After: after}
 		}
-		switch {
-		case canDefer:
-			s.deferred = append(s.deferred, deferredStart{p, res, loaded.State, s.current, sessionID})
-		case tailIsBehind:
-			s.pending = append(s.pending, p)
-		default:
-			p.placeLocked(s.placementForLocked(res, loaded.State), hooks)
-		}
+		p.placeLocked(s.placementForLocked(res, loaded.State), hooks)
 	}
 }
 
@@ -382,14 +368,16 @@ func (p *pendingStart) placeLocked(target placement, hooks *wakeHooks) {
 	hooks.add(p.sub)
 }
 
-// retryOrFailStartsLocked handles the subscriptions whose load failed, and reports whether
+// failLoad handles the subscriptions whose load failed, and reports whether
 // it queued another load. Established subscriptions always retry. New subscriptions end
 // with err, unless err is ErrOriginMismatch. That error means that the database restarted
 // or failed over. It stops occurring once the store has reconnected, so new subscriptions
 // retry until their deadline.
-func (s *stream) retryOrFailStartsLocked(starts []*pendingStart, err error, hooks *wakeHooks) (willRetry bool) {
+func (s *stream) failLoad(load *streamLoad, err error, hooks *wakeHooks) (willRetry bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	now := time.Now()
-	for _, p := range starts {
+	for _, p := range load.starts {
 		switch {
 		case p.sub.closed:
 		case !p.isNew, errors.Is(err, backlog.ErrOriginMismatch) && now.Before(p.deadline):
@@ -399,9 +387,7 @@ func (s *stream) retryOrFailStartsLocked(starts []*pendingStart, err error, hook
 			hooks.add(p.sub)
 		}
 	}
-	if len(s.pending) > 0 {
-		s.queueLoadLocked()
-		return true
-	}
-	return false
+	s.refreshForced = true // the load may have replaced a refresh
+	s.endReadLocked()
+	return len(s.pending) > 0
 }

@@ -3,7 +3,6 @@ package hub
 import (
 	"fmt"
 	"slices"
-	"time"
 )
 
 // tailState is the stage of a tail's life. The first three states belong to a stream's current
@@ -19,12 +18,6 @@ const (
 	// tailSealed means that subscriptions end at the head. New subscriptions can still replay
 	// the tail. It stays sealed for its remaining readers if the stream expires.
 	tailSealed
-	// tailClosing means that a read found the close, and the tail has every durable frame. It
-	// awaits the close announcement, which follows any ephemeral frames in transit.
-	tailClosing
-	// tailRetiring is like tailClosing, but the read found a later epoch, so the tail may lack
-	// durable frames.
-	tailRetiring
 	// tailDraining means that the last frames of a replaced epoch are being read.
 	tailDraining
 	// tailClosed means that subscriptions get the remaining frames, Closed and io.EOF.
@@ -43,17 +36,15 @@ var tailTransitions = map[tailState][]tailState{
 	tailActive: {
 		tailWaiting, // the stream expired without having stored a frame
 		tailSealed,
-		tailClosing, tailClosed, // the stream was closed
-		tailRetiring, tailDraining, // the stream was reopened or removed
+		tailClosed,   // the stream was closed
+		tailDraining, // the stream was reopened or removed
 		tailDiverged, // the database lost commits, or a replaced tail has no readers
 	},
 	tailSealed: {
-		tailActive,              // the database lost the seal
-		tailClosing, tailClosed, // the stream was closed
+		tailActive,   // the database lost the seal
+		tailClosed,   // the stream was closed
 		tailDiverged, // as for an active tail
 	},
-	tailClosing:  {tailClosed},   // the close was announced, or is overdue
-	tailRetiring: {tailDraining}, // likewise
 	tailDraining: {
 		tailClosed,   // the epoch was read to its end
 		tailDiverged, // the rest of the epoch is gone
@@ -72,10 +63,6 @@ func (s *stream) transitionLocked(t *tail, to tailState, hooks *wakeHooks) {
 	t.state = to
 	t.headWaiters.wake(hooks)
 	switch to {
-	case tailClosing, tailRetiring:
-		t.closingSession = s.hub.sessionID.Load()
-		s.awaitEndAnnouncementLocked(t)
-		return
 	case tailDraining:
 		s.queueDrainPageLocked(t)
 	case tailClosed, tailDiverged:
@@ -86,15 +73,7 @@ func (s *stream) transitionLocked(t *tail, to tailState, hooks *wakeHooks) {
 		s.endedEpochs.add(t.streamEpoch)
 		s.freeIfUnusedLocked(t)
 	}
-	t.endReadAt = time.Time{}
 }
-
-// awaitsClose reports whether the tail is waiting for its close announcement.
-func (t *tail) awaitsClose() bool { return t.state == tailClosing || t.state == tailRetiring }
-
-// isFinishing reports whether the tail's stream epoch has ended, but the tail is still
-// waiting for its last frames or its close announcement.
-func (t *tail) isFinishing() bool { return t.awaitsClose() || t.state == tailDraining }
 
 // hasEnded reports whether subscriptions leave the tail when they reach its head.
 func (t *tail) hasEnded() bool {

@@ -50,15 +50,12 @@ type stream struct {
 	// handledOutages counts the outages (possible losses of announcements) that this stream
 	// has handled. It is less than Hub.outages while any are unhandled.
 	handledOutages uint64
-	// appliedReads counts the loads and refreshes that have been applied.
-	appliedReads uint64
-	held         heldQueue // announcements that cannot be applied until the next read
-	endedEpochs  recentEpochs
+	// read is the load or refresh that is in progress or parked, or nil.
+	read        *streamLoad
+	held        heldQueue // announcements that cannot be applied until the next read
+	endedEpochs recentEpochs
 	// pending holds the subscriptions that are waiting for a load.
 	pending []*pendingStart
-	// deferred holds the subscriptions whose load returned frames that are not in the tail
-	// yet. These subscriptions start once the tail has caught up.
-	deferred []deferredStart
 	// closedPendingCount is an upper bound on the number of closed subscriptions in pending.
 	closedPendingCount int
 	// loadQueued and refreshQueued are true while the stream is in Hub.loads and
@@ -66,9 +63,6 @@ type stream struct {
 	loadQueued, refreshQueued bool
 	// refreshForced forces a refresh even if no announcement is held.
 	refreshForced bool
-	// awaitingAnnouncements is true while the scheduler checks the stream for overdue
-	// announcements.
-	awaitingAnnouncements bool
 	// removed is true once the stream is no longer resident.
 	removed bool
 	// lastUsed is the time of the last frame, load or subscription.
@@ -91,6 +85,9 @@ func (s *stream) handleAnnouncement(a *backlog.Announcement, atArrival arrivalSt
 		return
 	}
 	s.handleAnnouncementLocked(a, nil, atArrival, hooks)
+	if s.hasParkedReadLocked() {
+		s.applyOrParkLocked(hooks)
+	}
 }
 
 // handleAnnouncementLocked applies an announcement, ignores it, or holds it until the next
@@ -105,8 +102,7 @@ func (s *stream) handleAnnouncementLocked(a *backlog.Announcement, frame *entry,
 		// The tail was read from a different server. Apply and ignore nothing until a read has
 		// shown that no commits were lost. The loss of a close brings an ended epoch back.
 		s.holdAndRefreshLocked(a, frame, atArrival)
-	case s.finishingTailLocked(a.StreamEpoch) != nil:
-		s.applyToFinishingTailLocked(s.finishingTailLocked(a.StreamEpoch), a, frame, atArrival, hooks)
+	case s.applyToFormerTailLocked(a, frame, atArrival, hooks):
 	case a.StreamEpoch != 0 && a.StreamEpoch != t.streamEpoch && s.endedEpochs.has(a.StreamEpoch) && s.state.Exists:
 		// Ignore a late announcement for a stream epoch that has ended. This case does not
 		// apply if the last read found no stream: a database restore may have brought the
@@ -114,10 +110,8 @@ func (s *stream) handleAnnouncementLocked(a *backlog.Announcement, frame *entry,
 		s.recordIfDroppedLocked(a)
 	case t.state == tailWaiting || a.StreamEpoch != t.streamEpoch:
 		s.holdAndRefreshLocked(a, frame, atArrival)
-	case a.Kind == backlog.AnnounceClosed:
-		s.handleCloseAnnouncementLocked(a, atArrival, hooks)
-	case a.Kind == backlog.AnnounceSealed:
-		s.handleSealAnnouncementLocked(a, atArrival, hooks)
+	case a.Kind == backlog.AnnounceClosed, a.Kind == backlog.AnnounceSealed:
+		s.handleEndAnnouncementLocked(a, atArrival, hooks)
 	case a.Kind == backlog.AnnounceEphemeral:
 		s.handleEphemeralLocked(t, a, frame, atArrival, hooks)
 	case a.Origin != atArrival.origin:
@@ -135,43 +129,24 @@ func (s *stream) handleAnnouncementLocked(a *backlog.Announcement, frame *entry,
 	}
 }
 
-// finishingTailLocked returns the tail of an ended stream epoch if that tail is still
-// closing (waiting for the close announcement) or draining (reading its remaining frames).
-// Otherwise it returns nil.
-func (s *stream) finishingTailLocked(streamEpoch uint64) *tail {
-	if streamEpoch == s.current.streamEpoch {
-		return nil
-	}
+// applyToFormerTailLocked applies an announcement to the tail of a stream epoch that a read has
+// ended, and reports whether there is such a tail. Its ephemeral frames may have been held until
+// that read. Its durable frames come from the store.
+func (s *stream) applyToFormerTailLocked(a *backlog.Announcement, frame *entry, atArrival arrivalState, hooks *wakeHooks) bool {
 	for _, t := range s.formerTails {
-		if t.streamEpoch == streamEpoch && t.isFinishing() {
-			return t
+		switch {
+		case t.streamEpoch != a.StreamEpoch || t.streamEpoch == s.current.streamEpoch:
+		case a.Kind == backlog.AnnounceEphemeral && (t.state == tailDraining || t.state == tailClosed):
+			s.handleEphemeralLocked(t, a, frame, atArrival, hooks)
+			return true
+		case t.state == tailDraining:
+			if announcesRow(a) && a.Frame.Position.Sequence > t.head.Sequence {
+				t.await(a)
+			}
+			return true
 		}
 	}
-	return nil
-}
-
-// applyToFinishingTailLocked applies an announcement to a closing or draining tail.
-// Such a tail reads durable frames from the store instead.
-func (s *stream) applyToFinishingTailLocked(t *tail, a *backlog.Announcement, frame *entry, atArrival arrivalState, hooks *wakeHooks) {
-	s.reportNewOutagesLocked(atArrival.outages, hooks)
-	switch {
-	case a.Kind == backlog.AnnounceEphemeral:
-		s.handleEphemeralLocked(t, a, frame, atArrival, hooks)
-	case announcesRow(a) && a.Frame.Position.Sequence > t.head.Sequence:
-		t.await(a)
-	case a.Kind == backlog.AnnounceClosed:
-		s.stopAwaitingCloseLocked(t, hooks)
-	}
-}
-
-// stopAwaitingCloseLocked lets t finish if it is waiting for its close announcement.
-func (s *stream) stopAwaitingCloseLocked(t *tail, hooks *wakeHooks) {
-	switch t.state {
-	case tailClosing:
-		s.transitionLocked(t, tailClosed, hooks)
-	case tailRetiring:
-		s.transitionLocked(t, tailDraining, hooks)
-	}
+	return false
 }
 
 // appendLocked appends the frame that directly follows the head. This is the fast path
@@ -182,26 +157,25 @@ func (s *stream) appendLocked(t *tail, a *backlog.Announcement, hooks *wakeHooks
 	s.lastUsed = time.Now()
 	s.hub.counters.appendedFrames.Add(1)
 	t.headWaiters.wake(hooks)
-	s.completeDeferredStartsLocked(hooks)
 }
 
-// handleCloseAnnouncementLocked handles the announcement of a close. It closes the current
+// handleEndAnnouncementLocked handles the announcement of a close or seal. It ends the current
 // tail if the tail has every frame and subscribers have been told of all earlier outages.
 // Otherwise it holds the announcement.
-func (s *stream) handleCloseAnnouncementLocked(a *backlog.Announcement, atArrival arrivalState, hooks *wakeHooks) {
-	if t := s.current; a.Frame.Position == t.head && s.handledOutages >= atArrival.outages {
-		s.closeLocked(t, true, hooks)
-		return
+func (s *stream) handleEndAnnouncementLocked(a *backlog.Announcement, atArrival arrivalState, hooks *wakeHooks) {
+	switch t := s.current; {
+	case a.Frame.Position != t.head || s.handledOutages < atArrival.outages:
+		s.holdAndRefreshLocked(a, nil, atArrival)
+	case a.Kind == backlog.AnnounceSealed:
+		s.transitionLocked(t, tailSealed, hooks)
+	default:
+		s.closeLocked(t, hooks)
 	}
-	s.holdAndRefreshLocked(a, nil, atArrival)
 }
 
 // holdAndRefreshLocked holds an announcement and queues a refresh to check it against
 // the store.
 func (s *stream) holdAndRefreshLocked(a *backlog.Announcement, frame *entry, atArrival arrivalState) {
-	if t := s.current; t.state != tailWaiting && t.streamEpoch == a.StreamEpoch {
-		t.maxHeldSequence = max(t.maxHeldSequence, a.Frame.Position.Sequence)
-	}
 	s.holdLocked(a, frame, atArrival)
 	s.queueRefreshLocked()
 }
@@ -223,47 +197,17 @@ func (s *stream) holdLocked(a *backlog.Announcement, frame *entry, atArrival arr
 
 // closeLocked replaces the current tail t with an empty tail that waits for the stream to
 // reopen.
-//
-// A store read can discover a close before the close is announced, while earlier ephemeral
-// frames are still in transit. If t's readers may be expecting such frames, t does not end
-// until the close is announced. The caller sets endNow to skip this wait, either because no
-// more ephemeral frames can arrive or because their possible loss was just reported.
-func (s *stream) closeLocked(t *tail, endNow bool, hooks *wakeHooks) {
+func (s *stream) closeLocked(t *tail, hooks *wakeHooks) {
 	s.state.Closed, s.state.EverClosed, s.state.Head = true, true, t.head
-	state := tailClosed
-	if !endNow && s.expectsEphemeralsLocked(t) {
-		state = tailClosing
-	}
 	s.closedTail, s.current = t, &tail{previousEpoch: t.streamEpoch}
 	s.formerTails = append(s.formerTails, t)
-	s.transitionLocked(t, state, hooks)
+	s.transitionLocked(t, tailClosed, hooks)
 }
 
 // expectsEphemeralsLocked reports whether ephemeral frames for t's readers may be in
 // transit.
 func (s *stream) expectsEphemeralsLocked(t *tail) bool {
 	return s.hasEphemerals && !s.hub.cfg.PollOnly && s.hasReadersLocked(t)
-}
-
-// awaitEndAnnouncementLocked starts the grace period during which t waits for the announcement
-// of its close or seal, unless that period has already started.
-func (s *stream) awaitEndAnnouncementLocked(t *tail) {
-	if t.endReadAt.IsZero() {
-		t.endReadAt = time.Now()
-	}
-	s.scheduleOverdueCheckLocked()
-}
-
-// timeOutCloseAnnouncementsLocked stops waiting for a tail's close announcement once the
-// grace period has expired or the listen session has ended. It reports an outage to the
-// tail's readers, then drains or ends the tail.
-func (s *stream) timeOutCloseAnnouncementsLocked(sessionID uint64, hooks *wakeHooks) {
-	for _, t := range slices.Clone(s.formerTails) {
-		if t.awaitsClose() && (t.closingSession != sessionID || isOverdue(t.endReadAt, time.Now())) {
-			s.reportOutageLocked(t, hooks)
-			s.stopAwaitingCloseLocked(t, hooks)
-		}
-	}
 }
 
 // releaseClosedTailLocked releases the closed tail after the stream is reopened or deleted.
@@ -274,10 +218,9 @@ func (s *stream) releaseClosedTailLocked() {
 	}
 }
 
-// freeIfUnusedLocked frees t if it has no readers and no subscription can start in it. A tail
-// that awaits its close is kept until it ends, because a Gap can still lead a subscription to it.
+// freeIfUnusedLocked frees t if it has no readers and no subscription can start in it.
 func (s *stream) freeIfUnusedLocked(t *tail) {
-	if t == s.current || t == s.closedTail || t.readers > 0 || t.awaitsClose() {
+	if t == s.current || t == s.closedTail || t.readers > 0 {
 		return
 	}
 	t.clearWindow()
@@ -301,8 +244,8 @@ func (s *stream) updateHeldBytesLocked() {
 	s.held.accountedBytes = s.held.ephemeral.bytes
 }
 
-// evictAllFrames empties the stream's tails, evicts its held ephemeral frames, and returns the
-// bytes freed.
+// evictAllFrames empties the stream's tails, evicts its parked and held ephemeral frames, and
+// returns the bytes freed.
 func (s *stream) evictAllFrames() int {
 	var hooks wakeHooks
 	defer hooks.call()
@@ -312,7 +255,7 @@ func (s *stream) evictAllFrames() int {
 }
 
 func (s *stream) evictAllFramesLocked(hooks *wakeHooks) int {
-	freedBytes := s.held.ephemeral.bytes
+	freedBytes := s.evictParkedFramesLocked() + s.held.ephemeral.bytes
 	s.hub.counters.missedEphemerals.Add(uint64(s.held.evictEphemerals()))
 	s.updateHeldBytesLocked()
 	for _, t := range append(slices.Clone(s.formerTails), s.current) {
@@ -333,6 +276,7 @@ func (s *stream) remove() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.removed = true
+	s.dropReadLocked()
 	s.held = heldQueue{accountedBytes: s.held.accountedBytes}
 	s.evictAllFramesLocked(&wakeHooks{}) // there are no subscriptions to wake
 	for _, t := range []*tail{s.current, s.closedTail} {
@@ -379,6 +323,7 @@ func (s *stream) markRefreshQueuedLocked() bool {
 // markForcedRefresh requests a refresh that runs even if the stream looks up to date. If
 // markForcedRefresh returns true, the caller must push the stream to Hub.refreshes.
 func (s *stream) markForcedRefresh() bool {
+	s.checkParkedRead() // an outage ends its wait
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.refreshForced = true
@@ -396,25 +341,21 @@ func (s *stream) refreshDueLocked() bool {
 // committed after the query ran, and their absence from the result would look like data
 // loss.
 type readSnapshot struct {
-	tail         *tail
-	base, head   backlog.Position
-	appliedReads uint64 // stream.appliedReads
-	lastHeldID   uint64 // ID of the newest held announcement
-	ephemeralID  uint64 // ID of the tail's newest ephemeral item
-	outages      uint64 // Hub.outages
-	announcedSeq uint64 // highest announced sequence
-	endKnown     bool   // the tail was sealed, or a read had found a close or seal
-	startedAt    time.Time
+	tail        *tail
+	base, head  backlog.Position
+	lastHeldID  uint64 // ID of the newest held announcement
+	ephemeralID uint64 // ID of the tail's newest ephemeral item
+	outages     uint64 // Hub.outages
+	sealed      bool
 }
 
 func (s *stream) snapshotLocked() readSnapshot {
-	snap := readSnapshot{tail: s.current, lastHeldID: s.held.lastID, appliedReads: s.appliedReads, outages: s.hub.outages.Load(), startedAt: time.Now()}
+	snap := readSnapshot{tail: s.current, lastHeldID: s.held.lastID, outages: s.hub.outages.Load()}
 	if t := s.current; t != nil {
 		snap.base = t.base
 		snap.head = t.head
 		snap.ephemeralID = t.ephemerals.lastID
-		snap.announcedSeq = t.maxAnnouncedSequence()
-		snap.endKnown = t.state == tailSealed || !t.endReadAt.IsZero()
+		snap.sealed = t.state == tailSealed
 	}
 	return snap
 }
@@ -422,23 +363,19 @@ func (s *stream) snapshotLocked() readSnapshot {
 // applyLoadLocked updates the stream from a load. newEntries holds the loaded frames
 // that the tail did not have when snap was taken. Since then, only announcements may have
 // changed the stream, and its current tail must be the same.
-//
-// Here and in the functions it calls, outageReported means that subscriptions have just
-// been notified of an outage, so there is no need to wait for ephemeral frames in transit.
-func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEntries []*entry, sessionID uint64, hooks *wakeHooks) {
+func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEntries []*entry, hooks *wakeHooks) {
 	t := s.current
-	s.markHasEphemeralsLocked(loaded.State.Ephemeral, hooks)
 	if t == nil {
 		// Use the outage count from the start of the read, so that an outage during the read
 		// is still reported.
 		s.handledOutages = snap.outages
 		s.createTailsLocked(loaded, newEntries, hooks)
 		s.setStateLocked(loaded)
-		s.applySealLocked(snap, loaded.State, false, hooks)
+		s.applySealLocked(snap, loaded.State, hooks)
 		return
 	}
 	removed := !loaded.State.Exists || loaded.State.StreamEpoch != t.streamEpoch && loaded.State.PreviousStreamEpoch == 0
-	if removed && t.state == tailActive && s.state.NeverStored() && t.maxAnnouncedSequence() == 0 {
+	if removed && t.state == tailActive && s.state.NeverStored() && !s.isSequenceAnnouncedLocked(t.streamEpoch, 1) {
 		// Nothing was lost, so t waits for the stream to be created again.
 		t.streamEpoch, t.base, t.head = 0, backlog.Position{}, backlog.Position{}
 		s.transitionLocked(t, tailWaiting, hooks)
@@ -446,17 +383,29 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 	// Report outages before adding the loaded frames, because a lost ephemeral frame may have
 	// been published before any of those frames.
 	s.reportEvictedEphemeralsLocked(hooks)
-	outageReported := s.reportNewOutagesLocked(s.held.reportableOutageCount(snap.outages), hooks)
-	l, newEntries, outageReported := s.withholdLocked(snap, loaded, newEntries, sessionID, outageReported, hooks)
-	outageReported = outageReported && s.held.ephemeral.count == 0
+	s.reportOutagesAfterReadLocked(snap, hooks)
 	if t.state == tailWaiting {
-		s.advanceWaitingTailLocked(t, l, newEntries, outageReported, hooks)
+		s.advanceWaitingTailLocked(t, loaded, newEntries, hooks)
 	} else {
-		s.advanceTailLocked(t, snap, l, newEntries, outageReported, hooks)
+		s.advanceTailLocked(t, snap, loaded, newEntries, hooks)
 	}
-	s.setStateLocked(l)
-	s.startGracePeriodLocked(loaded)
-	s.applySealLocked(snap, loaded.State, outageReported, hooks)
+	s.setStateLocked(loaded)
+	s.applySealLocked(snap, loaded.State, hooks)
+}
+
+// applySealLocked updates the current tail's seal from a read.
+func (s *stream) applySealLocked(snap readSnapshot, state backlog.StreamState, hooks *wakeHooks) {
+	switch t := s.current; {
+	case t.state == tailWaiting:
+	case state.Sealed:
+		s.transitionLocked(t, tailSealed, hooks)
+	case snap.sealed && t == snap.tail:
+		// The hub knew of the seal before the read started, so the database has lost that commit.
+		// Request another read, because the stream may have been sealed again in the meantime. A
+		// seal that arrived during the read is kept, because the read may simply predate it.
+		s.transitionLocked(t, tailActive, hooks)
+		s.refreshForced = true
+	}
 }
 
 // setStateLocked caches the loaded state. For a closed stream, that state describes the
@@ -491,12 +440,12 @@ func (s *stream) createTailsLocked(l backlog.Loaded, newEntries []*entry, hooks 
 	if !l.State.NeverStored() {
 		s.current.start = l.State.Base
 	}
-	s.activateTailLocked(s.current, l, newEntries, true, hooks)
+	s.activateTailLocked(s.current, l, newEntries, hooks)
 }
 
 // advanceWaitingTailLocked gives the waiting tail t the epoch that follows t.previousEpoch. Only
 // the store can say which epoch that is, because announcements can be late or lost.
-func (s *stream) advanceWaitingTailLocked(t *tail, l backlog.Loaded, newEntries []*entry, outageReported bool, hooks *wakeHooks) {
+func (s *stream) advanceWaitingTailLocked(t *tail, l backlog.Loaded, newEntries []*entry, hooks *wakeHooks) {
 	switch {
 	case !l.State.Exists:
 		// The stream never existed, or retention removed it.
@@ -506,41 +455,39 @@ func (s *stream) advanceWaitingTailLocked(t *tail, l backlog.Loaded, newEntries 
 		// The stream is still closed.
 	case l.State.PreviousStreamEpoch == t.previousEpoch:
 		s.releaseClosedTailLocked()
-		s.activateTailLocked(t, l, newEntries, outageReported, hooks)
+		s.activateTailLocked(t, l, newEntries, hooks)
 		s.hub.counters.loadedFrames.Add(t.head.Sequence - l.Before.Sequence)
 	case l.NextEpoch.StreamEpoch != 0:
 		// The stream was opened, closed and reopened since the last read.
 		t.streamEpoch, t.head = l.NextEpoch.StreamEpoch, l.NextEpoch.Floor
 		t.base = t.head
 		s.transitionLocked(t, tailActive, hooks)
-		s.retireTailLocked(t, l, outageReported, hooks)
+		s.retireTailLocked(t, l, hooks)
 	default:
 		s.replaceTailLocked(t, GapEpochChanged, l, hooks)
 		s.transitionLocked(t, tailDiverged, hooks)
 	}
 }
 
-// activateTailLocked gives the waiting tail t the epoch and frames of a load. If that epoch is
-// closed, endNow is passed to closeLocked.
-func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*entry, endNow bool, hooks *wakeHooks) {
+// activateTailLocked gives the waiting tail t the epoch and frames of a load.
+func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*entry, hooks *wakeHooks) {
 	t.streamEpoch = l.State.StreamEpoch
 	t.base, t.head = l.Before, l.Before
-	t.maxHeldSequence = s.held.maxAnnouncedSequence(t.streamEpoch)
 	t.backlogBase = l.State.Base.Sequence
 	t.add(newEntries)
 	s.enforceLimitsLocked(t, hooks)
 	s.transitionLocked(t, tailActive, hooks)
 	if l.State.Closed {
-		s.closeLocked(t, endNow, hooks)
+		s.closeLocked(t, hooks)
 	}
 }
 
 // advanceTailLocked extends the active tail t, or ends t if the load shows that the stream
 // epoch has changed or that the database lost commits.
-func (s *stream) advanceTailLocked(t *tail, snap readSnapshot, l backlog.Loaded, newEntries []*entry, outageReported bool, hooks *wakeHooks) {
+func (s *stream) advanceTailLocked(t *tail, snap readSnapshot, l backlog.Loaded, newEntries []*entry, hooks *wakeHooks) {
 	state := l.State
 	if !state.Exists || state.StreamEpoch != t.streamEpoch {
-		s.retireTailLocked(t, l, outageReported, hooks)
+		s.retireTailLocked(t, l, hooks)
 		return
 	}
 	if reason, ok := checkDivergence(snap.head, l); ok {
@@ -558,7 +505,7 @@ func (s *stream) advanceTailLocked(t *tail, snap readSnapshot, l backlog.Loaded,
 		t.headWaiters.wake(hooks)
 	}
 	if state.Closed && t.head == state.Head {
-		s.closeLocked(t, outageReported, hooks)
+		s.closeLocked(t, hooks)
 	}
 }
 
@@ -591,10 +538,8 @@ func (s *stream) replaceTailLocked(t *tail, reason GapReason, l backlog.Loaded, 
 }
 
 // retireTailLocked replaces a tail whose stream epoch is no longer the current one in load l.
-// The tail then drains: its remaining frames are read from the store and delivered. If the stream
-// was reopened, ephemeral frames of the tail's epoch may still be in transit. To keep the order,
-// draining then starts only after the close is announced, unless an outage was reported.
-func (s *stream) retireTailLocked(t *tail, l backlog.Loaded, outageReported bool, hooks *wakeHooks) {
+// The tail then drains: its remaining frames are read from the store and delivered.
+func (s *stream) retireTailLocked(t *tail, l backlog.Loaded, hooks *wakeHooks) {
 	hasReaders := s.hasReadersLocked(t)
 	s.replaceTailLocked(t, GapEpochChanged, l, hooks)
 	switch {
@@ -602,8 +547,6 @@ func (s *stream) retireTailLocked(t *tail, l backlog.Loaded, outageReported bool
 		s.transitionLocked(t, tailDiverged, hooks)
 	case t.state == tailSealed: // no frames remain
 		s.freeIfUnusedLocked(t)
-	case l.State.PreviousStreamEpoch != 0 && !outageReported && s.expectsEphemeralsLocked(t):
-		s.transitionLocked(t, tailRetiring, hooks)
 	default:
 		s.transitionLocked(t, tailDraining, hooks)
 	}

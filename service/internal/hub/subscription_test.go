@@ -175,7 +175,7 @@ func TestSubscription_ConcurrentClose(t *testing.T) {
 	testenv.Eventually(t, "only the open subscription remains", func() bool {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		return len(s.current.headWaiters.list) <= 1 && s.current.readers == 1 && len(s.current.pages) == 0 && len(s.pending)+len(s.deferred) == 0
+		return len(s.current.headWaiters.list) <= 1 && s.current.readers == 1 && len(s.current.pages) == 0 && len(s.pending) == 0
 	})
 }
 

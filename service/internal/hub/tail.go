@@ -58,17 +58,6 @@ type tail struct {
 	// replay, as of the last read from the store.
 	backlogBase uint64
 
-	// maxHeldSequence is the highest sequence among announcements that were held for later,
-	// for example because they arrived out of order.
-	maxHeldSequence uint64
-	// unannounced tracks frames that were read from the store but are withheld from the
-	// tail until their announcements arrive.
-	unannounced unannouncedRanges
-	// endReadAt is when a read first found a close or seal whose announcement the tail is
-	// still waiting for, or zero.
-	endReadAt time.Time
-	// closingSession is the listen session in which the close announcement is expected.
-	closingSession uint64
 	// awaited identifies the announced frames that a page has yet to read, so that those
 	// without a row can be logged.
 	awaited []backlog.Announcement

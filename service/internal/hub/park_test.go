@@ -14,7 +14,7 @@ import (
 )
 
 // The hub normally learns of each frame from an announcement (a NOTIFY) on the bus. If it
-// reads a durable frame from the store first, it withholds the frame from subscribers until
+// reads a durable frame from the store first, it parks the read until
 // the announcement arrives or a grace period ends. Otherwise the frame could overtake an
 // earlier ephemeral frame, which is not stored and arrives only on the bus.
 
@@ -42,7 +42,7 @@ var readTriggers = map[string]func(fx *fixture, name backlog.StreamName) (cleanu
 
 // A durable frame that is read before its announcement must not overtake an earlier
 // ephemeral frame, and is delivered as soon as it is announced.
-func TestWithhold_PreservesCommitOrder(t *testing.T) {
+func TestPark_PreservesCommitOrder(t *testing.T) {
 	for name, triggerRead := range readTriggers {
 		for _, streamExists := range []bool{true, false} {
 			for _, announceOneByOne := range []bool{false, true} {
@@ -89,9 +89,9 @@ func TestWithhold_PreservesCommitOrder(t *testing.T) {
 }
 
 // If the announcements never arrive, the subscriber receives a Gap after the grace
-// period, followed by the withheld frames. If the stream has no ephemeral frames, nothing
-// is withheld.
-func TestWithhold_EndsAfterGracePeriod(t *testing.T) {
+// period, followed by the parked frames. If the stream has no ephemeral frames, nothing
+// is parked.
+func TestPark_EndsAfterGracePeriod(t *testing.T) {
 	for _, hasEphemerals := range []bool{true, false} {
 		for _, streamExists := range []bool{true, false} {
 			t.Run(fmt.Sprintf("ephemeral=%t/streamExists=%t", hasEphemerals, streamExists), func(t *testing.T) {
@@ -115,21 +115,19 @@ func TestWithhold_EndsAfterGracePeriod(t *testing.T) {
 					startedAt := time.Now()
 					fx.bus.requestRefresh()
 					synctest.Wait()
-					wantReads := 1
 					if hasEphemerals {
 						s.expectIdle()
 						s.expectGap(GapEphemeralMaybeMissed)
-						wantReads = 2
 					}
 					expectPayloads(t, s.readDurables(5), durablePayloads(from, 5))
 					elapsed := time.Since(startedAt)
 					require.Equal(t, elapsed >= announceGracePeriod, hasEphemerals)
-					require.LessOrEqual(t, elapsed, announceGracePeriod+2*overdueCheckInterval)
+					require.LessOrEqual(t, elapsed, announceGracePeriod)
 					fx.publishMixed(ordersStream, 10, 10)
 					s.readUntil("the announced frames", func() bool { return len(s.all) == 15 })
 					time.Sleep(time.Minute)
 					s.expectIdle()
-					require.LessOrEqual(t, fx.store.loadCount()-loadsBefore, wantReads+2) // publishMixed announced two frames without their payloads, and each may need a read
+					require.LessOrEqual(t, fx.store.loadCount()-loadsBefore, 3) // publishMixed announced two frames without their payloads, and each may need a read
 				})
 			})
 		}
@@ -139,7 +137,7 @@ func TestWithhold_EndsAfterGracePeriod(t *testing.T) {
 // If the announcement that a stream was closed is lost, the subscription ends after the
 // grace period. The subscriber first receives a Gap, since ephemeral frames may have been
 // lost too.
-func TestWithhold_UnannouncedClose(t *testing.T) {
+func TestPark_UnannouncedClose(t *testing.T) {
 	for _, reopened := range []bool{false, true} {
 		withHub(t, Config{ResyncInterval: 10 * time.Second}, func(t *testing.T, fx *fixture) {
 			fx.publishEphemerals(ordersStream, 0, 1)
@@ -168,7 +166,7 @@ func TestWithhold_UnannouncedClose(t *testing.T) {
 	}
 }
 
-func TestWithhold_CloseSharesGracePeriodWithFrames(t *testing.T) {
+func TestPark_CloseSharesGracePeriodWithFrames(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		fx.publishEphemerals(ordersStream, 0, 1)
 		s := fx.subscribe(ordersStream, Live())
@@ -187,13 +185,13 @@ func TestWithhold_CloseSharesGracePeriodWithFrames(t *testing.T) {
 		s.expectClosed()
 		elapsed := time.Since(startedAt)
 		require.GreaterOrEqual(t, elapsed, announceGracePeriod)
-		require.LessOrEqual(t, elapsed, announceGracePeriod+2*overdueCheckInterval)
+		require.LessOrEqual(t, elapsed, announceGracePeriod)
 	})
 }
 
-// The frames withheld from each store read have their own deadline, which later reads do
-// not extend.
-func TestWithhold_DeadlinePerRead(t *testing.T) {
+// Requests for more reads do not extend a parked read's deadline. A frame that the read just
+// missed waits for it, and then for the next one.
+func TestPark_DeadlinePerRead(t *testing.T) {
 	withHub(t, Config{ResyncInterval: 50 * time.Millisecond}, func(t *testing.T, fx *fixture) {
 		fx.publishEphemerals(ordersStream, 0, 1)
 		s := fx.subscribe(ordersStream, Live())
@@ -219,15 +217,15 @@ func TestWithhold_DeadlinePerRead(t *testing.T) {
 				}
 				require.NoError(t, s.record(d))
 				if n := len(s.durable); n > 0 && d.Notice == nil {
-					require.LessOrEqual(t, time.Since(startedAt)-publishedAt[s.durable[n-1]], announceGracePeriod+400*time.Millisecond)
+					require.LessOrEqual(t, time.Since(startedAt)-publishedAt[s.durable[n-1]], 2*announceGracePeriod+100*time.Millisecond)
 				}
 			}
 		}
-		require.GreaterOrEqual(t, len(s.durable), 30)
+		require.GreaterOrEqual(t, len(s.durable), 20)
 	})
 }
 
-func TestWithhold_SkippedAfterReconnect(t *testing.T) {
+func TestPark_SkippedAfterReconnect(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishEphemerals(ordersStream, 0, 1)
 		s := fx.subscribe(ordersStream, Live())
@@ -244,9 +242,9 @@ func TestWithhold_SkippedAfterReconnect(t *testing.T) {
 
 // After the bus reconnects, the subscriber gets a Gap because ephemeral frames may have
 // been lost. Here an announcement triggers that Gap while the hub is still rereading the
-// stream. The read then returns a durable frame that overtakes an unannounced ephemeral
-// frame, so the subscriber must get a second Gap.
-func TestWithhold_SecondGapAfterReconnect(t *testing.T) {
+// stream. The read then returns a durable frame that follows an unannounced ephemeral
+// frame. The first Gap does not cover that frame, so the subscriber must get a second one.
+func TestPark_SecondGapAfterReconnect(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishEphemerals(ordersStream, 0, 1)
 		s := fx.subscribe(ordersStream, Live())
@@ -263,48 +261,13 @@ func TestWithhold_SecondGapAfterReconnect(t *testing.T) {
 		startedAt := time.Now()
 		s.expectGap(GapEphemeralMaybeMissed)
 		expectPayloads(t, s.readDurables(1), durablePayloads(0, 1))
-		require.LessOrEqual(t, time.Since(startedAt), 100*time.Millisecond)
+		require.LessOrEqual(t, time.Since(startedAt), 100*time.Millisecond+announceGracePeriod)
 		fx.bus.resume()
 		expectPayloads(t, s.readEphemerals(2), ephemeralPayloads(1, 2))
 	})
 }
 
-// When the hub loads a stream, the store returns only the newest frames, and all of them
-// may have to be withheld. As the older frames are announced, the hub must fetch them
-// with separate page reads and still deliver them in commit order.
-func TestWithhold_EveryLoadedFrameIsUnannounced(t *testing.T) {
-	for _, streamExists := range []bool{true, false} {
-		withHub(t, Config{TailBytes: 16 << 10}, func(t *testing.T, fx *fixture) {
-			if streamExists {
-				fx.publishEphemerals(ordersStream, 0, 1)
-			}
-			s := fx.subscribe(ordersStream, Live())
-			s.expectCaughtUp()
-			fx.bus.pause()
-			var want []string
-			for i := range 40 {
-				payload := fmt.Sprint(i, strings.Repeat("x", 3000))
-				fx.bus.publishEphemeral(ordersStream, fmt.Sprint("e", i))
-				fx.bus.publishByReference(ordersStream, payload)
-				want = append(want, fmt.Sprint("e", i), payload)
-			}
-			loadsBefore := fx.store.loadCount()
-			fx.bus.requestRefresh()
-			synctest.Wait()
-			s.expectIdle()
-			for n := 4; n <= len(want); n += 4 {
-				fx.bus.deliverQueued(4)
-				s.readUntil("the announced frames", func() bool { return len(s.all) >= n })
-				expectPayloads(t, s.all, want[:n])
-				s.expectIdle()
-			}
-			require.LessOrEqual(t, fx.store.loadCount()-loadsBefore, 2*40)
-			require.Zero(t, s.gapCount())
-		})
-	}
-}
-
-func TestWithhold_EveryLoadedFrameOfNewStreamIsUnannounced(t *testing.T) {
+func TestPark_EveryLoadedFrameOfNewStreamIsUnannounced(t *testing.T) {
 	withHub(t, Config{TailBytes: 16 << 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(ordersStream, Live())
 		s.expectCaughtUp()
@@ -315,20 +278,19 @@ func TestWithhold_EveryLoadedFrameOfNewStreamIsUnannounced(t *testing.T) {
 		}
 		startedAt := time.Now()
 		fx.bus.deliverQueued(3)
-		s.readDurables(2)
 		s.expectIdle()
-		require.Zero(t, time.Since(startedAt))
 		fx.bus.resume()
 		s.readDurables(40)
+		require.Zero(t, time.Since(startedAt))
 		require.Len(t, s.all, 41)
 		require.Equal(t, "e0", s.all[0])
 		require.Zero(t, s.gapCount())
 	})
 }
 
-// On a busy stream, the store is always ahead of the announcements, so the hub withholds
-// frames continually. This must not cause extra store reads or gaps.
-func TestWithhold_BusyStream(t *testing.T) {
+// On a busy stream, the store is always ahead of the announcements, so the hub parks
+// every read. This must not cause extra store reads or gaps.
+func TestPark_BusyStream(t *testing.T) {
 	for _, payloadBytes := range []int{10, 3000} {
 		t.Run(fmt.Sprint(payloadBytes), func(t *testing.T) {
 			withHub(t, Config{TailBytes: 64 << 10}, func(t *testing.T, fx *fixture) {
@@ -367,7 +329,7 @@ func TestWithhold_BusyStream(t *testing.T) {
 						require.NoError(t, s.record(d))
 					}
 				}
-				require.LessOrEqual(t, len(want)-len(s.all), 10)
+				require.LessOrEqual(t, len(want)-len(s.all), 2*(10+4), "twice the lag of the bus")
 				fx.bus.resume()
 				s.readUntil("all frames", func() bool { return len(s.all) == len(want) })
 				expectPayloads(t, s.all, want)
@@ -385,7 +347,40 @@ func TestWithhold_BusyStream(t *testing.T) {
 	}
 }
 
-func TestWithhold_ReopenedStream(t *testing.T) {
+func TestPark_CountsAgainstMemoryLimit(t *testing.T) {
+	for name, c := range map[string]struct{ limit, wantAtLeast int64 }{
+		"within the limit": {1 << 20, 120_000},
+		"over the limit":   {50_000, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withHub(t, Config{MaxTailBytes: c.limit}, func(t *testing.T, fx *fixture) {
+				fx.publishEphemerals(ordersStream, 0, 1)
+				s := fx.subscribe(ordersStream, Live())
+				s.expectCaughtUp()
+				fx.bus.pause()
+				fx.publishEphemerals(ordersStream, 1, 1)
+				want := []string{"e1"}
+				for i := range 40 {
+					want = append(want, fmt.Sprint(i, strings.Repeat("x", 3000)))
+					fx.bus.publishByReference(ordersStream, want[i+1])
+				}
+				fx.bus.requestRefresh()
+				synctest.Wait()
+				s.expectIdle()
+				stats := fx.hub.Stats()
+				require.GreaterOrEqual(t, stats.TailBytes, c.wantAtLeast)
+				require.LessOrEqual(t, stats.TailBytes, c.limit)
+				require.Equal(t, c.wantAtLeast == 0, stats.TailEvictions > 0)
+				fx.bus.resume()
+				s.readUntil("all frames", func() bool { return len(s.all) == len(want) })
+				expectPayloads(t, s.all, want)
+				require.Zero(t, s.gapCount())
+			})
+		})
+	}
+}
+
+func TestPark_ReopenedStream(t *testing.T) {
 	for _, announcementsLost := range []bool{false, true} {
 		withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 			fx.publishDurables(ordersStream, 0, 2)
@@ -409,7 +404,7 @@ func TestWithhold_ReopenedStream(t *testing.T) {
 				require.Equal(t, last, s.expectClosed())
 				elapsed := time.Since(startedAt)
 				require.GreaterOrEqual(t, elapsed, announceGracePeriod)
-				require.LessOrEqual(t, elapsed, announceGracePeriod+2*overdueCheckInterval)
+				require.LessOrEqual(t, elapsed, announceGracePeriod)
 				return
 			}
 			fx.bus.resume()
@@ -423,7 +418,7 @@ func TestWithhold_ReopenedStream(t *testing.T) {
 // A client may resume from a position that it received from another replica. If that
 // position has not been announced on this replica yet, the subscription must wait instead
 // of reporting GapAhead.
-func TestDeferredStart_WaitsForAnnouncements(t *testing.T) {
+func TestParkedStart_WaitsForAnnouncements(t *testing.T) {
 	for name, c := range map[string]struct {
 		start  func(head backlog.Position) Start
 		from   int
@@ -458,7 +453,7 @@ func TestDeferredStart_WaitsForAnnouncements(t *testing.T) {
 					require.NotNil(t, s)
 					elapsed := time.Since(startedAt)
 					require.Equal(t, elapsed > 0, announcementsLost)
-					require.LessOrEqual(t, elapsed, announceGracePeriod+2*overdueCheckInterval)
+					require.LessOrEqual(t, elapsed, announceGracePeriod)
 					if c.reason != 0 {
 						s.expectGap(c.reason)
 					} else {
@@ -510,7 +505,7 @@ func (fx *fixture) startBlockedSubscribe(t *testing.T) (existingSub *subscriber,
 
 // A subscription's start position must be resolved again after a database failover,
 // because the new primary may not have the frame at that position.
-func TestDeferredStart_Failover(t *testing.T) {
+func TestParkedStart_Failover(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		_, subscribeErr, newSubscriber := fx.startBlockedSubscribe(t)
 		fx.bus.queued = nil // drop the undelivered announcements
@@ -527,7 +522,7 @@ func TestDeferredStart_Failover(t *testing.T) {
 	})
 }
 
-func TestDeferredStart_TimesOutWhileDisconnected(t *testing.T) {
+func TestParkedStart_TimesOutWhileDisconnected(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		existingSub, subscribeErr, _ := fx.startBlockedSubscribe(t)
 		fx.bus.queued = nil // drop the undelivered announcements
@@ -542,7 +537,7 @@ func TestDeferredStart_TimesOutWhileDisconnected(t *testing.T) {
 	})
 }
 
-func TestDeferredStart_SurvivesReconnect(t *testing.T) {
+func TestParkedStart_SurvivesReconnect(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		_, subscribeErr, newSubscriber := fx.startBlockedSubscribe(t)
 		fx.bus.queued = nil // drop the undelivered announcements
@@ -559,7 +554,7 @@ func TestDeferredStart_SurvivesReconnect(t *testing.T) {
 }
 
 // An outage causes one Gap before Closed, and the hub does not wait out the grace period.
-func TestWithhold_OutageBeforeCloseAnnouncement(t *testing.T) {
+func TestPark_OutageBeforeCloseAnnouncement(t *testing.T) {
 	for name, c := range map[string]struct{ readFirst, reopen, reconnect bool }{
 		"closing, announcements missed": {readFirst: true},
 		"closing, reconnected":          {readFirst: true, reconnect: true},
