@@ -254,7 +254,7 @@ func (r *readyReplica) recordError(e *Error) {
 	case e.Reason == ReasonMaxCallAge:
 		// The servers also end connections at this age, which is no reason to back off.
 		r.replicas.reconnectAll()
-	case e.Code == codes.Unavailable, e.mayHaveStored() && e.Code != codes.Canceled, e.Reason == ReasonPublishQueueFull, e.isMissingRoute():
+	case e.Code == codes.Unavailable, e.mayHaveStored() && e.Code != codes.Canceled, e.Reason == ReasonPublishQueueFull, e.mayBeProxyRefusal():
 		r.replicas.startCooldown(r.address)
 	}
 }
@@ -290,7 +290,7 @@ func (p *replicaPicker) Pick(info balancer.PickInfo) (balancer.PickResult, error
 		switch e := toError(done.Err); {
 		case e.Code == codes.Unavailable && !done.BytesSent:
 			// The call may only have raced with a routine GOAWAY. gRPC repeats it.
-		case e.isMissingRoute() && info.FullMethodName == grpc_health_v1.Health_Check_FullMethodName:
+		case e.mayBeProxyRefusal() && info.FullMethodName == grpc_health_v1.Health_Check_FullMethodName:
 			// An embedded server or a proxy need not offer the health service.
 		default:
 			replica.recordError(e)

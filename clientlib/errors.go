@@ -232,9 +232,12 @@ func (e *Error) isPermanent() bool {
 	}
 }
 
-// isMissingRoute reports whether the error may be a proxy's 404, which gRPC reports as
-// UNIMPLEMENTED. Some proxies answer that way while their backend is being replaced.
-func (e *Error) isMissingRoute() bool { return e.Code == codes.Unimplemented && e.Reason == "" }
+// mayBeProxyRefusal reports whether the error may be a proxy's 404 or 403, which gRPC reports as
+// UNIMPLEMENTED or PERMISSION_DENIED. Some proxies answer that way while their backend is being
+// replaced, or while their authorization service is down. Fanfare's own refusals have a reason.
+func (e *Error) mayBeProxyRefusal() bool {
+	return (e.Code == codes.Unimplemented || e.Code == codes.PermissionDenied) && e.Reason == ""
+}
 
 // retryableWithoutKey reports whether the error is transient and nothing was stored, so a
 // retry needs no idempotency key.
@@ -268,7 +271,7 @@ func (e *Error) mayHaveStored() bool {
 // mayBeCausedByOneFrame reports whether a single frame may have aborted a PublishPipeline
 // call, for example by exceeding the gRPC message size limit.
 func (e *Error) mayBeCausedByOneFrame() bool {
-	return e.Code != codes.Unauthenticated && !e.isMissingRoute() && !e.unsent && !e.retryableWithoutKey() && !e.mayHaveStored()
+	return e.Code != codes.Unauthenticated && !e.mayBeProxyRefusal() && !e.unsent && !e.retryableWithoutKey() && !e.mayHaveStored()
 }
 
 // provesNotStored reports whether e proves that the frame was not stored, either by this

@@ -15,8 +15,8 @@ const (
 	defaultMinBackoff     = 100 * time.Millisecond
 	defaultMaxBackoff     = 5 * time.Second
 	defaultAttemptTimeout = 30 * time.Second
-	// defaultIdleTimeout spans eight heartbeats at the server's default interval.
-	defaultIdleTimeout    = 2 * time.Minute
+	// defaultIdleTimeout spans four heartbeats at the server's default interval.
+	defaultIdleTimeout    = time.Minute
 	defaultReadAheadBytes = 256 << 10
 )
 
@@ -102,7 +102,7 @@ func WithAttemptTimeout(d time.Duration) Option {
 }
 
 // WithIdleTimeout sets how long a streaming RPC may be silent before the client
-// reconnects. Zero or less selects the default, 2 min.
+// reconnects. Zero or less selects the default, 1 min.
 //
 // For subscriptions and workers, it must span several server heartbeats, which are 15 s apart
 // by default. Time spent waiting for the consumer does not count. For a [Publisher], the

@@ -123,8 +123,8 @@ func (w *presenceWatch) advance(ctx context.Context) error {
 	}
 	event, err := w.changes.Next(ctx)
 	if err != nil {
-		// The watch has worked, so it outlasts a 404 even if this subscription has not.
-		if !toError(err).isMissingRoute() {
+		// The watch has worked, so it outlasts a proxy's refusal even if this subscription has not.
+		if !toError(err).mayBeProxyRefusal() {
 			return err
 		}
 		if err := w.awaitRetry(ctx, err); err != nil {

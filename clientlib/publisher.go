@@ -49,8 +49,9 @@ const maxCombinedBytes = 64 << 10
 // the responses were lost, a resend can still reorder frames, which [ErrOutOfOrder] reports. A
 // frame with a generated idempotency key fails with [ErrRetryTimeout] after 10 minutes.
 //
-// A failed frame does not stop later frames. However, once a durable frame has failed,
-// later frames that would seal its stream fail with [ErrStreamIncomplete]. The publisher
+// A failed frame does not stop later frames. Neither does a refused RPC, as for an invalid token:
+// the waiting frames fail, and the next frame starts a new RPC. However, once a durable frame has
+// failed, later frames that would seal its stream fail with [ErrStreamIncomplete]. The publisher
 // remembers failures for up to 10,000 streams, and then forgets those that are over an hour
 // old. If there are none, it treats every stream as incomplete for an hour.
 //
@@ -155,8 +156,8 @@ func (p *Publisher) release(size int64) {
 // Close stops accepting frames and blocks until every queued frame has a result. To stop
 // waiting for an unavailable server, cancel the context passed to NewPublisher.
 //
-// Close returns the error that stopped the publisher early, if any. Errors of individual
-// frames are reported by [Pending.Wait].
+// Close returns the error that stopped the publisher early, or the refusal of an RPC if the server
+// has accepted none since. Errors of individual frames are reported by [Pending.Wait].
 func (p *Publisher) Close() error {
 	p.mu.Lock()
 	p.closeLocked()
@@ -237,15 +238,17 @@ func (p *Publisher) run(ctx context.Context) {
 			continue
 		}
 		delay, permanent := r.onFailure(e)
-		// Stop on ErrCallLimit unless this is the first failure. Unlike a subscription, a
+		// Give up on ErrCallLimit unless this is the first failure. Unlike a subscription, a
 		// publisher cannot report an Interrupted event, so retrying forever would hide the
 		// problem from the caller.
 		if permanent || errors.Is(e, ErrCallLimit) && r.failures > 1 {
-			if e.Code == codes.Unimplemented {
+			if e.mayBeProxyRefusal() {
 				p.handleCallError(e) // no handler saw the frames in flight, so this RPC did not store them
 			}
-			p.failAll(e)
-			return
+			p.handleRefusal(e)
+			r.onProgress()
+			r.auth = authState{tokens: r.auth.tokens} // the next frames get a refresh of their own
+			continue
 		}
 		p.handleCallError(e)
 		p.client.telemetry.recordInterruption(e)
@@ -547,8 +550,10 @@ type pipeline struct {
 	// callError is the error that ended the previous RPC. It is cleared when the server
 	// responds again.
 	callError *Error
-	backoff   retryBackoff
-	closed    bool
+	// refusal is like callError, for an error that also failed the waiting frames.
+	refusal error
+	backoff retryBackoff
+	closed  bool
 	// wake signals the sending goroutine.
 	wake chan struct{}
 
@@ -780,7 +785,7 @@ func (p *Publisher) handleAckLocked(r *fanfarev1.PublishPipelineResponse) {
 		return
 	}
 	delete(p.inFlight, f.id)
-	p.poisonAttempts, p.callError = 0, nil
+	p.poisonAttempts, p.callError, p.refusal = 0, nil, nil
 	state := p.streams[f.input.Stream]
 	state.inFlight--
 	if r.GetError() == nil {
@@ -966,12 +971,25 @@ func (p *Publisher) failUnsent(f *Pending, e *Error) {
 	p.resolveLocked(f, Published{}, f.abortError(e))
 }
 
-// failAll stops the publisher and fails all unresolved frames. If err is a cancellation, the
-// error of a frame that was being retried also wraps the reason for the retries.
+// handleRefusal fails all unresolved frames after a permanent error of the RPC.
+func (p *Publisher) handleRefusal(e *Error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.failUnresolvedLocked(e)
+	p.poisonAttempts, p.callError, p.refusal = 0, nil, e
+}
+
+// failAll stops the publisher and fails all unresolved frames.
 func (p *Publisher) failAll(err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.fail(err)
+	p.failUnresolvedLocked(err)
+}
+
+// failUnresolvedLocked fails all unresolved frames. If err is a cancellation, the error of a frame
+// that was being retried also wraps the reason for the retries.
+func (p *Publisher) failUnresolvedLocked(err error) {
 	remaining := slices.Concat(slices.Collect(maps.Values(p.inFlight)), p.queue)
 	for _, state := range p.streams {
 		remaining = slices.Concat(remaining, state.rejected, state.blocked)
@@ -1006,11 +1024,11 @@ func (p *Pending) abortError(err error) error {
 	return err
 }
 
-// failure returns the error that stopped the publisher, if any.
+// failure returns the error for Close.
 func (p *Publisher) failure() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return context.Cause(p.failureCtx)
+	return cmp.Or(context.Cause(p.failureCtx), p.refusal)
 }
 
 func (p *Publisher) resolveLocked(f *Pending, result Published, err error) {

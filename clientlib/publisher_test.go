@@ -546,7 +546,6 @@ func queueBehindHeldFrame(t *testing.T, serverCombines bool, frames []clientlib.
 		pending = append(pending, enqueueFrame(t, p, f))
 	}
 	close(proceed)
-	call.expect("held")
 	return server, call, pending
 }
 
@@ -564,6 +563,7 @@ func TestPublisher_CombinesWaitingFrames(t *testing.T) {
 	} {
 		runSynctest(t, name, func(t *testing.T) {
 			_, call, _ := queueBehindHeldFrame(t, test.serverCombines, test.frames)
+			call.expect("held")
 			for _, size := range test.messageSizes {
 				request, err := call.stream.Recv()
 				require.NoError(t, err)
@@ -620,6 +620,28 @@ func TestPublisher_BlocksWhileWindowIsFull(t *testing.T) {
 	}
 }
 
+func TestPublisher_ContinuesAfterRefusal(t *testing.T) {
+	for _, code := range []codes.Code{codes.Unauthenticated, codes.Unimplemented} {
+		runSynctest(t, code.String(), func(t *testing.T) {
+			server, p := newFakePublisher(t)
+			pending := enqueue(t, p, "s", "1", "2")
+			server.acceptPublishPipeline().end(plainError(code))
+			require.Error(t, waitErr(t, pending[0]))
+			require.Error(t, waitErr(t, pending[1]))
+
+			pending = enqueue(t, p, "s", "3")
+			call := server.acceptPublishPipeline()
+			call.expectAndAck("3")
+			requirePublished(t, pending...)
+			go func() {
+				synctest.Wait()
+				call.end(nil)
+			}()
+			require.NoError(t, p.Close())
+		})
+	}
+}
+
 func TestPublisher_Shutdown(t *testing.T) {
 	runSynctest(t, "permanent error", func(t *testing.T) {
 		server, p := newFakePublisher(t)
@@ -628,7 +650,7 @@ func TestPublisher_Shutdown(t *testing.T) {
 		permissionErr := requireClientError(t, p.Close(), codes.PermissionDenied)
 		require.ErrorIs(t, waitErr(t, pending[0]), permissionErr)
 		_, err := p.Publish(t.Context(), frame("s", "2"))
-		require.ErrorIs(t, err, permissionErr)
+		require.ErrorIs(t, err, clientlib.ErrClosed)
 	})
 	runSynctest(t, "context canceled", func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())

@@ -104,7 +104,7 @@ func (r *retryPolicy) onFailure(e *Error) (delay time.Duration, permanent bool) 
 	r.acceptedAt = time.Time{}
 	r.failures++
 	// A new token might fix an authentication error, and a route that has worked might return.
-	mayRecover := r.auth.requestRefresh(e) || r.everAccepted && e.isMissingRoute()
+	mayRecover := r.auth.requestRefresh(e) || r.everAccepted && e.mayBeProxyRefusal()
 	if e.isPermanent() && !mayRecover {
 		return 0, true
 	}

@@ -72,7 +72,11 @@ func (c *sessionCall) sendFrames(id uint32, sequences ...uint64) {
 }
 
 func (c *sessionCall) sendEnded(id uint32, code codes.Code) {
-	c.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{Error: &fanfarev1.Error{Code: int32(code)}}}}, id)
+	e := &fanfarev1.Error{Code: int32(code)}
+	if code == codes.PermissionDenied {
+		e.Reason = fanfarev1.ErrorReason_ERROR_REASON_PERMISSION_DENIED
+	}
+	c.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{Error: e}}}, id)
 }
 
 func (c *sessionCall) sendLimitReached(id uint32, retryIn time.Duration) {

@@ -19,7 +19,7 @@ import (
 // expires sooner is refreshed first.
 const expiryMargin = 10 * time.Second
 
-// maxTokenWait is how long a token source may run, unless the idle timeout is shorter.
+// maxTokenWait is how long each call of a token source may run, unless the idle timeout is shorter.
 const maxTokenWait = 30 * time.Second
 
 // tokenCache remembers the latest token, so that RPCs rejected at the same time share
@@ -43,19 +43,21 @@ func (e *tokenError) Error() string { return fmt.Sprintf("get token: %v", e.err)
 
 func (e *tokenError) Unwrap() error { return e.err }
 
-// get returns a token. If rejectedToken is not empty, it returns a replacement for that
-// token.
-func (c *tokenCache) get(ctx context.Context, rejectedToken string) (string, error) {
+// get returns a token. If rejectedToken is not empty, it returns a replacement for that token. If
+// mayReuse is also true and another RPC has fetched a replacement, it does not call the source.
+func (c *tokenCache) get(ctx context.Context, rejectedToken string, mayReuse bool) tokenResult {
 	select {
 	case c.lock <- struct{}{}:
 	case <-ctx.Done():
-		return "", &tokenError{context.Cause(ctx)}
+		return tokenResult{err: &tokenError{context.Cause(ctx)}}
+	}
+	refresh := rejectedToken != "" && rejectedToken == c.latestToken
+	if latest := c.latestToken; mayReuse && rejectedToken != "" && !refresh && !expiresSoon(latest) {
+		<-c.lock
+		return tokenResult{token: latest, reused: true}
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	// If another RPC has replaced the rejected token, ask the source for its current one. The
-	// replacement may have expired too.
-	refresh := rejectedToken != "" && rejectedToken == c.latestToken
 	// The source may ignore ctx. It keeps the lock until it returns or times out.
 	result := make(chan tokenResult, 1)
 	timer := time.AfterFunc(c.timeout, func() {
@@ -63,23 +65,29 @@ func (c *tokenCache) get(ctx context.Context, rejectedToken string) (string, err
 		result <- tokenResult{err: &tokenError{fmt.Errorf("the token source did not return within %s", c.timeout)}}
 	})
 	go func() {
-		if token, err := c.fetch(ctx, refresh); timer.Stop() {
+		token, err := c.fetch(ctx, refresh)
+		if !refresh && expiresSoon(token) && timer.Stop() {
+			timer.Reset(c.timeout)
+			token, err = c.fetch(ctx, true)
+		}
+		if timer.Stop() {
 			c.latestToken = cmp.Or(token, c.latestToken)
 			<-c.lock
-			result <- tokenResult{token, err}
+			result <- tokenResult{token: token, err: err}
 		}
 	}()
 	select {
 	case r := <-result:
-		return r.token, r.err
+		return r
 	case <-ctx.Done():
-		return "", &tokenError{context.Cause(ctx)}
+		return tokenResult{err: &tokenError{context.Cause(ctx)}}
 	}
 }
 
 type tokenResult struct {
-	token string
-	err   error
+	token  string
+	reused bool
+	err    error
 }
 
 // fetch calls the source. It recovers a panic, because the application cannot on this goroutine.
@@ -90,9 +98,6 @@ func (c *tokenCache) fetch(ctx context.Context, refresh bool) (token string, err
 		}
 	}()
 	token, err = c.source(ctx, refresh)
-	if err == nil && !refresh && expiresSoon(token) {
-		token, err = c.source(ctx, true)
-	}
 	token = strings.TrimSpace(token) // a token from a file ends with a newline
 	if err = cmp.Or(err, checkToken(token)); err != nil {
 		return "", &tokenError{err}
@@ -145,6 +150,10 @@ type authState struct {
 	// refreshRequested is true if a new token was requested since the server last accepted
 	// an RPC. If the server also rejects the new token, the operation fails without a retry.
 	refreshRequested bool
+	// reused is true if the operation has tried another RPC's replacement since the server last
+	// accepted an RPC. That token may have expired if the client's clock is slow, so trying it
+	// does not use up the one refresh.
+	reused bool
 }
 
 // authorize adds a bearer token to ctx if there is a token source.
@@ -152,12 +161,15 @@ func (a *authState) authorize(ctx context.Context) (context.Context, error) {
 	if a.tokens.source == nil {
 		return ctx, nil
 	}
-	token, err := a.tokens.get(ctx, a.rejected)
-	if err != nil {
-		return ctx, err
+	result := a.tokens.get(ctx, a.rejected, !a.reused)
+	if result.err != nil {
+		return ctx, result.err
 	}
-	a.current, a.rejected = token, ""
-	return metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token), nil
+	if result.reused {
+		a.reused, a.refreshRequested = true, false
+	}
+	a.current, a.rejected = result.token, ""
+	return metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+result.token), nil
 }
 
 // requestRefresh reports whether to retry with a new token after e. If so, it marks the
@@ -177,4 +189,4 @@ func (a *authState) requestRefresh(e *Error) bool {
 	return true
 }
 
-func (a *authState) onAccepted() { a.refreshRequested = false }
+func (a *authState) onAccepted() { a.refreshRequested, a.reused = false, false }

@@ -19,8 +19,8 @@ func TestAuthState_ConcurrentRejectionsShareOneRefresh(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		refreshes := 0
 		cache := newTokenCache(func(_ context.Context, refresh bool) (string, error) {
+			time.Sleep(time.Second)
 			if refresh {
-				time.Sleep(time.Second)
 				refreshes++
 			}
 			return fmt.Sprint("token-", refreshes), nil
@@ -31,6 +31,7 @@ func TestAuthState_ConcurrentRejectionsShareOneRefresh(t *testing.T) {
 			_, err := states[i].authorize(t.Context())
 			require.NoError(t, err)
 		}
+		start := time.Now()
 		var wg sync.WaitGroup
 		for i := range states {
 			a := &states[i]
@@ -41,14 +42,30 @@ func TestAuthState_ConcurrentRejectionsShareOneRefresh(t *testing.T) {
 				assert.NoError(t, err)
 				md, _ := metadata.FromOutgoingContext(ctx)
 				assert.Equal(t, []string{"Bearer token-1"}, md.Get("authorization"))
-				assert.False(t, a.requestRefresh(rejection), "a second consecutive rejection must not cause another refresh")
-				a.onAccepted()
-				assert.True(t, a.requestRefresh(rejection))
 			})
 		}
 		wg.Wait()
 		require.Equal(t, 1, refreshes)
+		require.Equal(t, time.Second, time.Since(start), "only one operation may call the source")
 	})
+}
+
+func TestAuthState_ReusedTokenDoesNotUseUpRefresh(t *testing.T) {
+	calls := 0
+	cache := newTokenCache(func(context.Context, bool) (string, error) {
+		calls++
+		return fmt.Sprint("token-", calls), nil
+	}, maxTokenWait)
+	a, rejection := authState{tokens: &cache}, &Error{Code: codes.Unauthenticated}
+	for i, want := range []string{"token-1", "token-2", "token-4"} {
+		_, err := a.authorize(t.Context())
+		require.NoError(t, err)
+		require.Equal(t, want, a.current)
+		cache.get(t.Context(), "", false) // another operation gets a newer token
+		require.Equal(t, i < 2, a.requestRefresh(rejection))
+	}
+	a.onAccepted()
+	require.True(t, a.requestRefresh(rejection))
 }
 
 func TestTokenCache_RefreshesExpiringJWT(t *testing.T) {
@@ -75,7 +92,7 @@ func TestTokenCache_RefreshesExpiringJWT(t *testing.T) {
 			refreshArgs = append(refreshArgs, refresh)
 			return test.token, nil
 		}, maxTokenWait)
-		_, err := cache.get(t.Context(), "")
+		err := cache.get(t.Context(), "", false).err
 		require.NoError(t, err)
 		// The cache refreshes a token by calling the source a second time, with refresh set.
 		require.Equal(t, test.wantRefresh, len(refreshArgs) == 2 && refreshArgs[1], test.token)
@@ -94,9 +111,9 @@ func TestTokenCache_AbandonsHungSource(t *testing.T) {
 		}, maxTokenWait)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		_, err := cache.get(ctx, "")
+		err := cache.get(ctx, "", false).err
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		_, err = cache.get(t.Context(), "")
+		err = cache.get(t.Context(), "", false).err
 		require.NoError(t, err)
 		require.Equal(t, maxTokenWait, time.Since(start), "calls may overlap only after the timeout")
 		time.Sleep(time.Minute)
@@ -104,9 +121,22 @@ func TestTokenCache_AbandonsHungSource(t *testing.T) {
 	})
 }
 
+func TestTokenCache_LimitsEachCallOfSource(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cache := newTokenCache(func(_ context.Context, refresh bool) (string, error) {
+			time.Sleep(maxTokenWait - time.Second)
+			if refresh {
+				return "new", nil
+			}
+			return "e30.eyJleHAiOjF9.c2ln", nil // the claims are {"exp":1}
+		}, maxTokenWait)
+		require.Equal(t, tokenResult{token: "new"}, cache.get(t.Context(), "", false))
+	})
+}
+
 func TestTokenCache_ReportsPanic(t *testing.T) {
 	cache := newTokenCache(func(context.Context, bool) (string, error) { panic("no key") }, maxTokenWait)
-	_, err := cache.get(t.Context(), "")
+	err := cache.get(t.Context(), "", false).err
 	require.ErrorContains(t, err, "no key")
 }
 
@@ -118,11 +148,11 @@ func TestTokenCache_WaitHonorsContext(t *testing.T) {
 		}, maxTokenWait)
 		blockingCtx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		go func() { _, _ = cache.get(blockingCtx, "") }()
+		go func() { cache.get(blockingCtx, "", false) }()
 		synctest.Wait()
 		ctx, cancelShort := context.WithTimeout(t.Context(), time.Second)
 		defer cancelShort()
-		_, err := cache.get(ctx, "")
+		err := cache.get(ctx, "", false).err
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 	})
 }

@@ -173,7 +173,7 @@ func TestWork_UnconfirmedResults(t *testing.T) {
 	runWorkerTest(t, "outlast the lease and shorten the reconnect delay", func(t *testing.T, f *workerFixture) {
 		f.finishHandler(nil)
 		request := f.expect("complete", 1)
-		time.Sleep(2 * fakeLease)
+		time.Sleep(fakeLease * 3 / 2) // less than the idle timeout
 		f.respondTo(request, storeUnavailable)
 		f.expect("complete", 0)
 		start := time.Now()
@@ -298,7 +298,7 @@ func TestWork_Stop(t *testing.T) {
 		require.Contains(t, f.logs.String(), "abandoned")
 	})
 	runWorkerTest(t, "permanent error", func(t *testing.T, f *workerFixture) {
-		f.end(plainError(codes.PermissionDenied))
+		f.end(serverError(codes.PermissionDenied, "PERMISSION_DENIED", 0))
 		requireCode(t, <-f.workErr, codes.PermissionDenied)
 		require.Len(t, f.cancelCauses, 1)
 	})

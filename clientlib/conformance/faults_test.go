@@ -22,16 +22,17 @@ type faultProxy struct {
 	address, upstream string
 	transport         *http.Transport
 
-	mu       sync.Mutex // guards the fields below
-	calls    []*proxiedCall
-	notFound func(method string) bool
+	mu            sync.Mutex // guards the fields below
+	calls         []*proxiedCall
+	refuses       func(method string) bool
+	refusalStatus int
 }
 
 type proxiedCall struct {
-	method   string
-	notFound bool
-	cancel   context.CancelFunc
-	silent   atomic.Bool
+	method  string
+	refused bool
+	cancel  context.CancelFunc
+	silent  atomic.Bool
 }
 
 func startFaultProxy(t *testing.T, upstream string) *faultProxy {
@@ -51,11 +52,15 @@ func (p *faultProxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	defer cancel()
 	call := &proxiedCall{method: path.Base(r.URL.Path), cancel: cancel}
 	p.mu.Lock()
-	call.notFound = p.notFound != nil && p.notFound(call.method)
+	call.refused = p.refuses != nil && p.refuses(call.method)
+	status := p.refusalStatus
 	p.calls = append(p.calls, call)
 	p.mu.Unlock()
-	if call.notFound {
-		http.NotFound(w, r)
+	if call.refused {
+		w.WriteHeader(status)
+		if status == http.StatusNotFound { // Envoy's 403 has no body
+			_, _ = io.WriteString(w, "404 page not found\n")
+		}
 		return
 	}
 	defer context.AfterFunc(ctx, func() { _ = r.Body.Close() })() // the transport may be blocked reading it
@@ -101,43 +106,45 @@ func (p *faultProxy) breakCalls(silent bool) {
 	}
 }
 
-// setNotFound selects the methods whose new calls get a 404. Nil selects none.
-func (p *faultProxy) setNotFound(selects func(method string) bool) {
+// refuse selects the methods whose new calls get an HTTP status. Nil selects none.
+func (p *faultProxy) refuse(status int, selects func(method string) bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.notFound = selects
+	p.refusalStatus, p.refuses = status, selects
 }
 
 func allMethods(string) bool { return true }
 
-// count returns how many calls of a method were forwarded, and how many got a 404.
-func (p *faultProxy) count(method string) (forwarded, notFound int) {
+// count returns how many calls of a method were forwarded, and how many were refused.
+func (p *faultProxy) count(method string) (forwarded, refused int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, call := range p.calls {
 		switch {
 		case call.method != method:
-		case call.notFound:
-			notFound++
+		case call.refused:
+			refused++
 		default:
 			forwarded++
 		}
 	}
-	return forwarded, notFound
+	return forwarded, refused
 }
 
 // tokenIssuer answers an agent's token callback, each time with a different token.
 type tokenIssuer struct {
 	t        *testing.T
-	lifetime time.Duration
+	requests atomic.Int32
 	failing  atomic.Bool
 	hangs    atomic.Int32 // how many more requests get no response
 
-	mu      sync.Mutex
-	expires time.Time
+	mu       sync.Mutex
+	lifetime time.Duration
+	expires  time.Time
 }
 
 func (i *tokenIssuer) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
+	i.requests.Add(1)
 	switch {
 	case i.failing.Load():
 		w.WriteHeader(http.StatusForbidden)
@@ -156,4 +163,10 @@ func (i *tokenIssuer) nextExpiry() time.Time {
 		i.expires = time.Now().Add(i.lifetime)
 	}
 	return i.expires
+}
+
+func (i *tokenIssuer) setLifetime(lifetime time.Duration) {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	i.lifetime = lifetime
 }

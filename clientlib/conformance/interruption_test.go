@@ -4,6 +4,7 @@ package conformance_test
 
 import (
 	"encoding/base64"
+	"net/http"
 	"net/http/httptest"
 	"strconv"
 	"strings"
@@ -42,29 +43,20 @@ var interruptions = map[string]func(*application){
 		a.proxy.breakCalls(true)
 		a.checkRecovery("idle timeout")
 	},
-	"404": func(a *application) {
-		a.start()
-		a.proxy.setNotFound(allMethods)
-		a.proxy.breakCalls(false)
-		a.publish()
-		a.awaitNotFound(a.subscribeMethod, 3)
-		a.awaitNotFound("Work", 3)
-		a.awaitNotFound("PublishPipeline", 2)
-		a.proxy.setNotFound(nil)
-		a.checkRecovery("404")
-	},
+	"403": func(a *application) { a.checkRefusal(http.StatusForbidden) },
+	"404": func(a *application) { a.checkRefusal(http.StatusNotFound) },
 	"404 while a watch reloads": func(a *application) {
-		a.proxy.setNotFound(func(method string) bool { return method != "GetPresence" })
+		a.proxy.refuse(http.StatusNotFound, func(method string) bool { return method != "GetPresence" })
 		a.send("watch_presence", "watch", message{})
 		a.next("watch", "presence")
-		a.awaitNotFound(a.subscribeMethod, 1)
-		a.proxy.setNotFound(allMethods)
-		a.awaitNotFound("GetPresence", 1)
-		a.proxy.setNotFound(nil)
+		a.awaitRefusals(a.subscribeMethod, 1)
+		a.proxy.refuse(http.StatusNotFound, allMethods)
+		a.awaitRefusals("GetPresence", 1)
+		a.proxy.refuse(0, nil)
 		a.checkWatch()
 	},
 	"404 from the start": func(a *application) {
-		a.proxy.setNotFound(allMethods)
+		a.proxy.refuse(http.StatusNotFound, allMethods)
 		for _, op := range []string{"subscribe", "watch_presence", "work", "publish_pipelined"} {
 			a.send(op, op, message{"start": message{"oldest": true}, "group": "g", "payload": ""})
 			failure := a.next(op, "error")
@@ -78,10 +70,29 @@ var interruptions = map[string]func(*application){
 		}
 	},
 	"tokens expire": func(a *application) {
-		a.issuer.lifetime = shortTokenLifetime
+		a.issuer.setLifetime(shortTokenLifetime)
 		a.start()
 		a.awaitLongTask()
 		a.checkRecovery("expired")
+	},
+	"calls share a new token": func(a *application) {
+		if a.subscribeMethod == "Session" {
+			return // one call carries all subscriptions
+		}
+		a.issuer.setLifetime(shortTokenLifetime)
+		const subscriptions = 20
+		for i := range subscriptions {
+			a.send("subscribe", strconv.Itoa(i), message{"start": message{"oldest": true}})
+		}
+		for i := range subscriptions {
+			a.next(strconv.Itoa(i), "subscribed")
+		}
+		a.issuer.setLifetime(time.Hour)
+		a.issuer.requests.Store(0)
+		for i := range subscriptions {
+			a.next(strconv.Itoa(i), "subscribed")
+		}
+		require.Less(a.t, int(a.issuer.requests.Load()), subscriptions/2, "calls of the token callback")
 	},
 	"token callback fails": func(a *application) {
 		a.start()
@@ -169,6 +180,18 @@ func (a *application) start() {
 	a.checkCalls()
 }
 
+func (a *application) checkRefusal(status int) {
+	a.start()
+	a.proxy.refuse(status, allMethods)
+	a.proxy.breakCalls(false)
+	a.publish()
+	a.awaitRefusals(a.subscribeMethod, 3)
+	a.awaitRefusals("Work", 3)
+	a.awaitRefusals("PublishPipeline", 2)
+	a.proxy.refuse(0, nil)
+	a.checkRecovery(strconv.Itoa(status))
+}
+
 func (a *application) checkRecovery(loggedCause string) {
 	a.checkCalls()
 	a.awaitLongTask()
@@ -228,10 +251,10 @@ func (a *application) awaitLongTask() {
 	})
 }
 
-func (a *application) awaitNotFound(method string, calls int) {
-	testenv.Eventually(a.t, "404 responses to "+method, func() bool {
-		_, notFound := a.proxy.count(method)
-		return notFound >= calls
+func (a *application) awaitRefusals(method string, calls int) {
+	testenv.Eventually(a.t, "refusals of "+method, func() bool {
+		_, refused := a.proxy.count(method)
+		return refused >= calls
 	})
 }
 

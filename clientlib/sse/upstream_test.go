@@ -490,6 +490,6 @@ func (u *upstream) refuse() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	for c := range u.calls {
-		c.finish(status.Error(codes.PermissionDenied, "injected error"))
+		c.finish(status.Error(codes.FailedPrecondition, "injected error"))
 	}
 }

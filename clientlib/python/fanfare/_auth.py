@@ -29,7 +29,20 @@ class AuthState:
         # Set when the server rejects a token and cleared when it accepts a token. If the
         # refreshed token is rejected too, the call fails without another retry.
         self._refresh_attempted = False
+        # Set when another call's replacement is tried, and cleared when a token is accepted.
+        self._reused = False
         self.ever_accepted = False
+
+    def try_reuse(self, latest_token: str) -> bool:
+        """Reports whether to send another call's replacement instead of calling the callback.
+
+        That token may have expired if the client's clock is slow, so trying it does not use up
+        the one refresh.
+        """
+        if self._reused or self._rejected_token in ("", latest_token) or expires_soon(latest_token):
+            return False
+        self._reused, self._refresh_attempted = True, False
+        return True
 
     def needs_refresh(self, latest_token: str) -> bool:
         """Returns the callback's argument. It is false if another call has replaced the rejected token."""
@@ -60,7 +73,7 @@ class AuthState:
 
     def mark_accepted(self) -> None:
         """Records that the server accepted the token."""
-        self._refresh_attempted = False
+        self._refresh_attempted = self._reused = False
         self.ever_accepted = True
 
 

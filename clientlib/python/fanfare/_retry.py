@@ -9,7 +9,7 @@ from typing import Callable, Optional
 
 import grpc
 
-from .errors import FanfareError, OutcomeUnknown, TokenError, is_missing_route, never_sent, outcome_unknown
+from .errors import FanfareError, OutcomeUnknown, TokenError, may_be_proxy_refusal, never_sent, outcome_unknown
 
 logger = logging.getLogger("fanfare")
 
@@ -82,7 +82,7 @@ class RetryState:
     effect; otherwise they fail with `OutcomeUnknown`. If the client generated the call's
     idempotency key (``generated_key``), retries stop after 10 minutes at the latest. Time
     during which the system was suspended counts toward that limit. A publisher that has worked
-    (``ever_accepted``) also retries after a proxy's 404 or a failure of the token callback.
+    (``ever_accepted``) also retries after a proxy's 404 or 403, or a failure of the token callback.
     """
 
     def __init__(
@@ -141,7 +141,7 @@ class RetryState:
         """Returns the seconds to wait before retrying, or raises the call's final error."""
         if refreshing_token or retryable_without_effect(error):
             retry = True
-        elif isinstance(error, TokenError) or is_missing_route(error):
+        elif isinstance(error, TokenError) or may_be_proxy_refusal(error):
             if retry := self._ever_accepted:
                 logger.warning("publisher interrupted: %s", error)
         elif error.code in _AMBIGUOUS_CODES:

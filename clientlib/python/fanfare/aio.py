@@ -68,7 +68,7 @@ class Client(ClientBase[_Connection]):
     """The asyncio version of `fanfare.Client`, with the same arguments.
 
     Methods that block in `fanfare.Client` are coroutines here, and ``token`` may be a
-    coroutine function. It is canceled after 20 seconds, or ``idle_timeout`` if that is shorter. A
+    coroutine function. Each call is canceled after 20 seconds, or ``idle_timeout`` if that is shorter. A
     client is bound to the event loop in which it is first used, and raises `RuntimeError` in any other.
     """
 
@@ -421,12 +421,10 @@ class Client(ClientBase[_Connection]):
             raise TokenError(cause) from cause
 
     async def _get_token(self, auth: AuthState) -> str:
-        """Must run in a task of its own, which it cancels after the timeout."""
-        task: Any = asyncio.current_task()
         self._token_lock = self._token_lock or asyncio.Lock()
         async with self._token_lock:
-            timer = task.get_loop().call_later(self._token_timeout, task.cancel)
-            task.add_done_callback(lambda _: timer.cancel())
+            if auth.try_reuse(self._latest_token):
+                return self._latest_token
             refresh = auth.needs_refresh(self._latest_token)
             token = await self._fetch_token(refresh)
             if not refresh and expires_soon(token):
@@ -435,10 +433,16 @@ class Client(ClientBase[_Connection]):
             return token
 
     async def _fetch_token(self, refresh: bool) -> str:
+        """Must run in a task of its own, which it cancels after the timeout."""
         assert self._token is not None
         token: Any = self._token(refresh)
         if inspect.isawaitable(token):
-            token = await token
+            task: Any = asyncio.current_task()
+            timer = task.get_loop().call_later(self._token_timeout, task.cancel)
+            try:
+                token = await token
+            finally:
+                timer.cancel()
         return clean_token(token)
 
 
@@ -713,11 +717,14 @@ class PresenceWatch:
         self._client = client
         self._tracker = tracker
         self._changes: Optional[Subscription] = None
+        self._loading: Optional[asyncio.Task[Any]] = None
         self._closing = asyncio.Event()
 
     def close(self) -> None:
-        """Ends the watch. A waiting iterator stops at once, or after a reload that is in progress."""
+        """Ends the watch and wakes a waiting iterator."""
         self._closing.set()
+        if self._loading is not None:
+            self._loading.cancel()
         if self._changes is not None:
             self._changes.close()
 
@@ -753,10 +760,15 @@ class PresenceWatch:
         with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self._closing.wait(), tracker.reload_at - time.monotonic())
             return None
-        response = await self._client._call("GetPresence", tracker.request, True, None)
+        if self._loading is None:
+            self._loading = asyncio.create_task(self._client._call("GetPresence", tracker.request, True, None))
+            # Avoids asyncio's "exception was never retrieved" if the watch is closed first.
+            self._loading.add_done_callback(lambda task: task.cancelled() or task.exception())
+        await asyncio.wait((self._loading,))  # leaves it running if this task is canceled
+        loaded, self._loading = self._loading, None
         if self._closing.is_set():
             return None
-        update = tracker.handle_snapshot(response)
+        update = tracker.handle_snapshot(loaded.result())
         # The old subscription stays open until now, so that a caller who has joined does not
         # leave during a slow reload.
         if self._changes is not None:

@@ -547,6 +547,8 @@ class Client(ClientBase[_Connection]):
         if not self._token_lock.acquire(timeout=self._token_timeout):
             raise TokenError(f"waited {self._token_timeout:g} s for earlier calls of the callback; give it a timeout")
         try:
+            if auth.try_reuse(self._latest_token):
+                return auth.metadata(self._latest_token)
             refresh = auth.needs_refresh(self._latest_token)
             token = clean_token(self._token(refresh))
             if not refresh and expires_soon(token):

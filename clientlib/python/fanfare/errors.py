@@ -208,14 +208,18 @@ _PERMANENT_CODES = frozenset(
 )
 
 
-def is_missing_route(error: FanfareError) -> bool:
-    """Reports whether the error may be a 404, which some proxies send while their backend is being replaced."""
-    return error.code is grpc.StatusCode.UNIMPLEMENTED and not error.reason
+def may_be_proxy_refusal(error: FanfareError) -> bool:
+    """Reports whether the error may be a proxy's 404 or 403. Fanfare's own refusals have a reason.
+
+    Some proxies answer that way while their backend is being replaced, or while their
+    authorization service is down.
+    """
+    return error.code in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED) and not error.reason
 
 
 def is_permanent(error: FanfareError, ever_accepted: bool = False) -> bool:
     """Reports whether reconnecting would fail with the same error. A route that has worked may return."""
-    if is_missing_route(error):
+    if may_be_proxy_refusal(error):
         return not ever_accepted
     return error.code in _PERMANENT_CODES or (error.reason == "LIMIT_REACHED" and error.retry_in is None)
 

@@ -14,7 +14,7 @@ from typing import Any, Optional
 import grpc
 
 from fanfare import Client, FanfareError, Frame, Interrupted, OutcomeUnknown, Subscribed, aio
-from fanfare._auth import expires_soon
+from fanfare._auth import AuthState, expires_soon
 from fanfare.v1 import fanfare_pb2 as pb
 from fanfare.v1 import fanfare_pb2_grpc as rpc
 
@@ -54,6 +54,10 @@ class AuthService(rpc.FanfareServiceServicer):
             context.abort(grpc.StatusCode.UNKNOWN, "response lost")
         self.authenticate(context)
         return pb.PublishResponse(position=pb.Position(epoch=7, sequence=1))
+
+    def GetPresence(self, request: pb.GetPresenceRequest, context: Any) -> pb.GetPresenceResponse:
+        self.authenticate(context)
+        return pb.GetPresenceResponse(position=pb.Position(epoch=7))
 
     def Subscribe(self, request: pb.SubscribeRequest, context: Any) -> Iterator[pb.SubscribeResponse]:
         self.authenticate(context)
@@ -143,8 +147,17 @@ class TokenTest(unittest.TestCase):
         for subscription in subscriptions:
             self.assertEqual(next_event(subscription, Interrupted).error.reason, "TOKEN_EXPIRED")
             self.assertEqual(next_event(subscription, Frame).payload, b"2")
-        self.assertEqual(source.refresh_args, [False] * 5 + [True] + [False] * 4)
+        self.assertEqual(source.refresh_args, [False] * 5 + [True])
         self.assertEqual(self.server.auth_headers, ["Bearer token 1"] * 5 + ["Bearer token 2"] * 5)
+
+    def test_reused_token_does_not_use_up_refresh(self) -> None:
+        auth, rejection = AuthState(True), FanfareError(UNAUTHENTICATED, "expired")
+        for sent, latest, reuses in (("token 1", "token 2", True), ("token 2", "token 3", False)):
+            auth.metadata(sent)
+            self.assertTrue(auth.try_refresh(rejection))
+            self.assertEqual(auth.try_reuse(latest), reuses)
+        auth.metadata("token 4")
+        self.assertFalse(auth.try_refresh(rejection))
 
     def test_subscription_retries_failed_callback(self) -> None:
         fail_next_call = True
@@ -244,7 +257,7 @@ class AioTokenTest(unittest.IsolatedAsyncioTestCase):
             self.server.expire()
             for frame in await asyncio.gather(*(test_aio.next_event(s, Frame) for s in subscriptions)):
                 self.assertEqual(frame.payload, b"2")
-        self.assertEqual(tokens.refresh_args, [False] * 6 + [True] + [False] * 4)
+        self.assertEqual(tokens.refresh_args, [False] * 6 + [True])
 
     async def test_second_rejection_fails_publish(self) -> None:
         # The callback may also be a plain function.
@@ -286,3 +299,31 @@ class AioTokenTest(unittest.IsolatedAsyncioTestCase):
                 await asyncio.wait_for(subscription.__anext__(), 0.01)
             token_ready.set()
             self.assertEqual((await test_aio.next_event(subscription, Frame)).payload, b"1")
+
+    async def test_each_call_of_the_callback_has_its_own_time_limit(self) -> None:
+        async def source(refresh: bool) -> str:
+            await asyncio.sleep(1.1)
+            return "token 1" if refresh else make_jwt(time.time())
+
+        async with aio.Client(self.target, idle_timeout=2, token=source) as client:
+            await client.publish("c")
+
+    async def test_canceled_wait_does_not_restart_presence_load(self) -> None:
+        token_ready = asyncio.Event()
+        calls = 0
+
+        async def source(refresh: bool) -> str:
+            nonlocal calls
+            calls += 1
+            await token_ready.wait()
+            return "token 1"
+
+        async with aio.Client(self.target, token=source) as client, client.watch_presence("c") as watch:
+            while calls == 0:
+                with self.assertRaises(asyncio.TimeoutError):
+                    await asyncio.wait_for(watch.__anext__(), 0.05)
+            with self.assertRaises(asyncio.TimeoutError):
+                await asyncio.wait_for(watch.__anext__(), 0.2)
+            self.assertEqual(calls, 1)
+            token_ready.set()
+            self.assertEqual((await asyncio.wait_for(watch.__anext__(), TIMEOUT)).members, [])

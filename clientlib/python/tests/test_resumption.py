@@ -239,7 +239,7 @@ class ResumptionTest(unittest.TestCase):
     def test_raises_only_permanent_errors(self) -> None:
         for code in ("INVALID_ARGUMENT", "NOT_FOUND", "PERMISSION_DENIED", "UNAUTHENTICATED"):
             with self.assertRaises(FanfareError, msg=code):
-                self.subscribed_resumption().handle_end(FanfareError(grpc.StatusCode[code], ""))
+                self.subscribed_resumption().handle_end(FanfareError(grpc.StatusCode[code], "", reason=code))
         with self.assertRaises(FanfareError, msg="with a reason, it is not a proxy's 404"):
             self.subscribed_resumption().handle_end(FanfareError(grpc.StatusCode.UNIMPLEMENTED, "", reason="ANY"))
         exhausted = grpc.StatusCode.RESOURCE_EXHAUSTED

@@ -16,6 +16,11 @@ export type TokenSource = (refresh: boolean) => string | Promise<string>;
 const expiryMarginSeconds = 10;
 const maxTokenWaitMs = 20_000; // leaves a publisher time to retry within its default 30 s
 
+interface TokenResult {
+  token: string;
+  reused: boolean;
+}
+
 /**
  * Holds a client's latest token. If the server rejects the same token in several RPCs,
  * the token is refreshed only once.
@@ -24,7 +29,7 @@ export class TokenCache {
   readonly #source: TokenSource;
   readonly #timeout: number;
   readonly #clientClosed: AbortSignal;
-  #latestToken: string | undefined;
+  #latestToken = '';
   /** Serializes calls to the token source. */
   #queue: Promise<unknown> = Promise.resolve();
 
@@ -42,24 +47,27 @@ export class TokenCache {
 
   /**
    * Returns a token. If `rejectedToken` is still the latest token, a new token is
-   * requested. If the token source fails, the promise rejects with a FanfareError.
+   * requested. Otherwise, `mayReuse` allows returning its replacement without calling the source.
+   * If the token source fails, the promise rejects with a FanfareError.
    */
-  get(rejectedToken: string | undefined, signal: AbortSignal): Promise<string> {
-    const token = this.#queue.then(() => signal.throwIfAborted()).then(() => this.#fetchToken(rejectedToken));
+  get(rejectedToken: string | undefined, mayReuse: boolean, signal: AbortSignal): Promise<TokenResult> {
+    const token = this.#queue.then(() => signal.throwIfAborted()).then(() => this.#fetchToken(rejectedToken, mayReuse));
     this.#queue = token.catch(() => {});
     return abortable(token, signal);
   }
 
-  async #fetchToken(rejectedToken: string | undefined): Promise<string> {
-    // If another call has replaced the rejected token, still ask: the replacement may have expired too.
-    const refresh = rejectedToken !== undefined && rejectedToken === this.#latestToken;
+  async #fetchToken(rejectedToken: string | undefined, mayReuse: boolean): Promise<TokenResult> {
+    const refresh = rejectedToken === this.#latestToken;
+    if (mayReuse && rejectedToken !== undefined && !refresh && !expiresSoon(this.#latestToken)) {
+      return { token: this.#latestToken, reused: true };
+    }
     try {
       let token = await this.#callSource(refresh);
       if (!refresh && expiresSoon(token)) {
         token = await this.#callSource(true);
       }
       this.#latestToken = token;
-      return token;
+      return { token, reused: false };
     } catch (cause) {
       throw new TokenError('UNKNOWN', `get token: ${cause instanceof Error ? cause.message : String(cause)}`, { cause });
     }
@@ -112,6 +120,11 @@ export class AuthState {
    * rejected while this flag is set, the call fails without another retry.
    */
   #refreshAttempted = false;
+  /**
+   * Set when another call's replacement is tried, and cleared when a token is accepted. That token
+   * may have expired if the client's clock is slow, so trying it does not use up the one refresh.
+   */
+  #reused = false;
 
   constructor(tokens: TokenCache | undefined) {
     this.#tokens = tokens;
@@ -121,7 +134,12 @@ export class AuthState {
   async metadata(signal: AbortSignal): Promise<Metadata> {
     const metadata = new Metadata();
     if (this.#tokens !== undefined) {
-      this.#sentToken = await this.#tokens.get(this.#rejectedToken, signal);
+      const { token, reused } = await this.#tokens.get(this.#rejectedToken, !this.#reused, signal);
+      if (reused) {
+        this.#reused = true;
+        this.#refreshAttempted = false;
+      }
+      this.#sentToken = token;
       this.#rejectedToken = undefined;
       metadata.set('authorization', `Bearer ${this.#sentToken}`);
     }
@@ -151,6 +169,7 @@ export class AuthState {
   /** Records that the server accepted the token. */
   markAccepted(): void {
     this.#refreshAttempted = false;
+    this.#reused = false;
   }
 }
 

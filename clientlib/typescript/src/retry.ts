@@ -11,14 +11,17 @@ const permanentCodes: ReadonlySet<Code> = new Set([
   'UNIMPLEMENTED',
 ]);
 
-/** Reports whether the error may be a 404, which some proxies send while their backend is being replaced. */
-function isMissingRoute(error: FanfareError): boolean {
-  return error.code === 'UNIMPLEMENTED' && error.reason === '';
+/**
+ * Reports whether the error may be a proxy's 404 or 403. Some proxies answer that way while their backend
+ * is being replaced, or while their authorization service is down. Fanfare's own refusals have a reason.
+ */
+function mayBeProxyRefusal(error: FanfareError): boolean {
+  return (error.code === 'UNIMPLEMENTED' || error.code === 'PERMISSION_DENIED') && error.reason === '';
 }
 
 /** Reports whether reconnecting would fail with the same error. A route that has worked may return. */
 export function isPermanent(error: FanfareError, everAccepted = false): boolean {
-  if (isMissingRoute(error)) {
+  if (mayBeProxyRefusal(error)) {
     return !everAccepted;
   }
   // RESOURCE_EXHAUSTED is permanent only with the reason LIMIT_REACHED and no retry
@@ -126,7 +129,7 @@ export interface RetryOptions {
   readOnly?: boolean;
   /** Whether the request has a generated idempotency key, which limits retries to 10 minutes. */
   generatedKey?: boolean;
-  /** Set for a publisher that has worked, which also retries after a proxy's 404 or a failed token callback. */
+  /** Set for a publisher that has worked, which also retries after a proxy's 404 or 403, or a failed token callback. */
   everAccepted?: boolean;
   /** Reports whether to retry immediately with a new token. */
   tryRefresh?: (error: FanfareError) => boolean;
@@ -172,7 +175,7 @@ export async function withRetries<T>(attempt: Attempt<T>, { idempotent, readOnly
       }
       const ambiguous = sent && isAmbiguous(failure);
       maybeExecuted ||= ambiguous && !readOnly;
-      const interrupted = everAccepted && (failure instanceof TokenError || isMissingRoute(failure));
+      const interrupted = everAccepted && (failure instanceof TokenError || mayBeProxyRefusal(failure));
       if (interrupted) {
         console.warn('fanfare: publisher interrupted: %s', failure.message);
       }

@@ -80,7 +80,7 @@ func (p *program) publishLines(parent context.Context, o *publishOptions, templa
 	}()
 	err = bar.Run(ctx, func() error {
 		r.report(bar, progressInBytes)
-		// A publisher that stopped early has failed a line or ended send, so finish reports it.
+		// A publisher that was refused or stopped has failed a line or ended send, so finish reports it.
 		_ = publisher.Close()
 		return r.finish(ctx, sent)
 	})

@@ -183,10 +183,10 @@ func TestPublishLines_BoundsLinesAfterUnconfirmedLine(t *testing.T) {
 		n := call.recvLines(3)
 		assert.NoError(t, call.send(storedResponse(3), rejectedResponse(2))) // line 1 never gets a response
 		call.recvLines(maxLinesInFlight - n)
-		return status.Error(codes.PermissionDenied, "failure")
+		return status.Error(codes.FailedPrecondition, "failure")
 	})
 	r := s.withInput(strings.Repeat("x\n", 10*maxLinesInFlight)).run("publish c s --lines --json")
-	r.expect(exitFailed, "fanfare publish: line 1 may have been stored: failure (PermissionDenied); line 2 was not stored; line 3 was stored; "+
+	r.expect(exitFailed, "fanfare publish: line 1 may have been stored: failure (FailedPrecondition); line 2 was not stored; line 3 was stored; "+
 		"lines 4-512 may have been stored; input after line 512 was not sent\n")
 	require.Equal(t, `{"type":"published","position":"7-3","duplicate":false,"line":3}`+"\n", r.stdout)
 }
