@@ -2549,7 +2549,8 @@ var Client = class {
         credential,
         entries,
         withStarts(url, entries),
-        this.#credentials.readInit(credential, resumeHeaders(entries))
+        // Service workers use the Accept header to leave event streams alone.
+        this.#credentials.readInit(credential, { Accept: "text/event-stream", ...resumeHeaders(entries) })
       );
     } catch (error) {
       if (!connection.signal.aborted) {

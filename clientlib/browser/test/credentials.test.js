@@ -11,6 +11,12 @@ function setupTokens(issue = (n) => `t${n}`) {
   return { calls, ...setup({ maxSilence: Infinity, token: async ({ refresh }) => issue(calls.push(refresh)) }) };
 }
 
+test('identifies an event stream to service workers', async () => {
+  const { env, open } = setupTokens();
+  await open('a');
+  assert.equal(env.lastRequest().headers.Accept, 'text/event-stream');
+});
+
 test('publishes and connections share one token request', async () => {
   const { env, client, calls, open } = setupTokens();
   client.publish({ channel: 'a' });

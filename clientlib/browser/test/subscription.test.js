@@ -197,7 +197,7 @@ test('reports possibly missed ephemeral frames once after a disconnect', async (
   await env.lastRequest().disconnect();
   const b = subscribe('b');
   await env.advance(100);
-  assert.deepEqual(env.lastRequest(3).headers, {});
+  assert.deepEqual(env.lastRequest(3).headers, { Accept: 'text/event-stream' });
   assert.deepEqual(a.takeEvents(), ['waiting', ...started, 'gap EPHEMERAL_MAYBE_MISSED', 'caught up']);
   assert.deepEqual(b.takeEvents(), ['waiting', ...started, 'caught up']);
 });
