@@ -65,9 +65,10 @@ function Details({ replica }: { replica: Replica }) {
         </code>
         .{' '}
         {count === 0
-          ? 'No subscriber is waiting for a first frame.'
+          ? 'No subscriber on this replica is waiting for a first frame.'
           : 'If a stream below should have frames, check its name, the database and the table’s trigger.'}
-        {count > streams.length && ` Showing ${streams.length} of ${formatCount(count)}; search to find the others.`}
+        {count > streams.length && ` Showing ${streams.length} of ${formatCount(count)}; search to find the others.`} To
+        trace subscribers on every replica, run each with <code>--log-subscriptions</code>.
       </p>
       {count > 0 && (
         <table class="streams" aria-labelledby="awaited-title">

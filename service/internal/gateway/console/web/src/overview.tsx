@@ -45,7 +45,11 @@ export function Overview({ compact }: { compact?: boolean }) {
             { label: 'live', color: '--series-2', points: receivedFrames.rates() },
           ]}
         />
-        <Chart title="Subscribers" unit="" series={[{ label: 'now', color: '--series-2', points: subscribers }]} />
+        <Chart
+          title="Subscribers on this replica"
+          unit=""
+          series={[{ label: 'now', color: '--series-2', points: subscribers }]}
+        />
       </div>
     </section>
   );

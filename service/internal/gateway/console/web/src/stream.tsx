@@ -129,7 +129,7 @@ function StreamStats({ stream, counter }: { stream: Stream | undefined; counter:
   return (
     <dl class="stats">
       <Stat name="Frames/s">{formatRate(counter.rate())}</Stat>
-      <Stat name="Subscribers">{stream ? formatCount(stream.subscribers ?? 0) : '–'}</Stat>
+      <Stat name="Subscribers on this replica">{stream ? formatCount(stream.subscribers ?? 0) : '–'}</Stat>
       <Stat name="Unsent">{stream ? formatCount(BigInt(stream.behind ?? 0)) : '–'}</Stat>
       <Stat name="Backlog">{stream ? formatCount(backlogSize(stream)) : '–'}</Stat>
       <Stat name="Head" wide>

@@ -200,7 +200,7 @@ function Table({ rows, order, onSort }: { rows: Row[]; order: SortOrder; onSort:
             Backlog
           </th>
           <SortHeader order={order} column="subscribers" onSort={onSort} numeric>
-            Subscribers
+            Subscribers on this replica
           </SortHeader>
           <SortHeader order={order} column="behind" onSort={onSort} numeric>
             Unsent
