@@ -42,6 +42,8 @@ type thirdPartyClient struct {
 	payloadFormat string
 	// closesItself is true if the client stops on fanfare.closed rather than on status 204.
 	closesItself bool
+	// stopsAtErrorStatus is true if the client does not reconnect after a proxy's 502.
+	stopsAtErrorStatus bool
 }
 
 func TestThirdPartyClients(t *testing.T) {
@@ -49,15 +51,16 @@ func TestThirdPartyClients(t *testing.T) {
 	guide, err := os.ReadFile("../../docs/guides/sse-clients.md")
 	require.NoError(t, err)
 	clients := map[string]thirdPartyClient{
-		"EventSource":             {},
-		"eventsource for Node.js": {command: []string{"node", "--input-type=module"}},
-		"event-source-polyfill":   {},
+		"EventSource":             {stopsAtErrorStatus: true},
+		"eventsource for Node.js": {command: []string{"node", "--input-type=module"}, stopsAtErrorStatus: true},
+		"event-source-polyfill":   {stopsAtErrorStatus: true},
 		"fetch-event-source":      {closesItself: true},
 		"htmx 4":                  {scripts: []string{"htmx.org/dist/htmx.js", "htmx.org/dist/ext/hx-sse.js"}, payloadFormat: "<p>%s\r\n</p>", closesItself: true},
 		"htmx 2":                  {scripts: []string{"htmx2/dist/htmx.js", "htmx-ext-sse/sse.js"}, payloadFormat: "<p>%s\r\n</p>", closesItself: true},
 		"Turbo": {
-			scripts:       []string{"@hotwired/turbo/dist/turbo.es2017-umd.js"},
-			payloadFormat: "<turbo-stream action=append target=news><template><p>%s\r\n</p></template></turbo-stream>",
+			scripts:            []string{"@hotwired/turbo/dist/turbo.es2017-umd.js"},
+			payloadFormat:      "<turbo-stream action=append target=news><template><p>%s\r\n</p></template></turbo-stream>",
+			stopsAtErrorStatus: true,
 		},
 		"httpx-sse": {command: []string{"bin/python", "-"}},
 	}
@@ -77,6 +80,7 @@ func clientsDir() string { return os.Getenv("FANFARE_TEST_SSE_CLIENTS") }
 func (c thirdPartyClient) check(t *testing.T, snippet string) {
 	f := newFixture(t, func(o *options) { o.sseConfig.Heartbeat = 50 * time.Millisecond })
 	stream := &interruptedStream{fixture: f, payloadFormat: cmp.Or(c.payloadFormat, "%s")}
+	stream.errorStatusDue.Store(!c.stopsAtErrorStatus)
 	f.mux.Handle(newsPath, stream)
 	// Subscribe with from=live to check that the client resumes from the position in its
 	// first response. A client that ignored that position would miss the frames published
@@ -84,7 +88,8 @@ func (c thirdPartyClient) check(t *testing.T, snippet string) {
 	// The Turbo snippet instead starts after a frame that its page has already rendered.
 	rendered := stream.send("rendered", false)
 	snippet = strings.NewReplacer("http://127.0.0.1:7480", f.url,
-		newsPath+"?after=POSITION", newsPath+"?after="+rendered.String(), newsPath, newsPath+"?from=live").Replace(snippet)
+		newsPath+"?after=POSITION", newsPath+"?after="+rendered.String(), newsPath+"?after=", newsPath+"?after=",
+		newsPath, newsPath+"?from=live").Replace(snippet)
 	wantRequests := int64(len(interruptions) + 1)
 	if !c.closesItself {
 		wantRequests++ // the client reconnects once more and gets status 204
@@ -114,7 +119,7 @@ func (c thirdPartyClient) open(t *testing.T, f *fixture, snippet string) *browse
 	f.mux.HandleFunc("/client", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, html, snippet) })
 	page := browsertest.Start(t).Open(f.url + "/client")
 	page.Allow(disconnectErrors)
-	page.Allow(`TypeError: network error|\[object Event\]|status 204`) // the libraries log each disconnect
+	page.Allow(`TypeError: network error|\[object Event\]|status 204|502`) // the libraries log each disconnect
 	return page
 }
 
@@ -149,9 +154,15 @@ type interruptedStream struct {
 	*fixture
 	payloadFormat string
 	requests      atomic.Int64
+	// errorStatusDue makes one request fail with status 502, after the first frames. It is not counted.
+	errorStatusDue atomic.Bool
 }
 
 func (s *interruptedStream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	if s.requests.Load() == 4 && s.errorStatusDue.Swap(false) {
+		http.Error(w, "no backend", http.StatusBadGateway)
+		return
+	}
 	n := int(s.requests.Add(1)) - 1
 	if n >= len(interruptions) {
 		s.sseHandler.ServeHTTP(w, r)

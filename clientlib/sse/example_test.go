@@ -93,14 +93,16 @@ func ExampleSigner() {
 	// missing or invalid URL signature
 }
 
-// Authorize requests with the application's session cookie.
+// Authorize requests with the application's session cookie. The handler checks the session only
+// when a request starts, so MaxAge limits how long a user who has signed out is served. The grant's
+// expiry is a backstop: on its own, it would pause the page for seconds each time.
 func ExampleConfig() {
 	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"), clientlib.WithSession())
 	if err != nil {
 		log.Panic(err)
 	}
 	defer client.Close()
-	handler := sse.New(client, sse.Config{Authorize: func(r *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
+	handler := sse.New(client, sse.Config{MaxAge: time.Minute, Authorize: func(r *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
 		cookie, err := r.Cookie("session")
 		switch {
 		case err != nil:
@@ -108,7 +110,7 @@ func ExampleConfig() {
 		case cookie.Value != "member" || len(streams) != 1 || streams[0].Channel != "chat":
 			return sse.Grant{}, &sse.Rejection{Status: http.StatusForbidden, Message: "this room is for members"}
 		}
-		return sse.Grant{Expires: time.Now().Add(time.Hour)}, nil
+		return sse.Grant{Expires: time.Now().Add(2 * time.Minute)}, nil
 	}})
 	defer handler.Close()
 	for _, cookie := range []string{"", "guest", "member"} {

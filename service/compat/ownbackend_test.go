@@ -5,7 +5,9 @@ package compat
 import (
 	"encoding/json"
 	"fmt"
+	"net"
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -89,14 +91,13 @@ func (b *ownBackend) publish(first, last int, flags string) {
 	b.run(fmt.Sprintf("seq %d %d | fanfare publish orders 7 --lines --token-file token --server %s %s", first, last, b.grpcAddr, flags))
 }
 
-// subscribers counts all subscriptions but the server's own, which follows revocations.
 func (b *ownBackend) subscribers() int {
 	response, err := http.Get("http://" + b.httpAddr + "/healthz")
 	require.NoError(b.t, err)
 	defer response.Body.Close()
 	var health struct{ Hub struct{ Subscribers int } }
 	require.NoError(b.t, json.NewDecoder(response.Body).Decode(&health))
-	return health.Hub.Subscribers - 1
+	return health.Hub.Subscribers
 }
 
 func TestOwnBackendGuide(t *testing.T) {
@@ -106,9 +107,17 @@ func TestOwnBackendGuide(t *testing.T) {
 			t.Parallel()
 			b := newOwnBackend(t, file)
 
-			// One browser comes before Fanfare.
+			// One browser comes before Fanfare, and another while a proxy has no route to it.
 			backend, browsers := b.start(), b.openBrowsers(1)
 			b.await(browsers, "status 200")
+			browsers.Kill()
+			listener, err := net.Listen("tcp", b.httpAddr)
+			require.NoError(t, err)
+			proxy := &httptest.Server{Listener: listener, Config: &http.Server{Handler: http.NotFoundHandler()}}
+			proxy.Start()
+			browsers = b.openBrowsers(1)
+			b.await(browsers, "status 200")
+			proxy.Close()
 			servicetest.Serve(t, "--store", "sqlite::memory:", "--grpc", b.grpcAddr, "--http", b.httpAddr,
 				"--jwt-secret-file", filepath.Join(b.dir, "secret"), "--backlog", "4")
 			b.await(browsers, "subscribed 1")

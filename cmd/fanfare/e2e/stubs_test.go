@@ -4,6 +4,7 @@ package e2e
 
 import (
 	"cmp"
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -12,6 +13,7 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -29,8 +31,7 @@ kill_points = [
     ("before a gap", lambda r: r.HasField("subscribed")),
 ]
 
-def subscribe(request, real=stub.Subscribe):
-    call = real(request)
+def pause_at_kill_points(call):
     for response in call:
         yield response
         if kill_points and kill_points[0][1](response):
@@ -38,9 +39,24 @@ def subscribe(request, real=stub.Subscribe):
             for _ in call:
                 pass
 
-stub.Subscribe = subscribe
+class Call:
+    def __init__(self, request, real=stub.Subscribe):
+        call = real(request)
+        self.cancel, self.responses = call.cancel, pause_at_kill_points(call)
+
+    def __next__(self):
+        return next(self.responses)
+
+stub.Subscribe = Call
 follow()
 print("duplicate:", publish(b"lost reply").duplicate)
+
+timer = threading.Timer
+threading.Timer = lambda seconds, cancel: timer(seconds / 100, cancel)
+try:
+    list(responses(Call(pb.SubscribeRequest(channel="silent"))))
+except grpc.RpcError as error:
+    print("silence:", error.code().value[0])
 `
 
 // The guide's code runs with freshly generated stubs, behind a proxy that stands for a load balancer.
@@ -108,6 +124,6 @@ func TestDocs_GeneratedStubs(t *testing.T) {
 	require.EqualValues(t, 1, headSequence())
 	require.Equal(t, []string{
 		"kill before the first frame", "1", "2", "typing", "kill after an ephemeral frame", "3", "kill after a replay",
-		"kill before a gap", "gap", "5", "6", "7", "duplicate: True",
+		"kill before a gap", "gap", "5", "6", "7", "duplicate: True", fmt.Sprintf("silence: %d", codes.Canceled),
 	}, subscriber.Stdout.Lines())
 }

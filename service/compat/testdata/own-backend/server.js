@@ -3,4 +3,4 @@ import { serve } from '@hono/node-server';
 
 import { GET } from './handler.js';
 
-const server = serve({ fetch: GET, hostname: '127.0.0.1', port: Number(process.argv[2]) }, () => console.log('listening'));
+serve({ fetch: GET, hostname: '127.0.0.1', port: Number(process.argv[2]) }, () => console.log('listening'));

@@ -11,6 +11,8 @@ import io.fanfare.v1.WorkRequest;
 import io.fanfare.v1.WorkResponse;
 import io.fanfare.v1.WorkStart;
 import io.grpc.StatusException;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
 import org.springframework.boot.context.event.ApplicationReadyEvent;
@@ -36,13 +38,13 @@ class EmailWorker {
     fanfare.repeat("email worker", this::work);
   }
 
-  private void work() throws InterruptedException, StatusException {
+  private void work() throws InterruptedException, StatusException, TimeoutException {
     var start = WorkStart.newBuilder().setChannel("orders").setGroup("emails").setLease(LEASE);
     var call = fanfare.tasks.work();
     try {
       // The server sends one task for each credit.
       call.write(WorkRequest.newBuilder().setStart(start).setCredits(1).build());
-      for (WorkResponse response; (response = call.read()) != null; ) {
+      for (WorkResponse response; (response = call.read(Fanfare.IDLE_SECONDS, TimeUnit.SECONDS)) != null; ) {
         if (response.hasClaim()) {
           call.write(run(response.getClaim()).setCredits(1).build());
         } else if (response.getResult().hasError()) {

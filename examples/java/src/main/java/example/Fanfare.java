@@ -32,6 +32,9 @@ import org.springframework.stereotype.Component;
 class Fanfare {
   private static final Logger log = LoggerFactory.getLogger(Fanfare.class);
 
+  /** Four missed heartbeats. A proxy that answers keepalive pings can keep a dead call open. */
+  static final long IDLE_SECONDS = 60;
+
   final FanfareServiceGrpc.FanfareServiceBlockingV2Stub streams;
   /** Has a subject and a quota of its own, so that browsers cannot starve the consumer. */
   final FanfareServiceGrpc.FanfareServiceStub relay;

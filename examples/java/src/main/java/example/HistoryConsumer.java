@@ -5,6 +5,8 @@ import io.fanfare.v1.GapReason;
 import io.fanfare.v1.SubscribeRequest;
 import io.fanfare.v1.SubscribeResponse;
 import io.grpc.StatusException;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 import org.springframework.boot.context.event.ApplicationReadyEvent;
 import org.springframework.context.event.EventListener;
 import org.springframework.jdbc.core.simple.JdbcClient;
@@ -35,7 +37,7 @@ class HistoryConsumer {
   }
 
   /** Applies frames until the call ends or another instance is ahead. */
-  private void follow() throws InterruptedException, StatusException {
+  private void follow() throws InterruptedException, StatusException, TimeoutException {
     var saved = db.sql("select token, version from consumers where name = 'history'")
         .query(Checkpoint.class)
         .single();
@@ -45,7 +47,7 @@ class HistoryConsumer {
         .setResumeToken(saved.token())
         .build());
     try {
-      for (SubscribeResponse response; (response = call.read()) != null; ) {
+      for (SubscribeResponse response; (response = call.read(Fanfare.IDLE_SECONDS, TimeUnit.SECONDS)) != null; ) {
         String token = response.getResumeToken();
         if (isDurableGap(response) || !token.isEmpty() && !token.equals(saved.token())) {
           if (!advance(saved, response)) {
