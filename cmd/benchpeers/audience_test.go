@@ -39,11 +39,10 @@ const (
 func measureLargeAudience(b *testing.B, start func(*testing.B) server, rate float64) figures {
 	reserveServerCPU(b)
 	s := start(b)
-	busy := newTimedStream(b, s, streamName(0), *subscribers)
-	quiet := newTimedStream(b, s, streamName(1), 1)
-	// A collection of this process's large heap would delay the prompt readers.
+	busy := newTimedStream(b, s, streamName(0), *subscribers, history)
+	quiet := newTimedStream(b, s, streamName(1), 1, history)
 	runtime.GC()
-	defer debug.SetGCPercent(debug.SetGCPercent(-1))
+	defer pauseGC()()
 	time.Sleep(readInterval) // lets the server become idle
 
 	began, seconds := time.Now(), 5*duration.Seconds()
@@ -63,18 +62,25 @@ func measureLargeAudience(b *testing.B, start func(*testing.B) server, rate floa
 	}
 }
 
+// pauseGC keeps a collection of this process's large heap from delaying the prompt readers.
+func pauseGC() (resume func()) {
+	percent := debug.SetGCPercent(-1)
+	return func() { debug.SetGCPercent(percent) }
+}
+
 func ownCPUTime(b *testing.B) time.Duration {
 	var t unix.Timespec
 	require.NoError(b, unix.ClockGettime(unix.CLOCK_PROCESS_CPUTIME_ID, &t))
 	return time.Duration(t.Nano())
 }
 
-// timedStream is a stream with a full backlog, whose messages carry the time of their publish.
+// timedStream is a stream whose messages carry the time of their publish.
 type timedStream struct {
 	b                    *testing.B
 	server               server
 	name                 string
 	subscribers          int
+	payloadBytes         int
 	published, delivered atomic.Int64
 	ctx                  context.Context
 	fail                 context.CancelCauseFunc
@@ -84,18 +90,18 @@ type timedStream struct {
 	lastArrival             time.Time  // at a prompt reader
 }
 
-func newTimedStream(b *testing.B, s server, name string, subscribers int) *timedStream {
-	t := &timedStream{b: b, server: s, name: name, subscribers: subscribers}
+func newTimedStream(b *testing.B, s server, name string, subscribers, oldMessages int) *timedStream {
+	t := &timedStream{b: b, server: s, name: name, subscribers: subscribers, payloadBytes: smallPayload}
 	t.ctx, t.fail = context.WithCancelCause(b.Context())
 	// These messages have no number, so a subscriber ignores any that arrive late.
 	old := bytes.Replace(payload(0, smallPayload), []byte("seq"), []byte("old"), 1)
-	concurrently(b, history, func(ctx context.Context, _ int) error { return s.publish(ctx, name, old) })
+	concurrently(b, oldMessages, func(ctx context.Context, _ int) error { return s.publish(ctx, name, old) })
 
 	var reading sync.WaitGroup
 	b.Cleanup(reading.Wait)
 	var paced atomic.Bool
 	defer paced.Store(true)
-	spacing := max(1, subscribers/promptReaders)
+	spacing := promptSpacing(subscribers)
 	concurrently(b, subscribers, func(_ context.Context, i int) error {
 		ctx, prompt := t.ctx, i%spacing == spacing/2
 		if !prompt {
@@ -108,6 +114,14 @@ func newTimedStream(b *testing.B, s server, name string, subscribers int) *timed
 		return err
 	})
 	return t
+}
+
+// promptSpacing returns how many of a stream's subscribers there are for each prompt reader.
+func promptSpacing(n int) int {
+	if n <= promptReaders {
+		return 1
+	}
+	return min(n, max(1, *subscribers/promptReaders))
 }
 
 func (t *timedStream) read(next func() ([]byte, error), prompt bool) error {
@@ -133,18 +147,20 @@ func (t *timedStream) recordArrivals(data []byte) {
 }
 
 func (t *timedStream) publishAt(rate, seconds float64) {
-	offer(t.b, func(ctx context.Context) error {
-		start := time.Now()
-		t.published.Add(1)
-		if err := t.server.publish(ctx, t.name, payload(int(start.UnixMicro()), smallPayload)); err != nil {
-			t.fail(err)
-			return err
-		}
-		t.mu.Lock()
-		defer t.mu.Unlock()
-		t.publishTimes = append(t.publishTimes, time.Since(start).Seconds()*1000)
-		return nil
-	}, timeout, rate, seconds)()
+	offer(t.b, t.publishOne, timeout, rate, seconds)()
+}
+
+func (t *timedStream) publishOne(ctx context.Context) error {
+	start := time.Now()
+	t.published.Add(1)
+	if err := t.server.publish(ctx, t.name, payload(int(start.UnixMicro()), t.payloadBytes)); err != nil {
+		t.fail(err)
+		return err
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.publishTimes = append(t.publishTimes, time.Since(start).Seconds()*1000)
+	return nil
 }
 
 func (t *timedStream) awaitDeliveries() {
@@ -173,6 +189,9 @@ func dialSubscriber(ctx context.Context, network, address string) (net.Conn, err
 	return conn, err
 }
 
+// pausePacedReaders keeps all paced connections from reading while it is locked.
+var pausePacedReaders sync.RWMutex
+
 type pacedConn struct {
 	net.Conn
 	paced   *atomic.Bool
@@ -184,6 +203,8 @@ func (c *pacedConn) Read(p []byte) (int, error) {
 	if c.emptied && c.paced.Load() {
 		time.Sleep(readInterval - time.Since(c.phase)%readInterval)
 	}
+	pausePacedReaders.RLock()
+	pausePacedReaders.RUnlock()
 	n, err := c.Conn.Read(p)
 	c.emptied = n < len(p)
 	return n, err

@@ -13,6 +13,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"os/exec"
 	"regexp"
 	"strconv"
 	"strings"
@@ -41,7 +42,7 @@ const (
 // BenchmarkReconnect measures how long browsers take to return to a server that has just started.
 func BenchmarkReconnect(b *testing.B) {
 	skipUnlessComparingPeers(b)
-	fanfare, peer := newFanfareHistory(b), newCentrifugoHistory(b)
+	fanfare, peer := newFanfareHistory(b, fanfarePath()), newCentrifugoHistory(b)
 	rows := []row{newRow("Fanfare, SSE", true), newRow("Centrifugo, SSE", true)}
 	for range *rounds {
 		for i, start := range []func(*testing.B, *security) (int, connectFunc){fanfare.restart, peer.restart} {
@@ -64,7 +65,7 @@ func BenchmarkOverloadedReconnect(b *testing.B) {
 	if !*overload {
 		b.Skip("needs -overload")
 	}
-	h := newFanfareHistory(b)
+	h := newFanfareHistory(b, fanfarePath())
 	newStreams := func(address string) connectFunc {
 		return func(ctx context.Context, i int) (time.Duration, error) {
 			query := url.Values{}
@@ -232,28 +233,38 @@ type fanfareHistory struct {
 	heads [returningBrowsers]clientlib.Position
 }
 
-// extendHistorySQL repeats each stream's only frame, which is much faster than publishing.
-const extendHistorySQL = `
+// historySQL repeats each stream's first frame, which is much faster than publishing.
+const historySQL = `
+select count(fanfare.publish('bench', 's' || i, '%[3]s')) from generate_series(0, %[1]d - 1) i;
 insert into fanfare.channel_frames
 select stream_id, n, gen_random_uuid(), payload, size, content_type, event_type, headers, origin, created
-from fanfare.channel_frames, generate_series(2, %[1]d) n order by stream_id, n;
-update fanfare.streams set head = %[1]d, stored_bytes = stored_bytes * %[1]d`
+from fanfare.channel_frames, generate_series(2, %[2]d) n order by %[4]s;
+update fanfare.streams set head = %[2]d, stored_bytes = stored_bytes * %[2]d`
 
-func newFanfareHistory(b *testing.B) *fanfareHistory {
-	h := &fanfareHistory{db: startPostgreSQL(b)}
-	// The sub-benchmark stops the replica.
-	require.True(b, b.Run("Fanfare/history", func(b *testing.B) {
-		client := startReplica(b, fanfarePath(), h.db).client
-		concurrently(b, returningBrowsers, func(ctx context.Context, i int) error {
-			result, err := client.Publish(ctx, frameInput(streamName(i), payload(0, smallPayload)))
-			h.heads[i] = clientlib.Position{Epoch: result.Position.Epoch, Sequence: historyFrames}
-			return err
-		})
-	}))
-	conn := pgtest.Dial(b, h.db.URL("postgres"))
-	for _, sql := range []string{fmt.Sprintf(extendHistorySQL, historyFrames), "vacuum analyze", "checkpoint"} {
+// fillHistory creates streams. Their frames are stored in the given order of stream_id and n, the
+// sequence number.
+func fillHistory(b *testing.B, db *pgtest.Server, streams, frames int, order string) {
+	conn := pgtest.Dial(b, db.URL("postgres"))
+	for _, sql := range []string{fmt.Sprintf(historySQL, streams, frames, payload(0, smallPayload), order), "vacuum analyze", "checkpoint"} {
 		_, err := conn.Exec(b.Context(), sql)
 		require.NoError(b, err)
+	}
+}
+
+func startMigratedPostgreSQL(b *testing.B, path string) *pgtest.Server {
+	db := startPostgreSQL(b)
+	output, err := exec.Command(path, "migrate", "--store", db.URL("postgres")).CombinedOutput()
+	require.NoError(b, err, "%s", output)
+	return db
+}
+
+func newFanfareHistory(b *testing.B, path string) *fanfareHistory {
+	h := &fanfareHistory{db: startMigratedPostgreSQL(b, path)}
+	fillHistory(b, h.db, returningBrowsers, historyFrames, "stream_id, n")
+	epochs := pgtest.Query[[]uint64](b, pgtest.Dial(b, h.db.URL("postgres")),
+		"select array_agg(epoch # head_origin order by substr(scope, 2)::int) from fanfare.streams")
+	for i, epoch := range epochs {
+		h.heads[i] = clientlib.Position{Epoch: epoch, Sequence: historyFrames}
 	}
 	return h
 }

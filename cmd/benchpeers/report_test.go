@@ -40,6 +40,17 @@ const (
 	secureReconnectTime
 	secureReconnectMemory
 
+	// Only BenchmarkNeighbors measures these.
+	workTime
+	sendMedian
+	sendWorst
+	publishMedian
+	publishWorst
+	subscribeMedian
+	subscribeWorst
+	largeMedian
+	largeWorst
+
 	// Only BenchmarkBaseline measures these.
 	manyShared
 	sustained
@@ -77,6 +88,16 @@ var metrics = [...]struct{ title, suffix, unit string }{
 	resumeCold:    {suffix: " ms", unit: "resume-CPU-ms@cold"},
 	resumeLive:    {suffix: " ms", unit: "resume-CPU-ms@live"},
 	memorySSE:     {suffix: " KiB", unit: "KiB/SSE-subscriber"},
+
+	workTime:        {suffix: " s", unit: "work-s"},
+	sendMedian:      {unit: "send-ms"},
+	sendWorst:       {unit: "send-max-ms"},
+	publishMedian:   {unit: "publish-ms"},
+	publishWorst:    {unit: "publish-max-ms"},
+	subscribeMedian: {unit: "subscribe-ms"},
+	subscribeWorst:  {unit: "subscribe-max-ms"},
+	largeMedian:     {unit: "10KB-ms"},
+	largeWorst:      {unit: "10KB-max-ms"},
 
 	reconnectTime:         {"All open after", " s", "s"},
 	reconnectMemory:       {"Peak memory", " MiB", "MiB"},
