@@ -142,7 +142,7 @@ $(FANFARE_TEST_WEB_GUIDES)/installed:
 	deploy/dev/venv.sh '$(@D)' $(WEB_GUIDES_PYPI)
 
 # The release from which test-upgrade and test-deploy upgrade: 0.5.0.
-PREVIOUS_RELEASE := 56b036b8
+PREVIOUS_RELEASE := f7351acd
 export FANFARE_TEST_PREVIOUS_SOURCE ?= $(TOOLS)/source-$(PREVIOUS_RELEASE)
 
 $(TOOLS)/source-%/bin/fanfare:
