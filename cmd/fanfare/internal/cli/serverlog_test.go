@@ -197,7 +197,6 @@ func TestServerLog_BlockedLogDoesNotDelayDelivery(t *testing.T) {
 	s := sh.serve("--jwt-secret-file", tempFile(t, testSecret), "--log-subscriptions", "--log-level", "debug")
 	t.Cleanup(func() { _ = unread.Close() })
 	token := signToken(t, "--subscribe c --publish c")
-	events := openEvents(t, s.url()+"/v1/events/c/s", "Authorization", "Bearer "+token)
 
 	// Each of these requests logs 50 lines of 4 KB.
 	denied := signToken(t, "--subscribe c --subject "+strings.Repeat("x", 4000))
@@ -208,6 +207,7 @@ func TestServerLog_BlockedLogDoesNotDelayDelivery(t *testing.T) {
 	for range 50 {
 		require.Equal(t, http.StatusForbidden, httpStatus(t, s.url()+"/v1/events?"+query.Encode(), "Authorization", "Bearer "+denied))
 	}
+	events := openEvents(t, s.url()+"/v1/events/c/s", "Authorization", "Bearer "+token)
 	s.withToken(token).mustRun("publish c s --data marker")
 	events.await("^data: marker$")
 	dropped := regexp.MustCompile(`\nfanfare_log_dropped_lines_total ([1-9]\d*)\n`).FindStringSubmatch(awaitMetrics(t, s.url(), "fanfare_ready 1"))
