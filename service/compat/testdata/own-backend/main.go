@@ -53,4 +53,3 @@ func must[T any](value T, err error) T {
 	}
 	return value
 }
-
