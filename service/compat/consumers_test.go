@@ -127,6 +127,17 @@ func TestConsumersGuide_KilledAndFrozenInstances(t *testing.T) {
 	require.Equal(t, 2, pgtest.Query[int](t, fx.conn, "select count(*) from fanfare.tasks"))
 }
 
+func TestConsumersGuide_ReplacesSilentCall(t *testing.T) {
+	fx := newConsumerFixture(t)
+	// The time limit becomes shorter than the interval between heartbeats.
+	fx.write("consumer.py", "import threading\ntimer = threading.Timer\n"+
+		"threading.Timer = lambda seconds, cancel: timer(seconds / 30, cancel)\n"+fx.block("# consumer.py"))
+	_, err := fx.startInstance().AwaitOutput(t.Context(), "CANCELLED")
+	require.NoError(t, err)
+	fx.send("after")
+	fx.requireHistory(0, "after")
+}
+
 func TestConsumersGuide_SkipsFailingFrame(t *testing.T) {
 	fx := newConsumerFixture(t)
 	const handle = "def handle(db, checkpoint, response):\n"
