@@ -242,8 +242,8 @@ func (p *Publisher) run(ctx context.Context) {
 		// publisher cannot report an Interrupted event, so retrying forever would hide the
 		// problem from the caller.
 		if permanent || errors.Is(e, ErrCallLimit) && r.failures > 1 {
-			if e.mayBeProxyRefusal() {
-				p.handleCallError(e) // no handler saw the frames in flight, so this RPC did not store them
+			if e.mayBeProxyRefusal() || e.Code == codes.Unauthenticated {
+				p.handleCallError(e) // this RPC did not store the frames in flight
 			}
 			p.handleRefusal(e)
 			r.onProgress()

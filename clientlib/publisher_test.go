@@ -625,9 +625,11 @@ func TestPublisher_ContinuesAfterRefusal(t *testing.T) {
 		runSynctest(t, code.String(), func(t *testing.T) {
 			server, p := newFakePublisher(t)
 			pending := enqueue(t, p, "s", "1", "2")
-			server.acceptPublishPipeline().end(plainError(code))
-			require.Error(t, waitErr(t, pending[0]))
-			require.Error(t, waitErr(t, pending[1]))
+			refused := server.acceptPublishPipeline()
+			refused.expect("1")
+			refused.end(plainError(code))
+			requireCode(t, waitErr(t, pending[0]), code)
+			requireCode(t, waitErr(t, pending[1]), code)
 
 			pending = enqueue(t, p, "s", "3")
 			call := server.acceptPublishPipeline()
