@@ -435,7 +435,7 @@ func TestGRPC_StalledCallsDoNotBlockTheirConnection(t *testing.T) {
 	}
 	// If the connection had been blocked until the replica ended the stalled calls, they would be gone.
 	_, health := send(t, proxy.HTTP, http.MethodGet, "/healthz")
-	require.Contains(t, health, `"subscribers": 120,`)
+	require.Contains(t, health, `"subscribers": 121,`)
 }
 
 func TestGRPC_IdlePublishPipelineStaysOpen(t *testing.T) {
