@@ -414,7 +414,13 @@ func (c *chaosRun) sendBulk(f chaosFault) error {
 	// An outage can leave a stream with too many rows to overtake, so no bulk may reach the next phase.
 	return c.await("the bulk to be published", func() bool {
 		return c.db.Retry(c.ctx, "check the outbox", func(ctx context.Context, conn *pgx.Conn) error {
-			return conn.QueryRow(ctx, "select where not exists (select from fanfare.outbox where channel = 'backfill' and scope = '')").Scan()
+			const published = "select where not exists (select from fanfare.outbox where channel = 'backfill' and scope = '')"
+			if err := conn.QueryRow(ctx, published).Scan(); err != nil {
+				return err
+			}
+			// The replicas keep every frame, and stepClock would have to rewrite millions of them.
+			_, err := conn.Exec(ctx, "select fanfare.trim_stream('backfill', '')")
+			return err
 		}) == nil
 	})
 }
