@@ -132,7 +132,7 @@ func TestConsumersGuide_ReplacesSilentCall(t *testing.T) {
 	// The time limit becomes shorter than the interval between heartbeats.
 	fx.write("consumer.py", "import threading\ntimer = threading.Timer\n"+
 		"threading.Timer = lambda seconds, cancel: timer(seconds / 30, cancel)\n"+fx.block("# consumer.py"))
-	_, err := fx.startInstance().AwaitOutput(t.Context(), "CANCELLED")
+	_, err := fx.startInstance().AwaitOutput(t.Context(), "StatusCode.CANCEL")
 	require.NoError(t, err)
 	fx.send("after")
 	fx.requireHistory(0, "after")
