@@ -38,7 +38,7 @@ func TestReleasedSchemasAreUnchanged(t *testing.T) {
 		"0.4.0": {Version: 4, Migrations: "734edced0ad24ada", Checksum: releasedChecksums[4]},
 		"0.5.0": {Version: 5, Migrations: "e6b54df19a231aa8", Checksum: releasedChecksums[5]},
 		"0.6.0": {Version: 5, Migrations: "e6b54df19a231aa8", Checksum: releasedChecksums[5]},
-		"0.7.0": {Version: 6, Migrations: "bbfcfd362609ea3b", Checksum: releasedChecksums[6]},
+		"0.7.0": {Version: 6, Migrations: "607ce3dfeab3303e", Checksum: releasedChecksums[6]},
 	}, migrations, embeddedSchema.checksum)
 }
 

@@ -602,10 +602,38 @@ func TestSequencer_OvertakingReadsFewRows(t *testing.T) {
 			pgtest.Exec(t, conn, "select fanfare._sequence($1, 0, 0)", fx.sequencer.cursor)
 			require.Len(t, storedPayloads(t, conn, "busy"), 5001)
 			// The round reads its own batch of 512 rows four times.
-			require.Less(t, pgtest.Query[int](t, conn,
-				"select sum(pg_stat_get_xact_tuples_returned(oid))::int from pg_class where relname like 'outbox%'"), 5*512, "rows and index entries read")
+			require.Less(t, outboxReads(t, conn), 5*512)
 		})
 	}
+}
+
+// The outbox keeps its pages after a bulk, so VACUUM leaves statistics by which it is nearly empty
+// at any size. All its indexes then look equally cheap, but a round must not read a whole one.
+func TestSequencer_BulkAfterVacuumReadsFewRows(t *testing.T) {
+	t.Parallel()
+	server := pgtest.Start(t, "autovacuum=off")
+	for _, pending := range []int{0, 3, 200} {
+		t.Run(fmt.Sprint(pending, " rows were pending"), func(t *testing.T) {
+			t.Parallel()
+			fx := newOutboxFixture(t, migrateDefaultSchema(t, server.NewDatabase(t)))
+			fx.sendBulk(20)
+			fx.execute(t, "delete from fanfare.outbox where id > $1", pending)
+			fx.execute(t, "vacuum analyze fanfare.outbox")
+			fx.sendBulk(20)
+			fx.runRound()
+
+			fx.send(fx.conn, "quiet", "1")
+			conn := fx.begin("read committed")
+			pgtest.Exec(t, conn, "select fanfare._sequence($1, 0, 0)", fx.sequencer.cursor)
+			require.Len(t, storedPayloads(t, conn, "quiet"), 1)
+			require.Less(t, outboxReads(t, conn), 5*512)
+		})
+	}
+}
+
+// outboxReads returns how many of the outbox's rows and index entries conn's transaction has read.
+func outboxReads(t *testing.T, conn *pgx.Conn) int {
+	return pgtest.Query[int](t, conn, "select sum(pg_stat_get_xact_tuples_returned(oid))::int from pg_class where relname like 'outbox%'")
 }
 
 func TestSequencer_DoesNotRescanDeadRows(t *testing.T) {
@@ -623,8 +651,7 @@ func TestSequencer_DoesNotRescanDeadRows(t *testing.T) {
 	pgtest.Exec(t, conn, "select fanfare._sequence($1, 0, 0)", fx.sequencer.cursor)
 	require.Len(t, storedPayloads(t, conn, "a"), 601)
 	// The round must read only a few entries (1 to 19), not the 600 deleted rows.
-	require.InDelta(t, 10, pgtest.Query[int](t, conn,
-		"select sum(pg_stat_get_xact_tuples_returned(oid))::int from pg_class where relname like 'outbox%'"), 9, "rows and index entries read")
+	require.InDelta(t, 10, outboxReads(t, conn), 9)
 }
 
 // Restoring a dump can insert rows into a part of the outbox that the sequencer has already

@@ -424,11 +424,11 @@ begin
               from (select * from _overtaking_streams(p_snapshot) s
                      where not jsonb_exists(p_locked, s.channel || E'\t' || s.scope)
                      order by s.sender_rows limit _outbox_batch_rows()) s
-             -- With "=" instead of ANY, the planner could search the primary key for the stream's rows.
+             -- "+ 0" matches the index outbox_stream, and not the primary key.
              cross join lateral (select r.*, count(*) over () as n, sum(r.bytes) over () as stream_bytes
                                    from (select r.id, octet_length(r.payload) as bytes from outbox r
-                                          where r.scope = any (array[s.scope]) and r.channel = s.channel and r.id >= p_next
-                                          order by r.scope, r.id limit _max_overtaking_rows() + 1) r) o
+                                          where r.scope = s.scope and r.channel = s.channel and r.id + 0 >= p_next
+                                          order by r.id + 0 limit _max_overtaking_rows() + 1) r) o
              where o.n <= _max_overtaking_rows() and o.stream_bytes <= _outbox_batch_bytes()
             window smallest_first as (order by s.sender_rows + o.stream_bytes * _outbox_batch_rows() / _outbox_batch_bytes(),
                                                o.id)) c
