@@ -206,7 +206,8 @@ func (db Database) TryStepClock(ctx context.Context, d time.Duration) error {
 	}
 	return db.Retry(ctx, "step the clock", func(ctx context.Context, conn *pgx.Conn) error {
 		return pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
-			if _, err := tx.Exec(ctx, "set local search_path = fanfare"); err != nil {
+			// Publishers lock streams in another order, so updating them one by one would deadlock.
+			if _, err := tx.Exec(ctx, "set local search_path = fanfare; lock table streams in exclusive mode"); err != nil {
 				return err
 			}
 			const step = "$1::bigint * interval '1 microsecond'"
