@@ -423,6 +423,8 @@ func startNchan(b *testing.B) (pid int, address string) {
 			}
 		}`, nchanFile("usr/lib/nginx/modules/ngx_nchan_module.so"), *subscribers+2000, address, history)
 	pid = launch(b, address, filepath.Join(*nchanDir, "run"), nchanFile("usr/sbin/nginx"), "-e", "stderr", "-p", filepath.Dir(config), "-c", config).PID()
+	// nginx listens before its workers have started, and Nchan can lose subscribers that arrive then.
+	time.Sleep(200 * time.Millisecond)
 	return pid, address
 }
 
