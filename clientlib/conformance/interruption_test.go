@@ -188,6 +188,7 @@ func (a *application) checkRefusal(status int) {
 	a.awaitRefusals(a.subscribeMethod, 3)
 	a.awaitRefusals("Work", 3)
 	a.awaitRefusals("PublishPipeline", 2)
+	a.awaitLog(strconv.Itoa(status)) // grpcio reports some 404s only as a removed stream
 	a.proxy.refuse(0, nil)
 	a.checkRecovery(strconv.Itoa(status))
 }
