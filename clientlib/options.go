@@ -21,8 +21,9 @@ const (
 )
 
 // TokenSource returns a bearer token. The client calls it before each RPC, so it should
-// cache the token. After 30 s, or the idle timeout if that is shorter, the client cancels ctx
-// and treats the call as failed. Calls are never concurrent, except with such an abandoned one.
+// cache the token, as the example of [WithTokenSource] does. After 30 s, or the idle timeout if that
+// is shorter, the client cancels ctx and treats the call as failed. Calls are never concurrent,
+// except with such an abandoned one, so a slow source delays all of the client's RPCs.
 //
 // refresh is true if a new token is needed because the previous one:
 //
@@ -35,6 +36,11 @@ const (
 // After a subscription in a session fails with PERMISSION_DENIED, the source is also
 // called with refresh set to false. If it returns a different token, the session
 // switches to that token.
+//
+// A client can serve several users if the source takes each user's token from ctx, which has the
+// values of the context that was passed to the call. The source's cache must then be keyed by user.
+// A [Publisher], a [Subscription], a presence watch and a worker each belong to the user who
+// started them, and must never be shared among users. [WithSession] needs a client for each user.
 //
 // If the source fails, panics or returns a token that is not printable ASCII, [Client.Publish]
 // fails immediately. Subscriptions, watches, workers and publishers retry with backoff.
@@ -76,6 +82,9 @@ func newConfig(options []Option) config {
 // efficient for clients with hundreds of subscriptions. A slow consumer pauses only its
 // own subscription. The server sends each subscription its own copy of a frame, even if
 // several subscriptions are on the same stream.
+//
+// All subscriptions of the session use one token, for which the [TokenSource] is called without
+// any caller's context. Such a client must therefore not be shared among users.
 //
 // If the session's replica refuses a subscription with LIMIT_REACHED, the subscription retries
 // with an RPC of its own, which can go to another replica. Up to 5,000 do so at a time.

@@ -19,8 +19,8 @@ func TestAuthState_ConcurrentRejectionsShareOneRefresh(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		refreshes := 0
 		cache := newTokenCache(func(_ context.Context, refresh bool) (string, error) {
-			time.Sleep(time.Second)
 			if refresh {
+				time.Sleep(time.Second)
 				refreshes++
 			}
 			return fmt.Sprint("token-", refreshes), nil
@@ -31,7 +31,6 @@ func TestAuthState_ConcurrentRejectionsShareOneRefresh(t *testing.T) {
 			_, err := states[i].authorize(t.Context())
 			require.NoError(t, err)
 		}
-		start := time.Now()
 		var wg sync.WaitGroup
 		for i := range states {
 			a := &states[i]
@@ -42,30 +41,36 @@ func TestAuthState_ConcurrentRejectionsShareOneRefresh(t *testing.T) {
 				assert.NoError(t, err)
 				md, _ := metadata.FromOutgoingContext(ctx)
 				assert.Equal(t, []string{"Bearer token-1"}, md.Get("authorization"))
+				assert.False(t, a.requestRefresh(rejection), "a second consecutive rejection must not cause another refresh")
+				a.onAccepted()
+				assert.True(t, a.requestRefresh(rejection))
 			})
 		}
 		wg.Wait()
 		require.Equal(t, 1, refreshes)
-		require.Equal(t, time.Second, time.Since(start), "only one operation may call the source")
 	})
 }
 
-func TestAuthState_ReusedTokenDoesNotUseUpRefresh(t *testing.T) {
-	calls := 0
-	cache := newTokenCache(func(context.Context, bool) (string, error) {
-		calls++
-		return fmt.Sprint("token-", calls), nil
+func TestAuthState_UsersKeepTheirOwnTokens(t *testing.T) {
+	type userKey struct{}
+	refreshes := map[any]int{}
+	cache := newTokenCache(func(ctx context.Context, refresh bool) (string, error) {
+		user := ctx.Value(userKey{})
+		if refresh {
+			refreshes[user]++
+		}
+		return fmt.Sprint(user, "-", refreshes[user]), nil
 	}, maxTokenWait)
-	a, rejection := authState{tokens: &cache}, &Error{Code: codes.Unauthenticated}
-	for i, want := range []string{"token-1", "token-2", "token-4"} {
-		_, err := a.authorize(t.Context())
+	authorize := func(a *authState, user string) string {
+		_, err := a.authorize(context.WithValue(t.Context(), userKey{}, user))
 		require.NoError(t, err)
-		require.Equal(t, want, a.current)
-		cache.get(t.Context(), "", false) // another operation gets a newer token
-		require.Equal(t, i < 2, a.requestRefresh(rejection))
+		return a.current
 	}
-	a.onAccepted()
-	require.True(t, a.requestRefresh(rejection))
+	bob := &authState{tokens: &cache}
+	require.Equal(t, "bob-0", authorize(bob, "bob"))
+	require.Equal(t, "alice-0", authorize(&authState{tokens: &cache}, "alice"))
+	require.True(t, bob.requestRefresh(&Error{Code: codes.Unauthenticated}))
+	require.Equal(t, "bob-1", authorize(bob, "bob"))
 }
 
 func TestTokenCache_RefreshesExpiringJWT(t *testing.T) {
@@ -92,7 +97,7 @@ func TestTokenCache_RefreshesExpiringJWT(t *testing.T) {
 			refreshArgs = append(refreshArgs, refresh)
 			return test.token, nil
 		}, maxTokenWait)
-		err := cache.get(t.Context(), "", false).err
+		_, err := cache.get(t.Context(), "")
 		require.NoError(t, err)
 		// The cache refreshes a token by calling the source a second time, with refresh set.
 		require.Equal(t, test.wantRefresh, len(refreshArgs) == 2 && refreshArgs[1], test.token)
@@ -111,9 +116,9 @@ func TestTokenCache_AbandonsHungSource(t *testing.T) {
 		}, maxTokenWait)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		err := cache.get(ctx, "", false).err
+		_, err := cache.get(ctx, "")
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		err = cache.get(t.Context(), "", false).err
+		_, err = cache.get(t.Context(), "")
 		require.NoError(t, err)
 		require.Equal(t, maxTokenWait, time.Since(start), "calls may overlap only after the timeout")
 		time.Sleep(time.Minute)
@@ -130,13 +135,15 @@ func TestTokenCache_LimitsEachCallOfSource(t *testing.T) {
 			}
 			return "e30.eyJleHAiOjF9.c2ln", nil // the claims are {"exp":1}
 		}, maxTokenWait)
-		require.Equal(t, tokenResult{token: "new"}, cache.get(t.Context(), "", false))
+		token, err := cache.get(t.Context(), "")
+		require.NoError(t, err)
+		require.Equal(t, "new", token)
 	})
 }
 
 func TestTokenCache_ReportsPanic(t *testing.T) {
 	cache := newTokenCache(func(context.Context, bool) (string, error) { panic("no key") }, maxTokenWait)
-	err := cache.get(t.Context(), "", false).err
+	_, err := cache.get(t.Context(), "")
 	require.ErrorContains(t, err, "no key")
 }
 
@@ -148,11 +155,11 @@ func TestTokenCache_WaitHonorsContext(t *testing.T) {
 		}, maxTokenWait)
 		blockingCtx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		go func() { cache.get(blockingCtx, "", false) }()
+		go func() { _, _ = cache.get(blockingCtx, "") }()
 		synctest.Wait()
 		ctx, cancelShort := context.WithTimeout(t.Context(), time.Second)
 		defer cancelShort()
-		err := cache.get(ctx, "", false).err
+		_, err := cache.get(ctx, "")
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 	})
 }

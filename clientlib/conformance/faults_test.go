@@ -26,6 +26,7 @@ type faultProxy struct {
 	calls         []*proxiedCall
 	refuses       func(method string) bool
 	refusalStatus int
+	onCall        func(*http.Request)
 }
 
 type proxiedCall struct {
@@ -53,9 +54,12 @@ func (p *faultProxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	call := &proxiedCall{method: path.Base(r.URL.Path), cancel: cancel}
 	p.mu.Lock()
 	call.refused = p.refuses != nil && p.refuses(call.method)
-	status := p.refusalStatus
+	status, onCall := p.refusalStatus, p.onCall
 	p.calls = append(p.calls, call)
 	p.mu.Unlock()
+	if onCall != nil {
+		onCall(r)
+	}
 	if call.refused {
 		w.WriteHeader(status)
 		if status == http.StatusNotFound { // Envoy's 403 has no body
@@ -113,6 +117,13 @@ func (p *faultProxy) refuse(status int, selects func(method string) bool) {
 	p.refusalStatus, p.refuses = status, selects
 }
 
+// intercept runs a function before each new call is forwarded or refused.
+func (p *faultProxy) intercept(onCall func(*http.Request)) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.onCall = onCall
+}
+
 func allMethods(string) bool { return true }
 
 // count returns how many calls of a method were forwarded, and how many were refused.
@@ -134,7 +145,6 @@ func (p *faultProxy) count(method string) (forwarded, refused int) {
 // tokenIssuer answers an agent's token callback, each time with a different token.
 type tokenIssuer struct {
 	t        *testing.T
-	requests atomic.Int32
 	failing  atomic.Bool
 	hangs    atomic.Int32 // how many more requests get no response
 
@@ -144,7 +154,6 @@ type tokenIssuer struct {
 }
 
 func (i *tokenIssuer) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
-	i.requests.Add(1)
 	switch {
 	case i.failing.Load():
 		w.WriteHeader(http.StatusForbidden)

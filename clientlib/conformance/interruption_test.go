@@ -75,25 +75,6 @@ var interruptions = map[string]func(*application){
 		a.awaitLongTask()
 		a.checkRecovery("expired")
 	},
-	"calls share a new token": func(a *application) {
-		if a.subscribeMethod == "Session" {
-			return // one call carries all subscriptions
-		}
-		a.issuer.setLifetime(shortTokenLifetime)
-		const subscriptions = 20
-		for i := range subscriptions {
-			a.send("subscribe", strconv.Itoa(i), message{"start": message{"oldest": true}})
-		}
-		for i := range subscriptions {
-			a.next(strconv.Itoa(i), "subscribed")
-		}
-		a.issuer.setLifetime(time.Hour)
-		a.issuer.requests.Store(0)
-		for i := range subscriptions {
-			a.next(strconv.Itoa(i), "subscribed")
-		}
-		require.Less(a.t, int(a.issuer.requests.Load()), subscriptions/2, "calls of the token callback")
-	},
 	"token callback fails": func(a *application) {
 		a.start()
 		a.issuer.failing.Store(true)
@@ -147,14 +128,19 @@ type application struct {
 	published, received, members int
 }
 
-func newApplication(t *testing.T, command []string, subscribeMethod string) *application {
+// startAuthServer starts a server that accepts the tokens of signToken.
+func startAuthServer(t *testing.T) *servicetest.Replica {
 	key, err := auth.ParseSecret("", []byte(jwtSecret))
 	require.NoError(t, err)
 	verifier, err := auth.NewVerifier(t.Context(), auth.Config{Keys: []auth.Key{key}, Leeway: -1})
 	require.NoError(t, err)
-	server := servicetest.Start(t, "sqlite::memory:", func(c *servicetest.Config) {
+	return servicetest.Start(t, "sqlite::memory:", func(c *servicetest.Config) {
 		c.Service.Verifier, c.Service.Heartbeat = verifier, shortIdleTimeout/10
 	})
+}
+
+func newApplication(t *testing.T, command []string, subscribeMethod string) *application {
+	server := startAuthServer(t)
 	conn := clienttest.Connect(t, []string{server.Addr}, grpc.WithPerRPCCredentials(bearerToken(signToken(t, "", time.Hour))))
 	a := &application{
 		t: t, proxy: startFaultProxy(t, server.Addr), issuer: &tokenIssuer{t: t, lifetime: time.Hour}, subscribeMethod: subscribeMethod,

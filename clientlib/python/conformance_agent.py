@@ -18,6 +18,7 @@ import threading
 import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar, copy_context
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -68,6 +69,7 @@ UNARY_OPS = (
 )
 
 _output_lock = threading.Lock()
+_caller_token: ContextVar[Optional[str]] = ContextVar("caller_token", default=None)
 
 
 def emit(event: str, **fields: Any) -> None:
@@ -89,7 +91,9 @@ class Tokens:
         self.timeout: Optional[float] = None
 
     def get(self, refresh: bool) -> str:
-        """Returns the current token. If refresh is true, first advances to the next token, if any."""
+        """Returns the caller's own token, or else the current one, which a refresh advances."""
+        if token := _caller_token.get():
+            return token
         if self.url:
             try:
                 with urllib.request.urlopen(self.url, timeout=self.timeout) as response:
@@ -131,6 +135,7 @@ class Agent:
 
     def handle(self, command: Message) -> None:
         op, id = command["op"], command.get("id", "")
+        _caller_token.set(command.get("token"))
         if op == "connect":
             self.tokens.url = command.get("token_url")
             self.tokens.timeout = 3.0  # the blocking client cannot interrupt its callback
@@ -140,7 +145,7 @@ class Agent:
         elif op == "tokens":
             self.tokens.remaining = command["tokens"]
         elif op in UNARY_OPS:
-            self.executor.submit(emit_outcome, command, lambda: call_client(self.client, command))
+            self.executor.submit(copy_context().run, emit_outcome, command, lambda: call_client(self.client, command))
         elif op == "publish_pipelined":
             future = self.publisher.publish(parse_frame(command))
             future.add_done_callback(lambda _: emit_outcome(command, future.result))
@@ -215,6 +220,7 @@ class AioAgent:
 
     async def handle(self, command: Message) -> None:
         op, id = command["op"], command.get("id", "")
+        _caller_token.set(command.get("token"))
         if op == "connect":
             self.tokens.url = command.get("token_url")
             self.client = aio.Client(command["targets"], **client_options(command, self.token))

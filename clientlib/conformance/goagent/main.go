@@ -79,7 +79,13 @@ func (a *agent) serve(ctx context.Context, stdin io.Reader) error {
 	return lines.Err()
 }
 
+// callerToken is the context key of a command's own token.
+type callerToken struct{}
+
 func (a *agent) execute(ctx context.Context, c command) error {
+	if c.Token != "" {
+		ctx = context.WithValue(ctx, callerToken{}, c.Token)
+	}
 	switch c.Op {
 	case "connect":
 		return a.connect(ctx, c)
@@ -163,9 +169,12 @@ func (a *agent) connect(ctx context.Context, c command) (err error) {
 	return nil
 }
 
-// token is a clientlib.TokenSource that returns the current token. If refresh is true and
-// an unused token remains, it first switches to that token.
-func (a *agent) token(_ context.Context, refresh bool) (string, error) {
+// token is a clientlib.TokenSource that returns the caller's own token, or else the current one. If
+// refresh is true and an unused token remains, it first switches to that token.
+func (a *agent) token(ctx context.Context, refresh bool) (string, error) {
+	if token, ok := ctx.Value(callerToken{}).(string); ok {
+		return token, nil
+	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if refresh && len(a.tokens) > 1 {
@@ -318,6 +327,7 @@ type command struct {
 	Targets       []string    `json:"targets"`
 	Session       bool        `json:"session"`
 	Tokens        tokensField `json:"tokens"`
+	Token         string      `json:"token"`
 	TokenURL      string      `json:"token_url"`
 	IdleMillis    int         `json:"idle_timeout_ms"`
 	Subject       string      `json:"subject"`

@@ -29,24 +29,18 @@ class AuthState:
         # Set when the server rejects a token and cleared when it accepts a token. If the
         # refreshed token is rejected too, the call fails without another retry.
         self._refresh_attempted = False
-        # Set when another call's replacement is tried, and cleared when a token is accepted.
-        self._reused = False
         self.ever_accepted = False
 
-    def try_reuse(self, latest_token: str) -> bool:
-        """Reports whether to send another call's replacement instead of calling the callback.
-
-        That token may have expired if the client's clock is slow, so trying it does not use up
-        the one refresh.
-        """
-        if self._reused or self._rejected_token in ("", latest_token) or expires_soon(latest_token):
-            return False
-        self._reused, self._refresh_attempted = True, False
-        return True
-
     def needs_refresh(self, latest_token: str) -> bool:
-        """Returns the callback's argument. It is false if another call has replaced the rejected token."""
+        """Returns the callback's argument. It is false if another call may have replaced the rejected token.
+
+        Never send ``latest_token`` instead of calling the callback: it can belong to another user.
+        """
         return bool(self._rejected_token) and self._rejected_token == latest_token
+
+    def is_stale(self, token: str) -> bool:
+        """Reports whether a token that the callback returned without a refresh needs one after all."""
+        return expires_soon(token) or self.needs_refresh(token)
 
     def metadata(self, token: Optional[str]) -> Metadata:
         """Returns the metadata for the next attempt."""
@@ -73,7 +67,7 @@ class AuthState:
 
     def mark_accepted(self) -> None:
         """Records that the server accepted the token."""
-        self._refresh_attempted = self._reused = False
+        self._refresh_attempted = False
         self.ever_accepted = True
 
 

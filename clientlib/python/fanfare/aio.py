@@ -22,7 +22,7 @@ from typing import Any, Callable, NamedTuple, Optional, Union
 import grpc
 import grpc.aio
 
-from ._auth import AuthState, Metadata, clean_token, expires_soon, token_callback
+from ._auth import AuthState, Metadata, clean_token, token_callback
 from ._base import ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_non_connection_errors
 from ._dns import Options
 from ._pipeline import Batch, Call, PipelineBase
@@ -423,11 +423,9 @@ class Client(ClientBase[_Connection]):
     async def _get_token(self, auth: AuthState) -> str:
         self._token_lock = self._token_lock or asyncio.Lock()
         async with self._token_lock:
-            if auth.try_reuse(self._latest_token):
-                return self._latest_token
             refresh = auth.needs_refresh(self._latest_token)
             token = await self._fetch_token(refresh)
-            if not refresh and expires_soon(token):
+            if not refresh and auth.is_stale(token):
                 token = await self._fetch_token(True)
             self._latest_token = token
             return token

@@ -18,7 +18,7 @@ from typing import Any, Callable, NamedTuple, Optional, Union
 
 import grpc
 
-from ._auth import AuthState, Metadata, clean_token, expires_soon, token_callback
+from ._auth import AuthState, Metadata, clean_token, token_callback
 from ._base import ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_non_connection_errors
 from ._dns import Options
 from ._pipeline import Batch, Call, PipelineBase
@@ -547,11 +547,9 @@ class Client(ClientBase[_Connection]):
         if not self._token_lock.acquire(timeout=self._token_timeout):
             raise TokenError(f"waited {self._token_timeout:g} s for earlier calls of the callback; give it a timeout")
         try:
-            if auth.try_reuse(self._latest_token):
-                return auth.metadata(self._latest_token)
             refresh = auth.needs_refresh(self._latest_token)
             token = clean_token(self._token(refresh))
-            if not refresh and expires_soon(token):
+            if not refresh and auth.is_stale(token):
                 token = clean_token(self._token(True))
             self._latest_token = token
         except Exception as cause:

@@ -14,7 +14,7 @@ from typing import Any, Optional
 import grpc
 
 from fanfare import Client, FanfareError, Frame, Interrupted, OutcomeUnknown, Subscribed, aio
-from fanfare._auth import AuthState, expires_soon
+from fanfare._auth import expires_soon
 from fanfare.v1 import fanfare_pb2 as pb
 from fanfare.v1 import fanfare_pb2_grpc as rpc
 
@@ -147,17 +147,8 @@ class TokenTest(unittest.TestCase):
         for subscription in subscriptions:
             self.assertEqual(next_event(subscription, Interrupted).error.reason, "TOKEN_EXPIRED")
             self.assertEqual(next_event(subscription, Frame).payload, b"2")
-        self.assertEqual(source.refresh_args, [False] * 5 + [True])
+        self.assertEqual(source.refresh_args, [False] * 5 + [True] + [False] * 4)
         self.assertEqual(self.server.auth_headers, ["Bearer token 1"] * 5 + ["Bearer token 2"] * 5)
-
-    def test_reused_token_does_not_use_up_refresh(self) -> None:
-        auth, rejection = AuthState(True), FanfareError(UNAUTHENTICATED, "expired")
-        for sent, latest, reuses in (("token 1", "token 2", True), ("token 2", "token 3", False)):
-            auth.metadata(sent)
-            self.assertTrue(auth.try_refresh(rejection))
-            self.assertEqual(auth.try_reuse(latest), reuses)
-        auth.metadata("token 4")
-        self.assertFalse(auth.try_refresh(rejection))
 
     def test_subscription_retries_failed_callback(self) -> None:
         fail_next_call = True
@@ -257,7 +248,7 @@ class AioTokenTest(unittest.IsolatedAsyncioTestCase):
             self.server.expire()
             for frame in await asyncio.gather(*(test_aio.next_event(s, Frame) for s in subscriptions)):
                 self.assertEqual(frame.payload, b"2")
-        self.assertEqual(tokens.refresh_args, [False] * 6 + [True])
+        self.assertEqual(tokens.refresh_args, [False] * 6 + [True] + [False] * 4)
 
     async def test_second_rejection_fails_publish(self) -> None:
         # The callback may also be a plain function.

@@ -1,6 +1,7 @@
 // The conformance suite runs this program to test the TypeScript client through its public
 // API. The program reads commands from standard input and writes events to standard output,
 // one JSON object per line. See clientlib/conformance/README.md for the protocol.
+import { AsyncLocalStorage } from 'node:async_hooks';
 import { readFileSync } from 'node:fs';
 import { createInterface } from 'node:readline';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -31,6 +32,7 @@ interface Command extends FrameCommand {
   group: string;
   handler_ms?: number;
   tokens?: boolean | string[];
+  token?: string;
   token_url?: string;
   idle_timeout_ms?: number;
   frames: FrameCommand[];
@@ -44,6 +46,7 @@ let client: Client | undefined;
 let publisher: Publisher | undefined;
 /** The tokens supplied by the test, in order of use. */
 let tokens: string[] = [];
+const callerToken = new AsyncLocalStorage<string | undefined>();
 const subscriptions = new Map<string, { close(): unknown }>();
 
 for await (const line of createInterface({ input: process.stdin })) {
@@ -55,7 +58,7 @@ for await (const line of createInterface({ input: process.stdin })) {
     break;
   }
   // Commands run concurrently, so a blocked command does not delay the others.
-  run(command).catch((error: unknown) => emit('error', command.id, encodeError(error)));
+  callerToken.run(command.token, run, command).catch((error: unknown) => emit('error', command.id, encodeError(error)));
 }
 client?.close();
 process.exit(0);
@@ -67,7 +70,7 @@ async function run(command: Command): Promise<void> {
         targets: command.targets,
         credentials: caFile ? credentials.createSsl(readFileSync(caFile)) : undefined,
         channelOptions: { 'grpc.enable_http_proxy': 0 },
-        ...(command.tokens && { token: currentToken }),
+        ...(command.tokens && { token: (refresh: boolean) => callerToken.getStore() ?? currentToken(refresh) }),
         ...(command.token_url && { token: () => fetchToken(command.token_url!) }),
         idleTimeout: command.idle_timeout_ms,
       });

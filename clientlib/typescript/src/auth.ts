@@ -16,14 +16,9 @@ export type TokenSource = (refresh: boolean) => string | Promise<string>;
 const expiryMarginSeconds = 10;
 const maxTokenWaitMs = 20_000; // leaves a publisher time to retry within its default 30 s
 
-interface TokenResult {
-  token: string;
-  reused: boolean;
-}
-
 /**
- * Holds a client's latest token. If the server rejects the same token in several RPCs,
- * the token is refreshed only once.
+ * Serializes the calls of a token source. It remembers the latest token only so that, of several
+ * RPCs that were rejected with it, just the first asks the source for a refresh.
  */
 export class TokenCache {
   readonly #source: TokenSource;
@@ -46,28 +41,27 @@ export class TokenCache {
   }
 
   /**
-   * Returns a token. If `rejectedToken` is still the latest token, a new token is
-   * requested. Otherwise, `mayReuse` allows returning its replacement without calling the source.
-   * If the token source fails, the promise rejects with a FanfareError.
+   * Returns a token, or a replacement for `rejectedToken`. If the token source fails, the promise
+   * rejects with a FanfareError.
+   *
+   * It always calls the source, even if another RPC has just fetched a token. The source may take
+   * the token from the caller's context, so that RPC's token can belong to another user.
    */
-  get(rejectedToken: string | undefined, mayReuse: boolean, signal: AbortSignal): Promise<TokenResult> {
-    const token = this.#queue.then(() => signal.throwIfAborted()).then(() => this.#fetchToken(rejectedToken, mayReuse));
+  get(rejectedToken: string | undefined, signal: AbortSignal): Promise<string> {
+    const token = this.#queue.then(() => signal.throwIfAborted()).then(() => this.#fetchToken(rejectedToken));
     this.#queue = token.catch(() => {});
     return abortable(token, signal);
   }
 
-  async #fetchToken(rejectedToken: string | undefined, mayReuse: boolean): Promise<TokenResult> {
+  async #fetchToken(rejectedToken: string | undefined): Promise<string> {
     const refresh = rejectedToken === this.#latestToken;
-    if (mayReuse && rejectedToken !== undefined && !refresh && !expiresSoon(this.#latestToken)) {
-      return { token: this.#latestToken, reused: true };
-    }
     try {
       let token = await this.#callSource(refresh);
-      if (!refresh && expiresSoon(token)) {
+      if (!refresh && (token === rejectedToken || expiresSoon(token))) {
         token = await this.#callSource(true);
       }
       this.#latestToken = token;
-      return { token, reused: false };
+      return token;
     } catch (cause) {
       throw new TokenError('UNKNOWN', `get token: ${cause instanceof Error ? cause.message : String(cause)}`, { cause });
     }
@@ -120,11 +114,6 @@ export class AuthState {
    * rejected while this flag is set, the call fails without another retry.
    */
   #refreshAttempted = false;
-  /**
-   * Set when another call's replacement is tried, and cleared when a token is accepted. That token
-   * may have expired if the client's clock is slow, so trying it does not use up the one refresh.
-   */
-  #reused = false;
 
   constructor(tokens: TokenCache | undefined) {
     this.#tokens = tokens;
@@ -134,12 +123,7 @@ export class AuthState {
   async metadata(signal: AbortSignal): Promise<Metadata> {
     const metadata = new Metadata();
     if (this.#tokens !== undefined) {
-      const { token, reused } = await this.#tokens.get(this.#rejectedToken, !this.#reused, signal);
-      if (reused) {
-        this.#reused = true;
-        this.#refreshAttempted = false;
-      }
-      this.#sentToken = token;
+      this.#sentToken = await this.#tokens.get(this.#rejectedToken, signal);
       this.#rejectedToken = undefined;
       metadata.set('authorization', `Bearer ${this.#sentToken}`);
     }
@@ -169,7 +153,6 @@ export class AuthState {
   /** Records that the server accepted the token. */
   markAccepted(): void {
     this.#refreshAttempted = false;
-    this.#reused = false;
   }
 }
 
