@@ -23,6 +23,7 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // publishCall is the server side of a PublishPipeline RPC. It identifies frames by payload.
@@ -623,25 +624,57 @@ func TestPublisher_BlocksWhileWindowIsFull(t *testing.T) {
 func TestPublisher_ContinuesAfterRefusal(t *testing.T) {
 	for _, code := range []codes.Code{codes.Unauthenticated, codes.Unimplemented} {
 		runSynctest(t, code.String(), func(t *testing.T) {
-			server, p := newFakePublisher(t)
+			var logs testenv.Logs
+			server := new(fakeServer)
+			p := server.client(t, clientlib.WithLogger(logs.Logger())).NewPublisher(t.Context())
 			pending := enqueue(t, p, "s", "1", "2")
 			refused := server.acceptPublishPipeline()
 			refused.expect("1")
+			refusedAt := time.Now()
 			refused.end(plainError(code))
 			requireCode(t, waitErr(t, pending[0]), code)
 			requireCode(t, waitErr(t, pending[1]), code)
+			require.Zero(t, time.Since(refusedAt), "the errors must not wait for the next RPC")
 
 			pending = enqueue(t, p, "s", "3")
 			call := server.acceptPublishPipeline()
+			require.GreaterOrEqual(t, time.Since(refusedAt), time.Second, "without a delay, an import fails all its frames in moments")
 			call.expectAndAck("3")
 			requirePublished(t, pending...)
 			go func() {
 				synctest.Wait()
 				call.end(nil)
 			}()
-			require.NoError(t, p.Close())
+			requireCode(t, p.Close(), code)
+			require.Len(t, logs.Lines("level=WARN", "refused", code.String()), 1)
 		})
 	}
+	runSynctest(t, "Close does not wait for the delay", func(t *testing.T) {
+		server, p := newFakePublisher(t)
+		pending := enqueue(t, p, "s", "1")
+		server.acceptPublishPipeline().end(plainError(codes.Unimplemented))
+		require.Error(t, waitErr(t, pending[0]))
+		start := time.Now()
+		requireCode(t, p.Close(), codes.Unimplemented)
+		require.Zero(t, time.Since(start))
+	})
+	runSynctest(t, "the next frames get a token refresh of their own", func(t *testing.T) {
+		refreshes := 0
+		server := new(fakeServer)
+		p := server.client(t, clientlib.WithTokenSource(func(_ context.Context, refresh bool) (string, error) {
+			if refresh {
+				refreshes++
+			}
+			return strconv.Itoa(refreshes), nil
+		})).NewPublisher(t.Context())
+		for round := range 2 {
+			pending := enqueue(t, p, "s", "1")
+			server.acceptPublishPipeline().end(plainError(codes.Unauthenticated))
+			server.acceptPublishPipeline().end(plainError(codes.Unauthenticated))
+			requireCode(t, waitErr(t, pending[0]), codes.Unauthenticated)
+			require.Equal(t, round+1, refreshes)
+		}
+	})
 }
 
 func TestPublisher_Shutdown(t *testing.T) {
