@@ -11,6 +11,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io/fs"
+	"log"
 	"maps"
 	"os"
 	"os/exec"
@@ -23,6 +24,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -32,13 +34,37 @@ import (
 // agentEnvVar holds a space-separated command to test instead of the built-in agents.
 const agentEnvVar = "FANFARE_CONFORMANCE_AGENT"
 
-func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
+// agentsDir holds the installed agents, which all tests share.
+var agentsDir string
+
+func TestMain(m *testing.M) {
+	var err error
+	if agentsDir, err = os.MkdirTemp("", "fanfare-agents"); err != nil {
+		log.Fatal(err)
+	}
+	code := pgtest.Run(m)
+	_ = os.RemoveAll(agentsDir)
+	os.Exit(code)
+}
 
 // lastChannelID gives each case a unique channel.
 var lastChannelID atomic.Int64
 
 func TestConformance(t *testing.T) {
 	runSuite(t, agentCommands(t), cases)
+}
+
+// A client must refuse a URL at once, instead of retrying its DNS lookup.
+func TestInvalidAddress(t *testing.T) {
+	for name, command := range agentCommands(t) {
+		for _, target := range []string{"http://localhost:7420", "grpc://localhost:7420"} {
+			agent := exec.CommandContext(t.Context(), command[0], command[1:]...)
+			agent.Stdin = strings.NewReader(fmt.Sprintf(`{"op":"connect","targets":[%q]}`+"\n", target))
+			output, _ := agent.CombinedOutput() // an agent may exit with the constructor's error
+			assert.Contains(t, string(output), "HOST:PORT", "%s with %s", name, target)
+			assert.NotContains(t, string(output), `"connected"`, "%s with %s", name, target)
+		}
+	}
 }
 
 // runSuite runs every case in the "cases" directory of files with every agent.
@@ -124,12 +150,25 @@ func installAgents(t *testing.T, root, goAgent string) map[string][]string {
 	}
 }
 
-// installAgent installs a client's built package and its agent into a new directory.
+// installations maps an installation script to a func() (string, error) that runs it once.
+var installations sync.Map
+
+// installAgent installs a client's built package and its agent, and returns their directory.
 func installAgent(t *testing.T, root, language string) string {
-	installDir := t.TempDir()
-	output, err := exec.CommandContext(t.Context(), filepath.Join(root, "clientlib", language, "install-agent.sh"), installDir).CombinedOutput()
-	require.NoError(t, err, "%s", output)
-	return installDir
+	script := filepath.Join(root, "clientlib", language, "install-agent.sh")
+	install, _ := installations.LoadOrStore(script, sync.OnceValues(func() (string, error) {
+		dir, err := os.MkdirTemp(agentsDir, language)
+		if err != nil {
+			return "", err
+		}
+		if output, err := exec.Command(script, dir).CombinedOutput(); err != nil {
+			return "", fmt.Errorf("%s: %w\n%s", script, err, output)
+		}
+		return dir, nil
+	}))
+	dir, err := install.(func() (string, error))()
+	require.NoError(t, err)
+	return dir
 }
 
 //go:embed cases/*.json

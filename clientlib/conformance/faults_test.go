@@ -3,10 +3,12 @@
 package conformance_test
 
 import (
+	"bytes"
 	"context"
 	"crypto/rand"
 	"io"
 	"maps"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"path"
@@ -21,6 +23,8 @@ import (
 type faultProxy struct {
 	address, upstream string
 	transport         *http.Transport
+	// idlePings counts the HTTP/2 pings that clients sent after at least 5 s of silence.
+	idlePings atomic.Int32
 
 	mu            sync.Mutex // guards the fields below
 	calls         []*proxiedCall
@@ -42,11 +46,42 @@ func startFaultProxy(t *testing.T, upstream string) *faultProxy {
 	p := &faultProxy{upstream: upstream, transport: &http.Transport{Protocols: &h2c}}
 	server := httptest.NewUnstartedServer(p)
 	server.Config.Protocols = &h2c
+	server.Listener = pingCounter{server.Listener, &p.idlePings}
 	server.Start()
 	t.Cleanup(server.Close)
 	p.address = server.Listener.Addr().String()
 	return p
 }
+
+type pingCounter struct {
+	net.Listener
+	pings *atomic.Int32
+}
+
+func (l pingCounter) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	return &pingCountingConn{Conn: conn, pings: l.pings, lastRead: time.Now()}, err
+}
+
+type pingCountingConn struct {
+	net.Conn
+	pings    *atomic.Int32
+	lastRead time.Time
+}
+
+func (c *pingCountingConn) Read(b []byte) (int, error) {
+	const pingHeader = "\x00\x00\x08\x06\x00\x00\x00\x00\x00" // RFC 9113, section 6.7
+	n, err := c.Conn.Read(b)
+	if time.Since(c.lastRead) >= 5*time.Second && bytes.Contains(b[:n], []byte(pingHeader)) {
+		c.pings.Add(1)
+	}
+	c.lastRead = time.Now()
+	return n, err
+}
+
+// refuseWithoutText is a status for refuse. Like Envoy, the proxy then answers PERMISSION_DENIED
+// in gRPC's format, without a message.
+const refuseWithoutText = http.StatusOK
 
 func (p *faultProxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithCancel(r.Context())
@@ -61,6 +96,10 @@ func (p *faultProxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		onCall(r)
 	}
 	if call.refused {
+		if status == refuseWithoutText {
+			w.Header().Set("Content-Type", "application/grpc")
+			w.Header().Set("Grpc-Status", "7")
+		}
 		w.WriteHeader(status)
 		if status == http.StatusNotFound { // Envoy's 403 has no body
 			_, _ = io.WriteString(w, "404 page not found\n")

@@ -6,6 +6,7 @@ import (
 	"encoding/base64"
 	"net/http"
 	"net/http/httptest"
+	"regexp"
 	"strconv"
 	"strings"
 	"sync"
@@ -45,6 +46,22 @@ var interruptions = map[string]func(*application){
 	},
 	"403": func(a *application) { a.checkRefusal(http.StatusForbidden) },
 	"404": func(a *application) { a.checkRefusal(http.StatusNotFound) },
+	"refusal without text": func(a *application) {
+		a.send("work", "idle", message{"group": "idle"})
+		a.startTask("idle")
+		a.proxy.refuse(refuseWithoutText, allMethods)
+		a.proxy.breakCalls(false)
+		statusCode := regexp.MustCompile(`(?i)worker.*permission_?denied`)
+		testenv.Eventually(a.t, "a log line with the status code", func() bool { return statusCode.MatchString(a.agent.stderr.String()) })
+	},
+	// A load balancer forgets a silent connection, and the next call then has an unknown outcome.
+	"no calls": func(a *application) {
+		a.send("publish", "first", message{"payload": ""})
+		a.next("first", "published")
+		testenv.Eventually(a.t, "two keepalive pings", func() bool { return a.proxy.idlePings.Load() >= 2 })
+		a.send("publish", "second", message{"payload": "", "ephemeral": true})
+		a.next("second", "published")
+	},
 	"404 while a watch reloads": func(a *application) {
 		a.proxy.refuse(http.StatusNotFound, func(method string) bool { return method != "GetPresence" })
 		a.send("watch_presence", "watch", message{})

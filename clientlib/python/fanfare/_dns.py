@@ -34,6 +34,21 @@ class Name(NamedTuple):
         return sorted(f"[{ip}]:{self.port}" if ":" in str(ip) else f"{ip}:{self.port}" for ip in families)
 
 
+def check_target(target: str) -> None:
+    """Rejects common mistakes that grpc would take for a host name, and look up forever."""
+    if re.match(r"(https?|grpcs?|tcp)://", target, re.IGNORECASE):
+        raise ValueError(
+            f"invalid target {target!r}: want HOST:PORT without a scheme, such as '127.0.0.1:7420';"
+            " for TLS, pass credentials"
+        )
+    # Socket paths and the targets of other resolvers may contain commas.
+    if "," in target and not re.match(r"(ipv[46]|unix|unix-abstract):|(?!dns:)[\w+.-]+:/", target):
+        raise ValueError(
+            f"invalid target {target!r}: pass several addresses as a list of HOST:PORT,"
+            " such as ['a.example:7420', 'b.example:7420']"
+        )
+
+
 def parse_name(target: str, options: Options) -> Optional[Name]:
     """Returns None unless target is "host:port" or "dns:///host:port", and no HTTP proxy resolves it."""
     match = re.fullmatch(r"(?:dns:///)?(?!unix:)([\w.-]*[A-Za-z][\w.-]*):(\d+)", target)

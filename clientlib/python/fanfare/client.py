@@ -108,6 +108,7 @@ class Client(ClientBase[_Connection]):
             each of its addresses counts as a target. They are looked up every 30 seconds.
             New calls avoid a target for 30 seconds after a failure. Subscriptions and workers
             also leave a target that has lost its database, if another target is ready.
+            A URL, or several addresses in one string, raises `ValueError`.
         credentials: Enables TLS, for example ``grpc.ssl_channel_credentials()``.
         options: gRPC channel options. They take precedence over the client's defaults.
         timeout: Seconds allowed for a unary call, including retries. A publish with a

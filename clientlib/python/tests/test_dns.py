@@ -19,6 +19,13 @@ class DNSTest(unittest.TestCase):
             self.addCleanup(patch.stop)
         self.targets = Targets("name:1", (), lambda target, _: target)
 
+    def test_refuses_url_or_list_in_one_string(self) -> None:
+        for target in ("http://a:1", "HTTPS://a", "grpc://a:1", "a:1,b:1", "dns:///a:1,b:1"):
+            with self.assertRaisesRegex(ValueError, "HOST:PORT", msg=target):
+                Targets(target, (), lambda target, _: target)
+        for target in ("a", "grpc:1", "[::1]:1", "dns://127.0.0.53/a:1", "ipv4:127.0.0.1:1,127.0.0.2:1", "unix:a,b"):
+            Targets(target, (), lambda target, _: target)
+
     def refresh(self, now: float, *ips: str) -> tuple[str, list[str]]:
         """Returns the target for publishes and the connections to close. Without ips, a lookup fails."""
         found = [(socket.AF_INET6 if ":" in ip else socket.AF_INET, 0, 0, "", (ip, 1)) for ip in ips]

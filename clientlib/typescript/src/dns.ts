@@ -10,6 +10,17 @@ export interface Name {
   readonly options: ChannelOptions;
 }
 
+/** Rejects common mistakes that gRPC would take for a host name, and look up forever. */
+export function checkTarget(target: string): void {
+  if (/^(https?|grpcs?|tcp):\/\//i.test(target)) {
+    throw new TypeError(`invalid target '${target}': want HOST:PORT without a scheme, such as '127.0.0.1:7420'; for TLS, pass credentials`);
+  }
+  // Socket paths and the targets of other resolvers may contain commas.
+  if (target.includes(',') && !/^((ipv[46]|unix):|(?!dns:)[\w+.-]+:\/)/.test(target)) {
+    throw new TypeError(`invalid target '${target}': pass several addresses as an array of HOST:PORT, such as ['a.example:7420', 'b.example:7420']`);
+  }
+}
+
 /** Returns undefined unless the target is `host:port` or `dns:///host:port`, and no HTTP proxy resolves it. */
 export function parseName(target: string, options: ChannelOptions): Name | undefined {
   const [, host, port] = /^(?:dns:(?:\/\/\/)?)?(?!unix:)([\w.-]*[a-z][\w.-]*):(\d+)$/i.exec(target) ?? [];

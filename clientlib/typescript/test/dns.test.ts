@@ -29,3 +29,12 @@ test('leaves a name with one address per IP version to grpc-js', async (t) => {
   await newClient(t, [address.replace('127.0.0.1', 'localhost')]).publish({ channel: 'c' });
   await assert.rejects(newClient(t, ['localhost:1'], { timeout: 1_000 }).publish({ channel: 'c' }), /no connection to localhost:1/);
 });
+
+test('refuses a URL or a list in one string, but not what gRPC can resolve', (t) => {
+  for (const target of ['http://a:1', 'HTTPS://a', 'grpc://a:1', 'a:1,b:1', 'dns:///a:1,b:1']) {
+    assert.throws(() => newClient(t, target), { name: 'TypeError', message: /HOST:PORT/ }, target);
+  }
+  for (const target of ['a', 'grpc:1', '[::1]:1', 'dns://127.0.0.53/a:1', 'ipv4:127.0.0.1:1,127.0.0.2:1', 'unix:a,b', 'static:///a:1,b:1']) {
+    newClient(t, target);
+  }
+});

@@ -36,6 +36,7 @@ test('every entry point of the packed client loads, dials a host name and lets t
       await client.subscribe(stream).next();
       const { position } = await client.publish(stream);
       client.close();
+      await new api.Client({ targets: '${target}' }).getStream(stream); // its keepalives must not prevent the exit
       console.log(position instanceof api.Position, position.sequence, api.fanfareServiceDefinition.publish.path);
       console.log(Object.keys(api).sort().join());
     })();`);
