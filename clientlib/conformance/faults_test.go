@@ -183,9 +183,9 @@ func (p *faultProxy) count(method string) (forwarded, refused int) {
 
 // tokenIssuer answers an agent's token callback, each time with a different token.
 type tokenIssuer struct {
-	t        *testing.T
-	failing  atomic.Bool
-	hangs    atomic.Int32 // how many more requests get no response
+	t       *testing.T
+	failing atomic.Bool
+	hangs   atomic.Int32 // how many more requests get no response
 
 	mu       sync.Mutex
 	lifetime time.Duration
