@@ -267,6 +267,42 @@ func TestPark_SecondGapAfterReconnect(t *testing.T) {
 	})
 }
 
+// A parked read that fills the tail must not evict the ephemeral frames that arrived meanwhile.
+func TestPark_EveryLoadedFrameIsUnannounced(t *testing.T) {
+	for limit, cfg := range map[string]Config{"bytes": {TailBytes: 16 << 10}, "frames": {TailFrames: 50}} {
+		for _, streamExists := range []bool{true, false} {
+			t.Run(fmt.Sprintf("%s/streamExists=%t", limit, streamExists), func(t *testing.T) {
+				withHub(t, cfg, func(t *testing.T, fx *fixture) {
+					if streamExists {
+						fx.publishEphemerals(ordersStream, 0, 1)
+					}
+					s := fx.subscribe(ordersStream, Live())
+					s.expectCaughtUp()
+					fx.bus.pause()
+					var want []string
+					for i := range 40 {
+						payload := fmt.Sprint(i, strings.Repeat("x", 3000))
+						fx.bus.publishEphemeral(ordersStream, fmt.Sprint("e", i))
+						fx.bus.publishByReference(ordersStream, payload)
+						want = append(want, fmt.Sprint("e", i), payload)
+					}
+					loadsBefore := fx.store.loadCount()
+					fx.bus.requestRefresh()
+					synctest.Wait()
+					s.expectIdle()
+					startedAt := time.Now()
+					fx.bus.resume()
+					s.readUntil("all frames", func() bool { return len(s.all) == len(want) })
+					expectPayloads(t, s.all, want)
+					require.Zero(t, time.Since(startedAt))
+					require.LessOrEqual(t, fx.store.loadCount()-loadsBefore, 2*40)
+					require.Zero(t, s.gapCount())
+				})
+			})
+		}
+	}
+}
+
 func TestPark_EveryLoadedFrameOfNewStreamIsUnannounced(t *testing.T) {
 	withHub(t, Config{TailBytes: 16 << 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(ordersStream, Live())
@@ -375,6 +411,8 @@ func TestPark_CountsAgainstMemoryLimit(t *testing.T) {
 				s.readUntil("all frames", func() bool { return len(s.all) == len(want) })
 				expectPayloads(t, s.all, want)
 				require.Zero(t, s.gapCount())
+				fx.hub.lookupStream(ordersStream).evictAllFrames()
+				require.Zero(t, fx.hub.Stats().TailBytes, "the parked bytes must have been released")
 			})
 		})
 	}
