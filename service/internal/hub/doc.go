@@ -64,7 +64,8 @@
 //
 // One load runs at a time. Subscriptions that arrive during a load share the next one,
 // which begins as soon as that load ends. A stream has one load or refresh at a time: a load
-// replaces a refresh, and a refresh waits for a load.
+// replaces a refresh, and a refresh waits for a load. Resident streams that need no old frames
+// are therefore loaded first, in a query of their own.
 //
 // A page can be reused for five seconds after its read, by any subscription whose cursor is
 // inside it. A replay that consists of many short subscriptions, as over SSE, therefore reads

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
 // fakeStore is a simple in-memory Reader that also records every durable frame, so that
@@ -30,6 +31,8 @@ type fakeStore struct {
 	// beforeRead and afterRead are hooks that run without the lock. op is "load",
 	// "check" or "page".
 	beforeRead, afterRead func(op string)
+	// loadTimes holds how long Load takes for some streams.
+	loadTimes map[backlog.StreamName]time.Duration
 }
 
 type fakeStream struct {
@@ -335,6 +338,11 @@ func (f *fakeStore) beginRead(op string, origin uint64) (end func(), err error) 
 }
 
 func (f *fakeStore) Load(ctx context.Context, origin uint64, requests []backlog.LoadRequest) (backlog.LoadResult, error) {
+	for _, r := range requests {
+		if d := f.loadTimes[r.Stream]; d > 0 && !wait.Sleep(ctx, d) {
+			return backlog.LoadResult{}, ctx.Err()
+		}
+	}
 	end, err := f.beginRead("load", origin)
 	defer end()
 	f.loads++

@@ -91,6 +91,73 @@ func TestLoad_LeavesLongReplaysToPages(t *testing.T) {
 	}
 }
 
+// Long replays are left to pages even if they need only a few frames from before the tail, because
+// extending the tail reads all of it again.
+func TestLoad_CountsReplayFromHead(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 5)
+		fx.subscribe(ordersStream, Live())
+		fx.publishDurables(ordersStream, 5, 300)
+		fx.subscribe(ordersStream, Oldest()).readDurables(305)
+		require.Zero(t, fx.store.loadedFrames)
+	})
+}
+
+// Clients join a stream while they open rooms whose frames are on a slow disk. The stream's large
+// frames need a refresh, which must not wait for those rooms.
+func TestLoad_OldFramesDoNotDelayResidentStream(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		room := streamName(2)
+		fx.publishDurables(room, 0, 100)
+		fx.publishDurables(ordersStream, 0, 1)
+		s := fx.subscribe(ordersStream, Live())
+		s.expectCaughtUp()
+		fx.store.loadTimes = map[backlog.StreamName]time.Duration{room: time.Second, streamName(3): time.Millisecond}
+		fx.subscribeAsync(streamName(3), Live()) // occupies the loader, so that the next two share a batch
+		synctest.Wait()
+		opened, joined := fx.subscribeAsync(room, Last(50)), fx.subscribeAsync(ordersStream, Live())
+		time.Sleep(10 * time.Millisecond)
+		startedAt := time.Now()
+		fx.bus.publishByReference(ordersStream, "1")
+		s.readDurables(1)
+		require.Zero(t, time.Since(startedAt))
+		(<-joined).readDurables(1)
+		(<-opened).readDurables(50)
+	})
+}
+
+// While the store hangs, the second part of a batch must not wait for a timeout of its own.
+func TestLoad_SplitBatchFailsTogether(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.subscribe(ordersStream, Live())
+		fx.store.loadTimes = map[backlog.StreamName]time.Duration{ordersStream: 20 * time.Second, streamName(3): time.Millisecond}
+		fx.subscribeAsync(streamName(3), Live())
+		synctest.Wait()
+		loadsBefore := fx.store.loadCount()
+		defer fx.hub.Subscribe(ordersStream, Live()).Close()
+		_, _, err := subscribe(t.Context(), fx.hub, streamName(2), Live())
+		require.ErrorIs(t, err, backlog.ErrUnavailable)
+		require.LessOrEqual(t, fx.store.loadCount()-loadsBefore, 2)
+	})
+}
+
+func TestLoad_FailureRepeatsReplacedRefresh(t *testing.T) {
+	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 1)
+		s := fx.subscribe(ordersStream, Live())
+		s.expectCaughtUp()
+		fx.withoutAnnouncements(func() { fx.publishDurables(ordersStream, 1, 1) })
+		fx.store.afterRead = func(string) { time.Sleep(time.Second) }
+		fx.bus.requestRefresh()
+		synctest.Wait()
+		fx.store.setReadError(backlog.ErrUnavailable)
+		_, _, err := subscribe(t.Context(), fx.hub, ordersStream, Live())
+		require.ErrorIs(t, err, backlog.ErrUnavailable)
+		fx.store.setReadError(nil)
+		expectPayloads(t, s.readDurables(1), durablePayloads(1, 1))
+	})
+}
+
 func TestLoad_ConcurrentPublish(t *testing.T) {
 	for _, phase := range []string{"before the read", "after the read"} {
 		for _, initialFrames := range []int{0, 5} {
