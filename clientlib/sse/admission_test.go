@@ -106,6 +106,24 @@ func TestAdmission_EndsWait(t *testing.T) {
 	}
 }
 
+func TestAdmission_LimitsStartsAgainAfterRelayCatchesUp(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, withUsers(sse.Config{}))
+		f.openCaughtUp("/v1/events/a/0?from=live")
+		u.setDeliveryPaused(true)
+		u.publish(1)
+		f.crowd(1, "/v1/events/a/0?from=live")
+		u.setDeliveryPaused(false)
+		synctest.Wait()
+
+		u.holdSubscribes(true)
+		f.crowd(maxIdentityStarts, "/v1/events/a/0?user=alice")
+		before := u.subscriptions()
+		f.crowd(1, "/v1/events/b/0?user=alice")
+		require.Equal(t, before, u.subscriptions(), "the last request must wait for a place")
+	})
+}
+
 func TestAdmission_StalledStartsDoNotDelayOthers(t *testing.T) {
 	for name, stall := range map[string]func(*fixture, *upstream){
 		"one identity": func(f *fixture, u *upstream) {
