@@ -270,6 +270,10 @@ type LoadResult struct {
 	Streams []Loaded
 }
 
+// MaxShortPageFrames is the largest PageRequest.MaxFrames of a short page. Each old frame can cost
+// a disk read, so the PostgreSQL store keeps a connection that longer pages cannot take.
+const MaxShortPageFrames = 128
+
 // PageRequest asks for the frames that follow After.
 type PageRequest struct {
 	Stream StreamName

@@ -45,6 +45,8 @@ type fakeStore struct {
 	onSubmit func(ctx context.Context, p backlog.Publication, done func(backlog.Outcome, error))
 	// err, if set, is returned by every method except Submit.
 	err error
+	// lastPageRequest records the argument of ReadPage.
+	lastPageRequest backlog.PageRequest
 	// streams is the sorted data for ListStreams.
 	streams     []backlog.StreamState
 	policies    []backlog.Policy
@@ -154,6 +156,7 @@ func (s *fakeStore) ReadPage(_ context.Context, _ uint64, r backlog.PageRequest)
 	if s.err != nil {
 		return backlog.Page{}, s.err
 	}
+	s.lastPageRequest = r
 	last := min(s.heads[r.Stream], r.After.Sequence+uint64(r.MaxFrames))
 	return backlog.Page{State: s.stateLocked(r.Stream), Frames: s.framesLocked(r.Stream, r.After.Sequence, last)}, nil
 }

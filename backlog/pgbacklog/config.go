@@ -76,16 +76,19 @@ type Config struct {
 	// 32. Values below 20 mean 20. It scales the defaults of Lanes, BatchConns and PageConns.
 	Connections int
 	// Lanes is the maximum number of connections used to publish to streams that another
-	// transaction has locked; default 8.
+	// transaction has locked; default 7.
 	Lanes int
 	// BatchConns is the maximum number of connections used to publish atomic batches and
 	// to close streams, when the streams are not locked; default 4.
 	BatchConns int
 	// LoadConns is the pool size for Load and other metadata reads; default 2.
 	LoadConns int
-	// PageConns is the pool size for ReadPage; default 4. The pool is separate so that
-	// long replays delay neither live delivery nor publishing.
+	// PageConns is the maximum number of connections that read long pages; default 4. Their pool is
+	// separate so that long replays delay neither live delivery nor publishing. Unless Connections
+	// is at its minimum, the pool has one more connection; see backlog.MaxShortPageFrames.
 	PageConns int
+	// shortPageConns is that additional connection. withDefaults sets it to 0 or 1.
+	shortPageConns int
 
 	// ConnectTimeout bounds one attempt to connect when the URL has no
 	// connect_timeout; default 5 s.
@@ -116,13 +119,21 @@ func (c Config) withDefaults() Config {
 	spare := max(cmp.Or(c.Connections, DefaultConnections), MinConnections) - Config{LoadConns: 2}.maxConnections()
 	setDefault(&c.BatchConns, spare/4)
 	setDefault(&c.PageConns, spare/4)
-	setDefault(&c.Lanes, spare-2*(spare/4))
+	remaining := spare - 2*(spare/4)
+	c.shortPageConns = min(1, remaining-minLanes)
+	setDefault(&c.Lanes, remaining-c.shortPageConns)
 	setDefault(&c.ConnectTimeout, 5*time.Second)
 	setDefault(&c.JanitorInterval, 5*time.Second)
 	setDefault(&c.PresenceLease, backlog.DefaultPresenceLease)
 	if c.Logger == nil {
 		c.Logger = slog.Default()
 	}
+	return c
+}
+
+// ForLocalServer returns c with the small pools of a server that runs inside an application's process.
+func (c Config) ForLocalServer() Config {
+	c.Lanes, c.BatchConns, c.LoadConns, c.PageConns = minLanes, 1, 1, 2
 	return c
 }
 

@@ -39,6 +39,8 @@ const (
 	DefaultConnections = 32
 	// MinConnections is the minimum of Config.Connections.
 	MinConnections = 20
+	// minLanes keeps one locked stream from occupying all lanes.
+	minLanes = 2
 	// taskBatchConns provides one connection for each kind of batched task write: enqueues,
 	// retried enqueues and updates.
 	taskBatchConns = 3
@@ -55,7 +57,15 @@ func (c Config) publishConns() int {
 
 // maxConnections returns the maximum number of connections per replica.
 func (c Config) maxConnections() int {
-	return c.publishConns() + c.LoadConns + c.PageConns + revocationConns + listenerConns
+	return c.publishConns() + c.LoadConns + c.pagePoolConns() + revocationConns + listenerConns
+}
+
+func (c Config) pagePoolConns() int { return c.PageConns + c.shortPageConns }
+
+// localServerConnections returns the maximum number of connections of a local server that uses no
+// tasks. Such a server verifies no tokens, so it reads no revocations.
+func localServerConnections() int {
+	return Config{}.ForLocalServer().withDefaults().maxConnections() - taskBatchConns - taskCallConns - revocationConns
 }
 
 // connectionLimit is a limit and the name of the setting that imposes it.

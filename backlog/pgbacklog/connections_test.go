@@ -15,16 +15,22 @@ import (
 
 func TestConfig_ConnectionsMatchesPools(t *testing.T) {
 	t.Parallel()
-	s := openStore(t)
-	pooledConns := s.publishPool.conns.Config().MaxConns + s.loadPool.conns.Config().MaxConns + s.pagePool.conns.Config().MaxConns + s.revocationPool.conns.Config().MaxConns
-	n := s.cfg.maxConnections()
-	require.Equal(t, int(pooledConns)+listenerConns, n)
-	require.Equal(t, 32, n, "default number of connections per replica")
-	for n := MinConnections; n <= 100; n++ {
+	url := newMigratedDatabase(t)
+	for connections, want := range map[int]int{0: 32, MinConnections: 20, MinConnections + 1: 21} {
+		s := openStoreOn(t, Config{URL: url, Connections: connections})
+		pooledConns := s.publishPool.conns.Config().MaxConns + s.loadPool.conns.Config().MaxConns + s.pagePool.conns.Config().MaxConns + s.revocationPool.conns.Config().MaxConns
+		require.Equal(t, want, int(pooledConns)+listenerConns)
+		require.Equal(t, want, s.cfg.maxConnections())
+	}
+	for n := MinConnections; n <= 1000; n++ {
 		cfg := Config{Connections: n}.withDefaults()
 		require.Equal(t, n, cfg.maxConnections())
-		require.Positive(t, min(cfg.Lanes, cfg.BatchConns, cfg.PageConns))
+		require.Equal(t, cfg, cfg.withDefaults())
+		require.GreaterOrEqual(t, cfg.Lanes, minLanes)
+		require.Equal(t, []int{(n - 16) / 4, (n - 16) / 4}, []int{cfg.BatchConns, cfg.PageConns})
+		require.Equal(t, n > MinConnections, cfg.pagePoolConns() > cfg.PageConns)
 	}
+	require.Equal(t, 12, localServerConnections(), "the number in the guides")
 }
 
 func TestOpen_WarnsAboutConnectionLimits(t *testing.T) {

@@ -551,8 +551,8 @@ func (d *diagnosis) checkConnections(ctx context.Context) (Finding, error) {
 	replicas, workers := max(d.replicas, d.cfg.Store.Replicas), max(d.workers, d.cfg.Workers)
 	perReplica := d.cfg.Store.maxConnections()
 	needed := replicas*perReplica + workers*startupConnections
-	f := newFinding("%d needed (replicas: %d, up to %d each; workers: %d, about %d each); %s allows %d; the server has %d free",
-		needed, replicas, perReplica, workers, startupConnections, limit.setting, limit.allowed, max(free, 0))
+	f := newFinding("%d needed (replicas: %d, up to %d each; workers: %d, about %d and up to %d each); %s allows %d; the server has %d free",
+		needed, replicas, perReplica, workers, startupConnections, localServerConnections(), limit.setting, limit.allowed, max(free, 0))
 	switch {
 	case needed > limit.allowed:
 		f = f.warn("raise " + limit.setting + ", run fewer replicas, or make sure that a transaction pooler caps the connections")

@@ -46,7 +46,7 @@ type pool struct {
 
 	// turn is held by the first waiter. The others queue for it in order of arrival.
 	turn      slots
-	waitNanos atomic.Int64 // the total time that calls have spent in that queue
+	waitNanos atomic.Int64 // the total time that calls have spent in that queue, or in awaitSlot
 
 	mu        sync.Mutex // guards the fields below
 	refusal   error      // the latest refusal, or nil if the pool has connected since
@@ -141,6 +141,25 @@ func (p *pool) use(ctx context.Context, fn func(context.Context, *pgxpool.Conn) 
 	ctx, cancel := withCancelGrace(ctx)
 	defer cancel()
 	return fn(ctx, conn)
+}
+
+// isOverloaded reports whether a read that has been queued since the given time should be refused,
+// because it had to wait and its deadline is too near for the query.
+func (p *pool) isOverloaded(ctx context.Context, queued time.Time) bool {
+	return time.Since(queued) > p.reads.Duration() && p.reads.TooLate(ctx, readMargin)
+}
+
+// awaitSlot takes one of the slots that limit a kind of read to a part of the pool. The wait
+// counts like a wait for a connection. Unless there is an error, the caller must free the slot.
+func (p *pool) awaitSlot(ctx context.Context, s slots) error {
+	queued := time.Now()
+	_, err := s.acquire(ctx)
+	p.waitNanos.Add(int64(time.Since(queued)))
+	if err == nil && p.isOverloaded(ctx, queued) {
+		<-s
+		return errReadOverloaded
+	}
+	return err
 }
 
 // withCancelGrace returns a context that ends cancelGrace later than ctx. pgx closes the connection

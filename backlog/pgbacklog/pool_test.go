@@ -168,6 +168,54 @@ func TestPool_OverloadRefusesReadsWithNearDeadlines(t *testing.T) {
 	})
 }
 
+func TestReadPage_OverloadRefusesLongPagesWithNearDeadlines(t *testing.T) {
+	t.Parallel()
+	const query = 500 * time.Millisecond
+	s := openStore(t)
+	testenv.Eventually(t, "a read that waited for a slot to be refused", func() bool {
+		s.pagePool.reads.Record(slowSample(query))
+		for range cap(s.longPageSlots) {
+			s.longPageSlots <- struct{}{}
+			time.AfterFunc(2*query, func() { <-s.longPageSlots })
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), readMargin*query)
+		defer cancel()
+		_, err := s.ReadPage(ctx, 0, backlog.PageRequest{Stream: publication("a", "").Stream, MaxFrames: 1000})
+		return errors.Is(err, errReadOverloaded)
+	})
+}
+
+func TestReadPage_LongPagesLeaveConnectionForShortOnes(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	frame := publication("a", "1")
+	mustPublish(t, s.Store, frame)
+	read := func(frames int) error {
+		ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+		defer cancel()
+		_, err := s.ReadPage(ctx, 0, backlog.PageRequest{Stream: frame.Stream, MaxFrames: frames, MaxBytes: 100})
+		return err
+	}
+	// Reads that begin while slow_disk has a row wait for the test's lock.
+	disk := pgtest.Dial(t, s.url)
+	pgtest.Exec(t, disk, `create table slow_disk as select pg_advisory_lock(1) is null as locked;
+		alter function fanfare._origin rename to _real_origin;
+		create function fanfare._origin() returns bigint language sql as $$
+		  select pg_advisory_xact_lock_shared(1) from public.slow_disk; select fanfare._real_origin() $$`)
+	longReads := runConcurrently(12, func(int) error { return read(backlog.MaxShortPageFrames + 1) })
+	testenv.Eventually(t, "the long reads to block", func() bool {
+		return s.cfg.PageConns == pgtest.Query[int](t, disk, `select count(*) from pg_locks
+			where locktype = 'advisory' and not granted and database = (select oid from pg_database where datname = current_database())`)
+	})
+	pgtest.Exec(t, disk, "delete from slow_disk")
+	require.NoError(t, read(backlog.MaxShortPageFrames))
+	require.Empty(t, longReads)
+	pgtest.Exec(t, disk, "select pg_advisory_unlock(1)")
+	for range cap(longReads) {
+		require.NoError(t, <-longReads)
+	}
+}
+
 func TestOperation_OverloadRefusesBatchesWithNearDeadlines(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)

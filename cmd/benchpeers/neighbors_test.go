@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -42,6 +43,8 @@ type neighbor struct {
 	overSSE     bool
 	viaFeed     bool // reads its sends from its channel's feed
 	subscribers int  // of each of its streams; default 1
+	// reader, if set, returns a call that replaces its new subscriptions.
+	reader func(*testing.B, replica) callFunc
 }
 
 func allNeighbors() []neighbor {
@@ -59,6 +62,10 @@ func allNeighbors() []neighbor {
 		{name: "200,000 sends, old snapshot", start: bulk{rows: 200_000, deadRows: 500_000}.start},
 		{name: "1 replay from disk", start: coldReplays(1)},
 		{name: "12 replays from disk", start: coldReplays(12)},
+		{name: "100 rooms from disk", start: coldRooms},
+		{name: "12 readers from disk, 50 missed", start: coldReaders(12), reader: resumeAfter(50)},
+		{name: "3 readers from disk, 200 missed", start: coldReaders(3), reader: resumeAfter(200)},
+		{name: "3 readers from disk, short stream", start: coldReaders(3), reader: readShortStream},
 		audiences(20, neighbor{name: "20 audiences, gRPC"}),
 		audiences(20, neighbor{name: "20 audiences, SSE", overSSE: true}),
 		audiences(100, neighbor{name: "100 audiences, gRPC"}),
@@ -137,6 +144,13 @@ func (n neighbor) measure(b *testing.B, path string) figures {
 	published := newTimedStream(b, s, "published", subscribers, history)
 	large := newTimedStream(b, s, "large", subscribers, 0)
 	large.payloadBytes = replayPayload
+	read := func(ctx context.Context) error {
+		_, err := s.subscribe(ctx, "new", fromLive)
+		return err
+	}
+	if n.reader != nil {
+		read = n.reader(b, r)
+	}
 	var mu sync.Mutex
 	var subscribeTimes []float64
 	probes := []callFunc{sent.publishOne, published.publishOne, large.publishOne, func(ctx context.Context) error {
@@ -144,8 +158,7 @@ func (n neighbor) measure(b *testing.B, path string) figures {
 		err := untilSuccess(ctx, func() error {
 			ctx, cancel := context.WithCancel(ctx)
 			defer cancel()
-			_, err := s.subscribe(ctx, "new", fromLive)
-			return err
+			return read(ctx)
 		})
 		mu.Lock()
 		defer mu.Unlock()
@@ -287,13 +300,6 @@ func inBackground(b *testing.B, run func(context.Context)) {
 	b.Cleanup(running.Wait)
 }
 
-// newInterleavedHistory returns a database whose streams have filled their backlogs in turn.
-func newInterleavedHistory(b *testing.B, path string, streams int) *pgtest.Server {
-	db := startMigratedPostgreSQL(b, path)
-	fillHistory(b, db, streams, history, "n")
-	return db
-}
-
 // replayAll subscribes to the first n streams at once, and reads the given number of frames of each.
 func replayAll(b *testing.B, r replica, n int, from clientlib.Start, frames int) {
 	var group errgroup.Group
@@ -301,24 +307,103 @@ func replayAll(b *testing.B, r replica, n int, from clientlib.Start, frames int)
 		group.Go(func() error {
 			ctx, cancel := context.WithTimeout(b.Context(), timeout)
 			defer cancel()
-			received := 0
-			for _, err := range r.client.Subscribe(ctx, frameInput(streamName(i), nil).Stream, from).Frames(ctx) {
-				if received++; err != nil || received == frames {
-					return err
-				}
-			}
-			return errors.New("the stream ended")
+			return replay(ctx, r, streamName(i), from, frames)
 		})
 	}
 	require.NoError(b, group.Wait())
 }
 
+func replay(ctx context.Context, r replica, stream string, from clientlib.Start, frames int) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	for _, err := range r.client.Subscribe(ctx, frameInput(stream, nil).Stream, from).Frames(ctx) {
+		if frames--; err != nil || frames == 0 {
+			return err
+		}
+	}
+	return errors.New("the stream ended")
+}
+
+// startWithColdHistory returns a replica whose streams are on a slow disk. Each block has one frame
+// of each of up to streamsPerBlock consecutive streams.
+func startWithColdHistory(b *testing.B, path string, streams, frames int) replica {
+	db := startMigratedPostgreSQL(b, path)
+	fillHistory(b, db, streams, frames, "n")
+	restartWithSlowReads(b, db)
+	return startReplica(b, path, db)
+}
+
+const streamsPerBlock = 30
+
 func coldReplays(readers int) func(*testing.B, string) (replica, func()) {
 	return func(b *testing.B, path string) (replica, func()) {
-		db := newInterleavedHistory(b, path, 600)
-		restartWithSlowReads(b, db)
-		r := startReplica(b, path, db)
+		r := startWithColdHistory(b, path, 600, history)
 		return r, func() { replayAll(b, r, readers, clientlib.Oldest(), history) }
+	}
+}
+
+// coldRooms has 100 clients arrive within two seconds. Each joins the quiet user's stream of 10 KB
+// frames, and opens a room with last=50.
+func coldRooms(b *testing.B, path string) (replica, func()) {
+	const clients, last = 100, 50
+	r := startWithColdHistory(b, path, clients*streamsPerBlock, last)
+	return r, func() {
+		var group errgroup.Group
+		for i := range clients {
+			r.client.Subscribe(b.Context(), frameInput("large", nil).Stream, clientlib.Live())
+			group.Go(func() error { return replay(b.Context(), r, streamName(i*streamsPerBlock), clientlib.Last(last), last) })
+			time.Sleep(2 * time.Second / clients)
+		}
+		require.NoError(b, group.Wait())
+	}
+}
+
+// coldReaders has callers repeat ReadFrames, each time for a stream that is on disk.
+func coldReaders(callers int) func(*testing.B, string) (replica, func()) {
+	return func(b *testing.B, path string) (replica, func()) {
+		const readsPerCaller = 3
+		r := startWithColdHistory(b, path, callers*readsPerCaller*streamsPerBlock, history)
+		return r, func() {
+			concurrently(b, callers, func(ctx context.Context, caller int) (err error) {
+				for i := 0; i < readsPerCaller && err == nil; i++ {
+					stream := frameInput(streamName((i*callers+caller)*streamsPerBlock), nil).Stream
+					_, err = r.client.ReadFrames(ctx, stream, clientlib.ReadOptions{})
+				}
+				return err
+			})
+		}
+	}
+}
+
+// resumeAfter returns a quiet user's subscription that has missed some recent frames. Each uses
+// another stream, so that the replica does not have them in memory.
+func resumeAfter(missed int) func(*testing.B, replica) callFunc {
+	return func(b *testing.B, r replica) callFunc {
+		const streams = 20 * probeRate
+		var positions [streams]clientlib.Position
+		concurrently(b, streams, func(ctx context.Context, i int) error {
+			frame := frameInput(fmt.Sprint("resumed", i), payload(0, smallPayload))
+			results, err := r.client.PublishBatch(ctx, slices.Repeat([]clientlib.FrameInput{frame}, 1+missed))
+			if err == nil {
+				positions[i] = results[0].Position
+			}
+			return err
+		})
+		var calls atomic.Int64
+		return func(ctx context.Context) error {
+			i := calls.Add(1) % streams
+			return replay(ctx, r, fmt.Sprint("resumed", i), clientlib.After(positions[i]), missed)
+		}
+	}
+}
+
+func readShortStream(b *testing.B, r replica) callFunc {
+	frame := frameInput("short", payload(0, smallPayload))
+	_, err := r.client.PublishBatch(b.Context(), []clientlib.FrameInput{frame, frame, frame})
+	require.NoError(b, err)
+	return func(ctx context.Context) error {
+		_, err := r.client.ReadFrames(ctx, frame.Stream, clientlib.ReadOptions{})
+		return err
 	}
 }
 
@@ -337,7 +422,9 @@ func restartWithSlowReads(b *testing.B, db *pgtest.Server) {
 
 func openRooms(b *testing.B, path string) (replica, func()) {
 	const rooms, last = 400, 50
-	r := startReplica(b, path, newInterleavedHistory(b, path, rooms))
+	db := startMigratedPostgreSQL(b, path)
+	fillHistory(b, db, rooms, history, "n")
+	r := startReplica(b, path, db)
 	return r, func() { replayAll(b, r, rooms, clientlib.Last(last), last) }
 }
 
