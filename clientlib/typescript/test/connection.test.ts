@@ -4,11 +4,13 @@ import { writeFileSync } from 'node:fs';
 import { createServer as createHttp2Server, type ServerHttp2Stream } from 'node:http2';
 import { createServer, type AddressInfo } from 'node:net';
 import { test, type TestContext } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { Client } from '@fanfare/client';
 import { credentials, type ChannelCredentials } from '@grpc/grpc-js';
 
 import { selfSignedCertificate } from './certificate.js';
+import { ackPublish, serve } from './grpc-server.js';
 import { newClient, Server } from './server.js';
 
 /** Starts a server with a self-signed certificate, and returns its address and credentials that trust it. */
@@ -76,4 +78,15 @@ test('advertises a 1 MiB flow-control window unless channelOptions sets another'
     await subscription.close();
     await next;
   }
+});
+
+test('a blocked event loop does not make an idle connection fail the next call', async (t) => {
+  const channelOptions = { 'grpc.keepalive_time_ms': 500, 'grpc.keepalive_timeout_ms': 500 };
+  const client = newClient(t, await serve(t, { publish: ackPublish }), { channelOptions });
+  const block = () => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 600);
+  await client.publish({ channel: 'c' });
+  block();
+  await sleep(0); // grpc-js sends a ping
+  block(); // its timeout is now due, and runs before the reply is read
+  await client.publish({ channel: 'c', ephemeral: true });
 });
