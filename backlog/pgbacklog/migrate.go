@@ -137,6 +137,10 @@ var releasedChecksums = map[int]string{1: "13d75488c8f0921b", 2: "cad7b3f614d046
 // or drops. An upgrade locks them first, with retries, so that it cannot deadlock with an application.
 var migrationLocks = map[int][]string{2: {"tasks"}, 4: {"retired_streams"}, 5: {"outbox"}, 6: {"outbox"}}
 
+// migrationWeakLocks is like migrationLocks, for tables that need only SHARE UPDATE EXCLUSIVE. That
+// lock interrupts autovacuum, but blocks neither readers nor writers.
+var migrationWeakLocks = map[int][]string{7: {"channel_frames", "dead_letters", "members", "outbox", "tasks"}}
+
 // schemaSource is the SQL that defines one version of the schema.
 type schemaSource struct {
 	version    int              // the number of the newest migration
@@ -195,6 +199,7 @@ func (s schemaSource) script(schema string) (string, error) {
 		"OldestBinary": oldestCompatibleBinary,
 		"Migrations":   s.migrations,
 		"Locks":        s.locks,
+		"WeakLocks":    migrationWeakLocks,
 		"Functions":    s.functions,
 		"Repairs":      strings.ReplaceAll(repairsSQL, "fanfare.", ""), // the script sets search_path
 	})

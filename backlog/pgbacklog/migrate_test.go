@@ -49,14 +49,16 @@ func TestMigrationLocks_ListTheTablesThatMigrationsChange(t *testing.T) {
 	for version := 1; version <= schemaVersion; version++ {
 		existing := pgtest.Query[[]string](t, conn, "select array(select tablename::text from pg_tables where schemaname = 'fanfare')")
 		pgtest.Exec(t, conn, "begin;"+embeddedSchema.migrations[version])
-		locked := pgtest.Query[[]string](t, conn, `select array(
+		const lockedSQL = `select array(
 			select distinct relation::regclass::text from pg_locks
-			 where pid = pg_backend_pid() and relation::regclass::text = any ($1)
-			   and mode not in ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock'))`, existing)
+			 where pid = pg_backend_pid() and relation::regclass::text = any ($1) and (mode = 'ShareUpdateExclusiveLock') = $2
+			   and mode not in ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock'))`
+		locked, weaklyLocked := pgtest.Query[[]string](t, conn, lockedSQL, existing, false), pgtest.Query[[]string](t, conn, lockedSQL, existing, true)
 		// A migration can drop a trigger from functions/, which this test does not run.
 		pgtest.Exec(t, conn, `commit;
 			create or replace trigger fanfare_wake before update on outbox for each row execute function suppress_redundant_updates_trigger()`)
 		assert.ElementsMatch(t, locked, migrationLocks[version], "migrationLocks[%d]", version)
+		assert.ElementsMatch(t, weaklyLocked, migrationWeakLocks[version], "migrationWeakLocks[%d]", version)
 	}
 }
 
@@ -326,6 +328,31 @@ func TestMigrate_GivesUpAndNamesBlockers(t *testing.T) {
 	requireCode(t, err, codeLockNotAvailable)
 	requireErrorContains(t, err, "tasks", fmt.Sprint("process ", app.PgConn().PID()), `"shop"`)
 	require.Equal(t, schemaVersion, pgtest.Query[int](t, app, "select version from fanfare.fanfare_version"))
+}
+
+// The application's transaction has the locks of pg_dump and of a writer. The other session's lock
+// is that of a manual VACUUM, which does not yield.
+func TestMigrate_Version7BlocksNeitherReadersNorWriters(t *testing.T) {
+	t.Parallel()
+	dbURL := newMigratedDatabase(t)
+	app, vacuum, migrator := pgtest.Dial(t, dbURL), pgtest.Dial(t, dbURL), pgtest.Dial(t, dbURL)
+	pgtest.Exec(t, app, pgtest.Query[string](t, app, `select format('create or replace view fanfare.fanfare_version as
+		select 6 as version, 4 as oldest_binary, %L::text[] as relations, %L::text[] as functions, %L::text as checksum', relations, functions, $1::text)
+		  from fanfare.fanfare_version`, releasedChecksums[6]))
+	pgtest.Exec(t, app, "set search_path = fanfare; begin; lock "+strings.Join(migrationWeakLocks[7], ", ")+" in row exclusive mode")
+	pgtest.Exec(t, vacuum, "begin; lock fanfare.channel_frames in share update exclusive mode")
+	script, err := MigrationSQL(DefaultSchema)
+	require.NoError(t, err)
+	pgtest.Exec(t, migrator, "set deadlock_timeout = '100ms'; set lock_timeout = '30s'")
+	done := startScript(t, migrator, script)
+	awaitBlocked(t, app, migrator)
+	pgtest.Exec(t, app, "select publish('c', 's', ''), send('c', 's', ''), enqueue('c', 'g', '')")
+	testenv.Eventually(t, "the first attempt to time out", func() bool {
+		return query[bool](t, dbURL, "select wait_event is not distinct from 'PgSleep' from pg_stat_activity where pid = $1", migrator.PgConn().PID())
+	})
+	pgtest.Exec(t, vacuum, "commit")
+	require.NoError(t, <-done)
+	require.Equal(t, schemaVersion, query[int](t, dbURL, "select version from fanfare.fanfare_version"))
 }
 
 // The upgrade's short waits would never make autovacuum yield.

@@ -4,6 +4,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -110,15 +111,51 @@ func TestDeleteDataGuide(t *testing.T) {
 	fx.execute(t, `select fanfare.set_policy('chat', feed_backlog => 10), fanfare.set_policy('fanfare.presence.chat', feed_backlog => 10),
 			fanfare.publish('chat', 'room-7', 's3cret'),
 			fanfare.send('chat', 'room-7', 's3cret', seal => true), fanfare.send('chat', 'room-7', 's3cret'),
-			fanfare.enqueue('chat', 'g', 'a s3cret'), fanfare.enqueue('chat', 'g', 'other'), fanfare.publish('chat', 'room-8', 'other'),
+			fanfare.enqueue('chat', 'g', 'a s3cret'), fanfare.enqueue('chat', 'g', 'other'), fanfare.enqueue('chat', 'g', 'header', headers => '{"key": "s3cret"}'),
+			fanfare.enqueue('chat', 'g', 'error'), fanfare.publish('chat', 'room-8', 'other'),
 			fanfare._report_presence(3, 1, '1 day', '{chat}', '{room-7}', '{m}', '{s3cret}', 0)`)
 	require.Equal(t, 1, pgtest.Query[int](t, fx.conn, "select count(*) from fanfare.streams where channel = 'fanfare.presence.chat'"))
+	fx.execute(t, "update fanfare.tasks set last_error = 'bad key s3cret' where payload = 'error'")
 
-	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/operations/backups.md"))
-	require.NoError(t, err)
-	statements := regexp.MustCompile("(?s)## Delete data.*?```sql\n(.*?)```").FindSubmatch(guide)[1]
-	fx.execute(t, strings.ReplaceAll(string(statements), "SEQUENCE", "100"))
+	fx.execute(t, strings.ReplaceAll(backupsGuideSQL(t, "Delete data"), "SEQUENCE", "100"))
 	require.Equal(t, []string{"other", "other"}, pgtest.Query[[]string](t, fx.conn, `select array(
 		select convert_from(payload, 'UTF8') from (select payload from fanfare.channel_frames union all select payload from fanfare.outbox
 		  union all select payload from fanfare.dead_letters union all select payload from fanfare.tasks) p)`))
+}
+
+func TestStatistics_HoldNoContent(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	fx.execute(t, `set search_path = fanfare;
+		select publish('c', 's', 's3cret', headers => '{"k": "s3cret"}'), send('c', 's', 's3cret', headers => '{"k": "s3cret"}'),
+		       enqueue('c', 'g', 's3cret', headers => '{"k": "s3cret"}') from generate_series(1, 4);
+		select _report_presence(3, 1, '1 day', '{c,c}', '{s,s}', '{a,b}', '{s3cret,s3cret}', 0), _dead_letter(1, ''), _dead_letter(2, '');
+		update tasks set last_error = 's3cret'`)
+	columnsWithSecret := func() []string {
+		return pgtest.Query[[]string](t, fx.conn, `select array(select tablename || '.' || attname from pg_stats s
+			where schemaname = 'fanfare' and s::text ~ ('s3cret|' || encode('s3cret', 'hex')))`)
+	}
+	fx.execute(t, "analyze")
+	require.Empty(t, columnsWithSecret())
+
+	// Samples from before version 7 remain until the guide's statements clear them.
+	const columnsSQL = `select array_agg(concat_ws(' ', attname, attstorage, attcollation, attstattarget) order by attrelid, attnum)
+		from pg_attribute join pg_class c on c.oid = attrelid where relnamespace = 'fanfare'::regnamespace and relkind = 'r'`
+	const filesSQL = "select array_agg(relfilenode::text order by oid) from pg_class where relnamespace = 'fanfare'::regnamespace"
+	columns, files := pgtest.Query[[]string](t, fx.conn, columnsSQL), pgtest.Query[[]string](t, fx.conn, filesSQL)
+	migration := embeddedSchema.migrations[7]
+	fx.execute(t, "set search_path = fanfare;"+strings.ReplaceAll(migration, "statistics 0", "statistics 100")+"analyze;"+migration+"analyze")
+	require.Len(t, columnsWithSecret(), 10)
+	fx.execute(t, backupsGuideSQL(t, "Clear old statistics"))
+	require.Empty(t, columnsWithSecret())
+	require.Equal(t, columns, pgtest.Query[[]string](t, fx.conn, columnsSQL))
+	require.Equal(t, files, pgtest.Query[[]string](t, fx.conn, filesSQL), "no table or index may be rewritten")
+	fx.runUntilStored("s", slices.Repeat([]string{"s3cret"}, 6)...)
+}
+
+// backupsGuideSQL returns the first SQL block under a heading of the backups guide.
+func backupsGuideSQL(t *testing.T, heading string) string {
+	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/operations/backups.md"))
+	require.NoError(t, err)
+	return string(regexp.MustCompile("(?s)## " + heading + ".*?```sql\n(.*?)```").FindSubmatch(guide)[1])
 }
