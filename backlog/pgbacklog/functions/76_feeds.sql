@@ -93,8 +93,9 @@ begin
                              where o.channel = 'fanfare.feed' and o.scope = f.scope and o.seal) as close_id
              from (select distinct unnest(p_scopes) as scope) f
             where not exists (select from policies p where p.channel = f.scope and p.feed_backlog is not null) loop
+    -- Separate conditions on the channel and scope would let the planner read all of the feed's rows.
     delete from outbox
-     where id = any (p_ids) and channel = 'fanfare.feed' and scope = v.scope and id > coalesce(v.close_id, 0);
+     where id = any (p_ids) and channel || E'\t' || scope = E'fanfare.feed\t' || v.scope and id > coalesce(v.close_id, 0);
     v_discarded := v_discarded or found;
   end loop;
   return v_discarded;
