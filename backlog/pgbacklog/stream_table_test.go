@@ -104,7 +104,7 @@ func TestStreamTable_Frames(t *testing.T) {
 		{"value that jsonb rejects", "create table t (s text, j json);", signals, `insert into t values ('a', '"\u0000"')`, []string{"[a]"}},
 		{"invalid scope", plain, signals, "update t set s = repeat('x', 9000) where s = 'a'", []string{"[a]", "fanfare: scope has 9000 bytes, the limit is 255"}},
 		{"settings left by an earlier transaction", plain + "select fanfare.stream_table('t', scope => '{s}'); update t set n = 1;" +
-			"select set_config('fanfare.signaled_' || i, current_setting('fanfare.signaled_' || i, true), false) from generate_series(0, 31) i;",
+			"select set_config('fanfare.signaled_' || i, current_setting('fanfare.signaled_' || i, true), false) from generate_series(0, 63) i;",
 			signals, "delete from t", []string{"[a]", "[b]"}},
 
 		{"several scope columns", plain, "scope => '{n,s}'", "update t set n = 7, s = 'x/y' where id = 1", []string{"[7/x/y]", "[/a]"}},
@@ -180,9 +180,14 @@ func TestStreamTable_BulkWrites(t *testing.T) {
 	requireSignals(100, 100)
 
 	// More scopes than the settings can hold.
-	pgtest.Exec(t, conn, "begin; insert into t select i, repeat('x', 240) || i from generate_series(1, 2000) i")
-	requireSignals(2000, 2000)
-	require.Equal(t, 32*8000, pgtest.Query[int](t, conn, "select sum(length(current_setting('fanfare.signaled_' || i))) from generate_series(0, 31) i"))
+	pgtest.Exec(t, conn, "begin; insert into t select i, repeat('x', 240) || i from generate_series(1, 4000) i")
+	requireSignals(4000, 4000)
+	require.Less(t, pgtest.Query[int](t, conn, "select max(length(current_setting('fanfare.signaled_' || i))) from generate_series(0, 63) i"), 8000+400)
+	pgtest.Exec(t, conn, "rollback")
+
+	// The settings hold 3,000 UUIDs, whatever their order.
+	pgtest.Exec(t, conn, "insert into t select i, md5((i % 3000)::text)::uuid from generate_series(1, 9000) i order by random()")
+	requireSignals(3000, 3000)
 }
 
 // A scope is data that a tenant may choose. It must not pass for the entry of another stream.
@@ -190,11 +195,11 @@ func TestStreamTable_ScopeCannotSuppressSignal(t *testing.T) {
 	t.Parallel()
 	conn := pgtest.Dial(t, newMigratedDatabase(t))
 	pgtest.Exec(t, conn, `create table t (s text); select fanfare.stream_table('t', scope => '{s}'); begin; savepoint s; insert into t values ('victim')`)
-	entry := pgtest.Query[string](t, conn, "select string_agg(current_setting('fanfare.signaled_' || i, true), '') from generate_series(0, 31) i")
+	entry := pgtest.Query[string](t, conn, "select string_agg(current_setting('fanfare.signaled_' || i, true), '') from generate_series(0, 63) i")
 	require.Contains(t, entry, "victim")
 	pgtest.Exec(t, conn, "rollback to s")
 	// The suffixes spread the scopes over all settings.
-	pgtest.Exec(t, conn, "insert into t select prefix || i from unnest(array[$1, 'victim', 'victim}', 'victim\"}']) prefix, generate_series(1, 300) i", entry)
+	pgtest.Exec(t, conn, "insert into t select prefix || i from unnest(array[$1, 'victim', 'victim}', 'victim\"}']) prefix, generate_series(1, 600) i", entry)
 	pgtest.Exec(t, conn, "insert into t values ('victim')")
 	require.Contains(t, pgtest.Query[[]string](t, conn, sentSQL), "[victim]")
 }
