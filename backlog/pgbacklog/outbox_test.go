@@ -501,6 +501,37 @@ func TestSequencer_QuietFeedOvertakesBulk(t *testing.T) {
 	require.Equal(t, 1, pgtest.Query[int](t, fx.conn, "select head from fanfare.streams where channel = 'fanfare.feed' and scope = 'quiet'"))
 }
 
+func TestSequencer_BusyStreamOvertakesBulk(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	fx.execute(t, "select fanfare.set_policy('fed', feed_backlog => 100)")
+	fx.sendBulk(4)
+	fx.runRound()
+	for _, payload := range numberedPayloads(65) {
+		fx.send(fx.conn, "a", payload)
+		pgtest.Exec(t, fx.conn, "select fanfare.publish('fed', $1, '')", payload)
+	}
+	require.Equal(t, sequencerMoreRows, fx.runRound())
+	require.Equal(t, numberedPayloads(65), storedPayloads(t, fx.conn, "a"))
+	require.Equal(t, 65, pgtest.Query[int](t, fx.conn, "select coalesce(sum(head), 0) from fanfare.streams where channel = 'fanfare.feed'"))
+}
+
+// The bulk's own streams get single sends too, which makes them candidates for overtaking.
+func TestSequencer_BulkStreamsOvertakeLast(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	fx.execute(t, "select fanfare.send('c', (i % 20)::text, '') from generate_series(1, 20000) i")
+	fx.runRound()
+	for scope, payloads := range map[string][]string{"large": {strings.Repeat("x", 200_000)}, "many": numberedPayloads(40)} {
+		for stream := range 20 {
+			fx.send(fx.conn, strconv.Itoa(stream), "single")
+		}
+		fx.send(fx.conn, scope, payloads...)
+		require.Equal(t, sequencerMoreRows, fx.runRound())
+		require.Len(t, storedPayloads(t, fx.conn, scope), len(payloads), scope)
+	}
+}
+
 func TestSequencer_OvertakingKeepsStreamOrder(t *testing.T) {
 	t.Parallel()
 	for name, scenario := range map[string]func(*testing.T, *outboxFixture) (want []string){
