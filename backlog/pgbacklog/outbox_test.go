@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -786,6 +787,34 @@ func TestSequencer_OneRoundAtATime(t *testing.T) {
 	require.Empty(t, storedPayloads(t, fx.conn, "a"))
 	pgtest.Exec(t, otherReplica, "commit")
 	fx.runUntilStored("a", "1")
+}
+
+func TestSequencer_PostponesWakeUpsAfterSkippedRound(t *testing.T) {
+	t.Parallel()
+	for name, tt := range map[string]struct {
+		skipped, notified, feedsPaused bool
+		want                           time.Duration
+	}{
+		"after a round of its own":  {notified: true},
+		"after a skipped round":     {skipped: true, notified: true, want: skippedRoundPause},
+		"without a notification":    {skipped: true, want: DefaultOutboxPollInterval},
+		"while writes wait for one": {skipped: true, feedsPaused: true},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			wake := make(chan struct{}, 1)
+			store := &Store{committer: &committer{feeds: feedThrottle{wake: make(chan struct{}, 1)}}}
+			q := sequencer{store: store, cfg: SequencerConfig{Wake: wake, PollInterval: DefaultOutboxPollInterval}, skipped: tt.skipped}
+			if tt.notified {
+				wake <- struct{}{}
+			}
+			if tt.feedsPaused {
+				store.committer.feeds.wake <- struct{}{}
+			}
+			start := time.Now()
+			q.awaitNextRound(t.Context(), sequencerIdle, nil)
+			require.Equal(t, tt.want, time.Since(start), name)
+		})
+	}
 }
 
 func TestSequencer_ReportsOutboxThatDoesNotMove(t *testing.T) {

@@ -115,6 +115,49 @@ func benchmarkReplicas(b *testing.B, n int) {
 	}
 }
 
+// BenchmarkScaleSends measures what the replicas' own connections cost the database while an
+// application calls fanfare.send at a steady rate, with one frame per transaction.
+func BenchmarkScaleSends(b *testing.B) {
+	for _, replicas := range []int{1, 10} {
+		b.Run(strconv.Itoa(replicas), func(b *testing.B) {
+			m := newMeter(b)
+			for range replicas {
+				m.serve(b, "replicas")
+			}
+			for _, rate := range []int{10, 100, 500} {
+				b.Run(fmt.Sprint(rate, "-per-second"), func(b *testing.B) { benchmarkSends(b, m, rate) })
+			}
+		})
+	}
+}
+
+func benchmarkSends(b *testing.B, m *meter, rate int) {
+	const senders, streams = 5, 10
+	conns := make([]*pgx.Conn, senders)
+	for i := range conns {
+		conns[i] = pgtest.Dial(b, m.url)
+	}
+	sendFor := func(seconds int) {
+		start := time.Now()
+		concurrently(b, senders, func(sender int) (err error) {
+			for i := sender; i < seconds*rate && err == nil; i += senders {
+				time.Sleep(time.Until(start.Add(time.Duration(i) * time.Second / time.Duration(rate))))
+				_, err = conns[sender].Exec(b.Context(), "select fanfare.send('c', $1, $2)", strconv.Itoa(i%streams), string(randomText(smallPayload)))
+			}
+			return err
+		})
+	}
+	sendFor(2) // creates the streams and prepares the statements
+	total := m.measure(b, func() {
+		for b.Loop() {
+			sendFor(10)
+		}
+	})
+	perSecond := total.per(total["seconds"])
+	perSecond.report(b, "s", "fanfare-connections-µs", "database-µs", "transactions")
+	total.per(float64(b.N*10*rate)).report(b, "frame", "fanfare-connections-µs")
+}
+
 // BenchmarkScaleSubscribers measures what it costs to connect a subscriber, to keep it connected
 // and to deliver a frame to it. Each subscriber has its own connection. Frames are published
 // through a separate replica, which is not measured.
@@ -298,6 +341,8 @@ func (m *meter) measure(b *testing.B, work func()) cost {
 func (m *meter) totals(b *testing.B) cost {
 	m.processes["database"] = pgtest.Query[[]int](b, m.conn, `select array_agg(pid) from pg_stat_activity
 		where pid <> pg_backend_pid() and backend_type <> 'autovacuum worker'`)
+	m.processes["fanfare-connections"] = pgtest.Query[[]int](b, m.conn, `select array_agg(pid) from pg_stat_activity
+		where application_name like 'fanfare-%'`)
 	totals := cost{
 		"WAL-bytes":    pgtest.Query[float64](b, m.conn, `select (pg_current_wal_insert_lsn() - '0/0')::float8`),
 		"commits":      pgtest.Query[float64](b, m.conn, `select pg_snapshot_xmax(pg_current_snapshot())::text::float8`),
