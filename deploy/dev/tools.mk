@@ -141,8 +141,8 @@ $(FANFARE_TEST_WEB_GUIDES)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(WEB_GUIDES_NPM)
 	deploy/dev/venv.sh '$(@D)' $(WEB_GUIDES_PYPI)
 
-# The release from which test-upgrade and test-deploy upgrade: 0.5.0.
-PREVIOUS_RELEASE := f7351acd
+# The release from which test-upgrade and test-deploy upgrade: 0.7.0.
+PREVIOUS_RELEASE := 0268fb3c
 export FANFARE_TEST_PREVIOUS_SOURCE ?= $(TOOLS)/source-$(PREVIOUS_RELEASE)
 
 $(TOOLS)/source-%/bin/fanfare:
