@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"net/http"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -71,7 +72,10 @@ func (a *admission) release() {
 func (c *conn) admit(ctx context.Context) bool {
 	// Over HTTP/2, http.Server.WriteTimeout would reset the request while it waits.
 	config := &c.handler.config
-	_ = c.output.SetWriteDeadline(time.Now().Add(maxAdmissionWait + config.SubscribeTimeout + config.WriteTimeout))
+	err := c.output.SetWriteDeadline(time.Now().Add(maxAdmissionWait + config.SubscribeTimeout + config.WriteTimeout))
+	if errors.Is(err, http.ErrNotSupported) {
+		c.handler.warnOfMissingDeadlines()
+	}
 	waitCtx, cancel := context.WithTimeout(ctx, maxAdmissionWait)
 	defer cancel()
 	c.admission.cancelWait.Store(&cancel)

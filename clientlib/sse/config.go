@@ -30,16 +30,15 @@ const (
 )
 
 // Config configures a [Handler]. Zero or negative values select the defaults.
-//
-// Experimental: this type may change in any release.
 type Config struct {
 	// Authorize decides whether a request may read all the given streams. Return a
 	// *[Rejection] to deny the request permanently. Any other error is logged, and the
 	// client is told to reconnect later.
 	//
-	// With per_stream=true, streams may contain repeats and omits invalid streams; it is never
-	// empty. After a 403, Authorize is called for each stream alone and then for all that were
-	// allowed. Only the last call's grant is used, so take resources in [Grant.Begin].
+	// Check every element of streams. With per_stream=true, which the browser client uses, streams
+	// may contain repeats and omits invalid streams; it is never empty. After a 403, Authorize is
+	// called for each stream alone and then for all that were allowed. Only the last call's grant is
+	// used, so Authorize should have no side effects.
 	//
 	// Authorize is called concurrently, should honor the request's context, and must not
 	// retain the slice. If Authorize is nil, all requests are allowed.
@@ -75,6 +74,10 @@ type Config struct {
 	// reconnect within a second. A load balancer can then move the client to a server that was
 	// added later. A response stays open while one of its streams is not live, because the client
 	// could not resubscribe. Default: no limit.
+	//
+	// The reconnect takes up to a second, during which the client misses ephemeral frames. The
+	// browser client avoids that pause if each grant expires after at most 1.25 times MaxAge,
+	// because it replaces its connection at 50-70% of the grant's life.
 	MaxAge time.Duration
 	// MaxConnections limits concurrent event streams. Further clients are told to
 	// reconnect later. Default: 20,000.
@@ -86,9 +89,6 @@ type Config struct {
 	// limit, a client that requests a new stream is told to reconnect later. Keep MaxRelays
 	// below the server's subscription limit. Default: 50,000.
 	MaxRelays int
-	// OnMaxRelays, if not nil, is called whenever a request is refused because of MaxRelays,
-	// and receives that limit. It is called concurrently and must not block.
-	OnMaxRelays func(ctx context.Context, limit int)
 	// RelayBytes limits each stream's cache of recent events. The newest event is cached
 	// regardless of size. Default: 1 MiB.
 	RelayBytes int
@@ -112,27 +112,40 @@ type Config struct {
 	// are never logged, because they may hold credentials. For the same reason, both loggers
 	// get long, random words in stream names and errors shortened. Nil disables logging.
 	Logger *slog.Logger
+
+	// The remaining fields serve Fanfare's own servers. Applications should leave them unset.
+
 	// SubscriptionLogger, if not nil, receives the start, gaps and end of each stream of every
 	// request, and every rejected request, at INFO and without sampling. Its handler runs on the
 	// goroutines that deliver events, so it must not block.
+	//
+	// Experimental: this field may change in any release.
 	SubscriptionLogger *slog.Logger
-	// Loops lets Fanfare's own servers report relays that cannot subscribe. Applications should
-	// leave it nil, because its type is not part of the supported API.
+	// Loops, if not nil, receives the relays that cannot subscribe.
+	//
+	// Experimental: this field may change in any release.
 	Loops *backlog.Loops
-	// Unavailable, if not nil, lets Fanfare's own servers report that they refuse subscriptions.
-	// While it returns true, new requests are told at once to reconnect later, instead of after
-	// SubscribeTimeout. It is called concurrently and must not block.
+	// OnMaxRelays, if not nil, is called whenever a request is refused because of MaxRelays,
+	// and receives that limit. It is called concurrently and must not block.
+	//
+	// Experimental: this field may change in any release.
+	OnMaxRelays func(ctx context.Context, limit int)
+	// Unavailable, if not nil, reports whether the server refuses subscriptions. While it returns
+	// true, new requests are told at once to reconnect later, instead of after SubscribeTimeout. It
+	// is called concurrently and must not block.
+	//
+	// Experimental: this field may change in any release.
 	Unavailable func() bool
 	// OnHijackedClose, if not nil, makes the handler hijack an HTTP/1.x connection once its event
-	// stream has started, and is called after the handler has closed that connection. Fanfare's
-	// own servers set it to save memory. Applications should leave it nil: ServeHTTP then returns
-	// early, the rest of the body bypasses middleware, and http.Server.Close does not end it.
+	// stream has started, and is called after the handler has closed that connection. That saves
+	// memory, but ServeHTTP then returns early, the rest of the body bypasses middleware, and
+	// http.Server.Close does not end it.
+	//
+	// Experimental: this field may change in any release.
 	OnHijackedClose func(net.Conn)
 }
 
 // Grant is the result of a successful [Config.Authorize].
-//
-// Experimental: this type may change in any release.
 type Grant struct {
 	// Subject, if not empty, names the user in the log.
 	Subject string
@@ -141,30 +154,39 @@ type Grant struct {
 	// sixteenth of [Config.MaxReplays], plus a half that all identities share.
 	Identity string
 	// Expires is when the connection is closed. A write in progress gets one more second. Zero
-	// means never.
+	// means never. See also [Config.MaxAge].
 	Expires time.Time
+
+	// The remaining fields serve Fanfare's own servers.
+
 	// Watch, if not nil, is called before the event stream starts, and the returned stop
 	// function when it ends. Calling revoke, from any goroutine, ends the stream as if Expires
 	// had passed, and adds retryIn to the client's reconnect delay. revoke does not block.
+	//
+	// Experimental: this field may change in any release.
 	Watch func(revoke func(retryIn time.Duration)) (stop func())
 	// Paused, if not nil, is called before each write of frames, and must not block. While it
 	// returns true, frames are held back, heartbeats and memberships continue, and it is called
 	// again every second. Use it while revocations cannot be checked. The client gets a
 	// fanfare.status event when the result changes.
+	//
+	// Experimental: this field may change in any release.
 	Paused func() bool
 	// Begin, if not nil, is called before the event stream starts. Use it to enforce quotas
 	// or limits shared with other handlers. If it fails, the client receives the error's
 	// text and is told to reconnect later (LIMIT_REACHED). Otherwise the returned end
 	// function is called when the event stream ends. Begin must not block.
+	//
+	// Experimental: this field may change in any release.
 	Begin func() (end func(), err error)
 	// Presence handles the request's "join" parameters. If it is nil, a request that has such
 	// parameters is rejected with 403.
+	//
+	// Experimental: this field may change in any release.
 	Presence Presence
 }
 
 // Rejection is a [Config.Authorize] error that denies a request permanently.
-//
-// Experimental: this type may change in any release.
 type Rejection struct {
 	// Status is 401 (missing or invalid credential) or 403 (insufficient permission).
 	// Other values are sent as 403.
@@ -185,6 +207,8 @@ type Rejection struct {
 	// Subject, if not empty, names the user in the log. Set it only if the credential is authentic.
 	Subject string
 	// Revoked marks, for the log, a TOKEN_EXPIRED that is due to a revocation.
+	//
+	// Experimental: this field may change in any release.
 	Revoked bool
 }
 

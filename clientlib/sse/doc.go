@@ -2,8 +2,8 @@
 // section 9.2). A [Handler] is an http.Handler that subscribes through a
 // [clientlib.Client].
 //
-// The protocol and [Signer] are stable. Handler and the types that it uses are experimental, and
-// may change in any release.
+// The protocol and the API are stable, except for the declarations that are marked as experimental.
+// Those serve Fanfare's own servers, and may change in any release.
 //
 // # Requests
 //

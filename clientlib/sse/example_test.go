@@ -94,8 +94,8 @@ func ExampleSigner() {
 }
 
 // Authorize requests with the application's session cookie. The handler checks the session only
-// when a request starts, so MaxAge limits how long a user who has signed out is served. The grant's
-// expiry is a backstop: on its own, it would pause the page for seconds each time.
+// when a request starts, so MaxAge limits how long a user who has signed out is served. The browser
+// client reconnects earlier and without a pause, because the grant expires soon after MaxAge.
 func ExampleConfig() {
 	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"), clientlib.WithSession())
 	if err != nil {
@@ -104,13 +104,15 @@ func ExampleConfig() {
 	defer client.Close()
 	handler := sse.New(client, sse.Config{MaxAge: time.Minute, Authorize: func(r *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
 		cookie, err := r.Cookie("session")
-		switch {
-		case err != nil:
+		if err != nil {
 			return sse.Grant{}, &sse.Rejection{Status: http.StatusUnauthorized, Message: "log in first"}
-		case cookie.Value != "member" || len(streams) != 1 || streams[0].Channel != "chat":
-			return sse.Grant{}, &sse.Rejection{Status: http.StatusForbidden, Message: "this room is for members"}
 		}
-		return sse.Grant{Expires: time.Now().Add(2 * time.Minute)}, nil
+		for _, stream := range streams {
+			if cookie.Value != "member" || stream.Channel != "chat" {
+				return sse.Grant{}, &sse.Rejection{Status: http.StatusForbidden, Message: "this room is for members"}
+			}
+		}
+		return sse.Grant{Expires: time.Now().Add(70 * time.Second)}, nil
 	}})
 	defer handler.Close()
 	for _, cookie := range []string{"", "guest", "member"} {

@@ -24,8 +24,6 @@ import (
 )
 
 // Handler serves event streams. Create one with [New]. It is safe for concurrent use.
-//
-// Experimental: this type may change in any release.
 type Handler struct {
 	// relayLoop has one attempt for each relay that is waiting for its upstream subscription.
 	relayLoop *backlog.Loop
@@ -58,6 +56,9 @@ type Handler struct {
 
 	// evictMu ensures that only one goroutine at a time runs evictCachedEvents.
 	evictMu sync.Mutex
+
+	// deadlinesWarning is used by warnOfMissingDeadlines.
+	deadlinesWarning sync.Once
 
 	drainStarted atomic.Bool
 	// closeDeadline is set by Close. All writes must finish by then.
@@ -100,13 +101,22 @@ func New(client *clientlib.Client, config Config) *Handler {
 }
 
 // ServeHTTP implements the protocol described in the package documentation. w must
-// support flushing and deadlines through http.ResponseController.
+// support flushing and deadlines through http.ResponseController, so any middleware that wraps it
+// needs an Unwrap method. Without deadlines, the handler logs a warning once, and a client that has
+// stopped reading blocks its request, [Handler.Close] and http.Server.Shutdown.
 func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if bodyDelaysResponse(r) {
 		// A server of event streams often has no ReadTimeout.
 		_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(h.config.WriteTimeout))
 	}
 	h.cors.ServeHTTP(w, r)
+}
+
+func (h *Handler) warnOfMissingDeadlines() {
+	h.deadlinesWarning.Do(func() {
+		h.config.Logger.Warn("SSE write deadlines are not supported, so a client that stops reading is never disconnected and delays shutdown; " +
+			"exclude " + basePath + " from middleware that wraps the ResponseWriter, such as compression, or give the wrapper an Unwrap method")
+	})
 }
 
 // bodyDelaysResponse reports whether r has an HTTP/1.x body. net/http reads such a body to its end
@@ -565,6 +575,8 @@ type Stats struct {
 }
 
 // Stats returns the current metrics. It is cheap, but not an atomic snapshot.
+//
+// Experimental: this method may change in any release.
 func (h *Handler) Stats() Stats {
 	h.mu.Lock()
 	connections, streams := len(h.conns), len(h.relays)
@@ -582,6 +594,8 @@ func (h *Handler) Stats() Stats {
 // SharedSubscriptions returns how many more subscriptions the handler's clients have than the
 // handler has upstream. Add it to the server's number of subscriptions to count each client.
 // The zero stream selects all streams.
+//
+// Experimental: this method may change in any release.
 func (h *Handler) SharedSubscriptions(stream clientlib.Stream) int {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -160,6 +160,43 @@ func TestHandler_Close(t *testing.T) {
 	})
 }
 
+// flushOnlyWriter is like the wrappers of some compression middleware, which have no Unwrap method.
+type flushOnlyWriter struct {
+	http.ResponseWriter
+	http.Flusher
+}
+
+type unwrappingWriter struct{ flushOnlyWriter }
+
+func (w unwrappingWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
+
+func TestHandler_WarnsOnceOfMissingDeadlines(t *testing.T) {
+	for _, test := range []struct {
+		name     string
+		wrap     func(flushOnlyWriter) http.ResponseWriter
+		warnings int
+	}{
+		{"without Unwrap", func(w flushOnlyWriter) http.ResponseWriter { return w }, 1},
+		{"with Unwrap", func(w flushOnlyWriter) http.ResponseWriter { return unwrappingWriter{w} }, 0},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				var logs testenv.Logs
+				f, _ := newFakeFixture(t, sse.Config{Logger: logs.Logger(), Heartbeat: time.Hour}, func(server *http.Server) {
+					next := server.Handler
+					server.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+						next.ServeHTTP(test.wrap(flushOnlyWriter{w, w.(http.Flusher)}), r)
+					})
+				})
+				f.openCaughtUp(streamPath)
+				time.Sleep(time.Minute) // longer than the log's sampling interval
+				f.openCaughtUp(streamPath)
+				require.Len(t, logs.Lines("level=WARN", "write deadlines", "Unwrap"), test.warnings)
+			})
+		})
+	}
+}
+
 func TestHandler_LogOmitsCredentials(t *testing.T) {
 	var logs testenv.Logs
 	signer := newSigner(t, key1)
