@@ -119,6 +119,16 @@ test-python-versions: $(GRPCIO_TOOLS)/installed # Test the Python client with th
 	deploy/dev/venv.sh '$(TOOLS)/python-newest' grpcio protobuf
 	FANFARE_TEST_PYTHON='$(TOOLS)/python-newest/bin/python' clientlib/python/test.sh
 
+# An application that embeds Fanfare chooses its own version of grpc-go. The tests use a copy of go.mod.
+.PHONY: test-newest-grpc
+test-newest-grpc: # Run the tests of grpcsend's assumptions, and the short tests of the service and the Go client, with the newest grpc-go
+	mkdir -p '$(TOOLS)/newest-grpc'
+	cp go.mod go.sum '$(TOOLS)/newest-grpc'
+	go get -modfile '$(TOOLS)/newest-grpc/go.mod' google.golang.org/grpc@latest
+	go list -modfile '$(TOOLS)/newest-grpc/go.mod' -m google.golang.org/grpc
+	$(GO_TEST) -modfile '$(TOOLS)/newest-grpc/go.mod' -mod mod -short ./service/... ./clientlib/...
+	$(WITH_POSTGRES) $(GO_TEST) -modfile '$(TOOLS)/newest-grpc/go.mod' -mod mod ./service/internal/grpcsend ./service/embedded
+
 .PHONY: test-upgrade
 test-upgrade: $(FANFARE_TEST_PREVIOUS_SOURCE)/bin/fanfare # Upgrade from the previous release and roll back, test its clients and edge, and run 40 trial migrations beside an application
 	$(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -v -run 'Upgrade$$' ./service/compat
@@ -132,7 +142,7 @@ test-compat: $(COMPAT_TOOLS) test-metrics test-existing-application test-sse-cli
 	$(GO_TEST) -tags e2e,compat -count 1 -timeout 10m -run '^TestDNSName$$' ./clientlib/conformance
 
 POSTGRES_VERSIONS := 15 16 17 18
-SUITES := test-long test-balancing test-upgrade test-compat test-browsers test-cluster chaos chaos-tasks test-deploy test-containers
+SUITES := test-long test-balancing test-upgrade test-compat test-newest-grpc test-browsers test-cluster chaos chaos-tasks test-deploy test-containers
 
 .PHONY: nightly
 nightly: ## Run the long SUITES on each of POSTGRES_VERSIONS, and print a summary (takes hours)
