@@ -50,7 +50,8 @@ type NotifyFunc = func(ctx context.Context, notifyChannel, payload string) error
 
 // DiagnoseConfig configures [Diagnose].
 type DiagnoseConfig struct {
-	// Store is the configuration that the replicas use.
+	// Store is the configuration that the replicas use. If its Replicas field is zero, the connection
+	// check assumes one replica, or none if embedded servers are connected.
 	Store Config
 	// Workers is the expected number of application processes that run an in-process server
 	// and so need their own database connections. If more workers or replicas are connected
@@ -74,10 +75,17 @@ type DiagnoseConfig struct {
 // Diagnose excludes this name when it counts LISTEN connections.
 const DiagnoseInstance = "fanfare-doctor"
 
+// Diagnose tells the servers inside applications from replicas by these prefixes of Config.Instance.
+const (
+	WorkerInstancePrefix   = "local:"    // package failover
+	EmbeddedInstancePrefix = "embedded:" // package embedded
+)
+
 // Diagnose runs the startup checks of [Open], looks for operational problems, and returns
 // one finding per check. It changes no data and needs only a replica's privileges. It
 // returns an error only if cfg is invalid or ctx ends.
 func Diagnose(ctx context.Context, cfg DiagnoseConfig) ([]Finding, error) {
+	expectedReplicas := cfg.Store.Replicas
 	cfg.Store = cfg.Store.withDefaults()
 	setDefault(&cfg.Timeout, DefaultCheckTimeout)
 	setDefault(&cfg.MaxSnapshotAge, DefaultMaxSnapshotAge)
@@ -90,7 +98,7 @@ func Diagnose(ctx context.Context, cfg DiagnoseConfig) ([]Finding, error) {
 		return nil, err
 	}
 	pgurl.LogClientOptions(cfg.Store.Logger, "doctor", cfg.Store.URL)
-	d := &diagnosis{cfg: cfg}
+	d := &diagnosis{cfg: cfg, expectedReplicas: expectedReplicas}
 	d.urlEnablesPreparedStatements = cfg.Store.setsExecMode() && config.ConnConfig.DefaultQueryExecMode != poolerExecMode
 	connCtx, abortConnections := context.WithCancel(ctx)
 	defer abortConnections()
@@ -113,11 +121,13 @@ type diagnosis struct {
 	// automatically after a check times out.
 	pool                         *pgxpool.Pool
 	urlEnablesPreparedStatements bool
+	// expectedReplicas is cfg.Store.Replicas without its default.
+	expectedReplicas int
 
 	// Earlier checks set these fields for later ones.
-	server            serverInfo
-	schemaErr         error
-	replicas, workers int
+	server                      serverInfo
+	schemaErr                   error
+	replicas, embedded, workers int
 }
 
 func (d *diagnosis) run(ctx context.Context) []Finding {
@@ -512,26 +522,30 @@ func (d *diagnosis) checkNotify(ctx context.Context) (Finding, error) {
 }
 
 // listenersSQL is a CTE that lists Fanfare's LISTEN connections. It takes the host from
-// the instance name in application_name, which by default is HOST-PID for a replica and
-// local:HOST-PID for a worker. It avoids client_addr, which is not visible to every role.
+// the instance name in application_name, which by default is HOST-PID, after a prefix for a worker
+// or an embedded server. It avoids client_addr, which is not visible to every role.
 const listenersSQL = `
 with listener as (
-  select regexp_replace(application_name, '^fanfare-listen/(local:)?|-[0-9]+$', '', 'g') as host,
-         starts_with(application_name, 'fanfare-listen/local:') as worker
+  select regexp_replace(application_name, '^fanfare-listen/(` + WorkerInstancePrefix + `|` + EmbeddedInstancePrefix + `)?|-[0-9]+$', '', 'g') as host,
+         starts_with(application_name, 'fanfare-listen/` + WorkerInstancePrefix + `') as worker,
+         starts_with(application_name, 'fanfare-listen/` + EmbeddedInstancePrefix + `') as embedded
     from pg_stat_activity
    where datname = current_database() and starts_with(application_name, 'fanfare-listen/')
      and application_name <> 'fanfare-listen/` + DiagnoseInstance + `') `
 
 func (d *diagnosis) checkListeners(ctx context.Context) (Finding, error) {
 	var hosts int
-	err := d.pool.QueryRow(ctx, listenersSQL+`select count(*) filter (where not worker), count(*) filter (where worker), count(distinct host) from listener`).
-		Scan(&d.replicas, &d.workers, &hosts)
+	err := d.pool.QueryRow(ctx, listenersSQL+`
+		select count(*) filter (where not embedded and not worker), count(*) filter (where embedded), count(*) filter (where worker), count(distinct host)
+		  from listener`).Scan(&d.replicas, &d.embedded, &d.workers, &hosts)
 	if err != nil {
 		return Finding{}, err
 	}
-	f := newFinding("LISTEN connections: %d from replicas and host hubs, %d from workers without a hub; hosts: %d", d.replicas, d.workers, hosts)
+	f := newFinding("LISTEN connections: %d from replicas and host hubs, %d from embedded servers, %d from workers without a hub; hosts: %d",
+		d.replicas, d.embedded, d.workers, hosts)
 	hostsWithExtraListeners, err := d.queryCommaSeparated(ctx, listenersSQL+`
-		select format('%s has %s', host, count(*)) from listener group by host having count(*) > 1 and bool_or(worker) order by count(*) desc, host`)
+		select format('%s has %s', host, count(*)) from listener where not embedded
+		 group by host having count(*) > 1 and bool_or(worker) order by count(*) desc, host`)
 	if hostsWithExtraListeners != "" {
 		f.Evidence += "; a host with a hub needs only one LISTEN connection, but " + hostsWithExtraListeners
 		f = f.warn("run a host hub on these hosts, then restart their workers or have them call ReturnToHub; every listener slows down NOTIFY")
@@ -548,18 +562,33 @@ func (d *diagnosis) checkConnections(ctx context.Context) (Finding, error) {
 	if err := d.pool.QueryRow(ctx, freeConnectionsSQL).Scan(&allowed, &free); err != nil {
 		return Finding{}, err
 	}
-	replicas, workers := max(d.replicas, d.cfg.Store.Replicas), max(d.workers, d.cfg.Workers)
-	perReplica := d.cfg.Store.maxConnections()
-	needed := replicas*perReplica + workers*startupConnections
-	f := newFinding("%d needed (replicas: %d, up to %d each; workers: %d, about %d and up to %d each); %s allows %d; the server has %d free",
-		needed, replicas, perReplica, workers, startupConnections, localServerConnections(), limit.setting, limit.allowed, max(free, 0))
+	needed, breakdown := d.neededConnections()
+	f := newFinding("%d needed (%s); %s allows %d; the server has %d free", needed, breakdown, limit.setting, limit.allowed, max(free, 0))
 	switch {
 	case needed > limit.allowed:
-		f = f.warn("raise " + limit.setting + ", run fewer replicas, or make sure that a transaction pooler caps the connections")
+		f = f.warn("raise " + limit.setting + ", run fewer servers, or make sure that a transaction pooler caps the connections")
 	case free < connectionHeadroom(allowed):
 		f = f.warn("close idle sessions, or raise max_connections")
 	}
 	return f, nil
+}
+
+// neededConnections returns the connections that all servers need, and describes each kind of server.
+func (d *diagnosis) neededConnections() (needed int, breakdown string) {
+	replicas, workers := max(d.replicas, d.expectedReplicas), max(d.workers, d.cfg.Workers)
+	if d.embedded == 0 {
+		replicas = max(replicas, 1)
+	}
+	perReplica, perLocalServer := d.cfg.Store.maxConnections(), localServerConnections()
+	needed = replicas*perReplica + d.embedded*perLocalServer + workers*startupConnections
+	breakdown = fmt.Sprintf("replicas: %d, up to %d each", replicas, perReplica)
+	if d.embedded > 0 {
+		breakdown += fmt.Sprintf("; embedded servers: %d, up to %d each, and %d more each if they use tasks", d.embedded, perLocalServer, taskBatchConns+taskCallConns)
+	}
+	if workers > 0 {
+		breakdown += fmt.Sprintf("; workers: %d, about %d and up to %d each", workers, startupConnections, perLocalServer)
+	}
+	return needed, breakdown
 }
 
 func (d *diagnosis) checkNotificationQueue(ctx context.Context) (Finding, error) {

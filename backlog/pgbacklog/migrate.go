@@ -225,8 +225,8 @@ func wrapMigrationError(schema string, err error) error {
 	var pgErr *pgconn.PgError
 	switch {
 	case hasCode(err, codeInsufficientPrivilege):
-		return fmt.Errorf("permission denied to create or change the schema; migrate as its owner, or have the database's owner run: "+
-			"CREATE SCHEMA %s AUTHORIZATION <role>: %w", pgx.Identifier{schema}.Sanitize(), err)
+		return fmt.Errorf("permission denied to create or change the schema; run fanfare migrate%s as its owner, or, if it does not exist yet, "+
+			"have the database's owner run: CREATE SCHEMA %s AUTHORIZATION <role>: %w", schemaFlag(schema), pgx.Identifier{schema}.Sanitize(), err)
 	case hasCode(err, codeLockNotAvailable):
 		return fmt.Errorf("schema is locked by another migration or transaction; end it and retry: %w", err)
 	case errors.As(err, &pgErr) && pgErr.Code == codeDependentObjects:

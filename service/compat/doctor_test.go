@@ -14,6 +14,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/service/embedded"
 	"github.com/fanfare-io/fanfare/service/failover"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
@@ -118,6 +119,22 @@ func TestDoctor_WorkersWithoutHub(t *testing.T) {
 	// The replica needs 32 connections, and each worker needs 4.
 	require.Regexp(t, "^ok: 40 needed", results["connections"])
 	require.Regexp(t, "^warn: 232 needed", runDoctor(t, url, "--failover-workers", "50")["connections"])
+}
+
+// Embedded servers need no hub and no replica, even if several run on one host.
+func TestDoctor_EmbeddedServers(t *testing.T) {
+	t.Parallel()
+	url := pgtest.Start(t).URL("postgres")
+	for range 2 {
+		startEmbedded(t, embedded.Config{Database: url})
+	}
+	results := runDoctor(t, url)
+	require.Regexp(t, "^ok.*0 from replicas.*2 from embedded servers, 0 from workers.*hosts: 1", results["listeners"])
+	require.Regexp(t, `^ok: 24 needed \(replicas: 0.*embedded servers: 2, up to 12 each, and 7 more`, results["connections"])
+	require.Regexp(t, "^ok: 56 needed", runDoctor(t, url, "--replicas", "1")["connections"])
+
+	servicetest.Serve(t, "--store", url)
+	require.Regexp(t, "^ok: 56 needed", runDoctor(t, url)["connections"])
 }
 
 // Here the doctor command runs as an unprivileged role, which cannot see when other roles'

@@ -38,7 +38,8 @@ flags. The command changes no data and needs no running Fanfare server.
 
 The connection limit check assumes the number of processes given by --replicas
 and --failover-workers. If more processes are connected now, it uses the actual
-number.
+number. It also counts the connected applications that embed Fanfare. If there
+are any, it assumes no replica unless one is connected or --replicas is set.
 
 Each check prints a verdict (ok, warn, fail or skip), its evidence, and a remedy
 if there is a problem. The exit code is 1 if any check fails.`,
@@ -80,6 +81,9 @@ func (o *doctorOptions) check(env map[string]string, flags *pflag.FlagSet) error
 	case o.config.Timeout <= 0:
 		return usagef("--timeout must be positive")
 	}
+	if flags.Changed("replicas") {
+		o.config.Store.Replicas = o.serve.replicas
+	}
 	if err := o.serve.storeOptions.check(env, flags); err != nil {
 		return err
 	}
@@ -87,7 +91,7 @@ func (o *doctorOptions) check(env map[string]string, flags *pflag.FlagSet) error
 }
 
 func (p *program) runDoctor(ctx context.Context, o *doctorOptions) error {
-	o.config.Store = pgbacklog.Config{URL: o.serve.store, Schema: o.serve.schema, Replicas: o.serve.replicas, Connections: o.serve.connections}
+	o.config.Store.URL, o.config.Store.Schema, o.config.Store.Connections = o.serve.store, o.serve.schema, o.serve.connections
 	if o.serve.pollInterval == 0 {
 		o.config.CheckListen = o.checkListen
 	}
