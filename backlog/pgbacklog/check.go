@@ -102,6 +102,17 @@ func (s serverInfo) listenBugFixedIn() string {
 // migrationNeededError reports a problem that Migrate can fix.
 type migrationNeededError struct{ schema, reason string }
 
+const reasonNotMigrated = "is not migrated"
+
+// withoutPermission returns the error for a role that tried to migrate, and was refused with cause.
+func (e *migrationNeededError) withoutPermission(cause error) error {
+	remedy := "as the schema's owner"
+	if e.reason == reasonNotMigrated {
+		remedy = fmt.Sprintf("as the database's owner, or have that role run: CREATE SCHEMA %s AUTHORIZATION <role>", pgx.Identifier{e.schema}.Sanitize())
+	}
+	return fmt.Errorf("permission denied to change the schema, which %s; run fanfare migrate%s %s: %w", e.reason, schemaFlag(e.schema), remedy, cause)
+}
+
 func (e *migrationNeededError) Error() string {
 	return fmt.Sprintf("schema %q %s; run fanfare migrate%s", e.schema, e.reason, schemaFlag(e.schema))
 }
@@ -113,7 +124,7 @@ func checkSchema(ctx context.Context, q querier, schema string) error {
 	case err != nil:
 		return err
 	case version == 0:
-		return &migrationNeededError{schema, "is not migrated"}
+		return &migrationNeededError{schema, reasonNotMigrated}
 	case version < schemaVersion:
 		return &migrationNeededError{schema, fmt.Sprintf("has version %d, this binary needs version %d", version, schemaVersion)}
 	case minBinaryVersion > schemaVersion:
@@ -173,7 +184,7 @@ func readVersion(ctx context.Context, q querier, schema string) (version, minBin
 	case err != nil:
 		return 0, 0, wrapConnectError(err)
 	case !canUseSchema:
-		return 0, 0, privilegeError(ctx, q, schema, []string{"usage of the schema"})
+		return 0, 0, privilegeError(ctx, q, schema, []string{"the USAGE privilege"})
 	case !hasVersionView && hasTables:
 		return 0, 0, incompatibleSchemaError(schema, "missing view fanfare_version")
 	case !hasVersionView:

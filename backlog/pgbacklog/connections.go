@@ -57,15 +57,19 @@ func (c Config) publishConns() int {
 
 // maxConnections returns the maximum number of connections per replica.
 func (c Config) maxConnections() int {
-	return c.publishConns() + c.LoadConns + c.pagePoolConns() + revocationConns + listenerConns
+	n := c.publishConns() + c.LoadConns + c.pagePoolConns() + listenerConns
+	if !c.local { // a local server verifies no tokens, so it reads no revocations
+		n += revocationConns
+	}
+	return n
 }
 
 func (c Config) pagePoolConns() int { return c.PageConns + c.shortPageConns }
 
 // localServerConnections returns the maximum number of connections of a local server that uses no
-// tasks. Such a server verifies no tokens, so it reads no revocations.
+// tasks.
 func localServerConnections() int {
-	return Config{}.ForLocalServer().withDefaults().maxConnections() - taskBatchConns - taskCallConns - revocationConns
+	return Config{}.ForLocalServer().withDefaults().maxConnections() - taskBatchConns - taskCallConns
 }
 
 // connectionLimit is a limit and the name of the setting that imposes it.

@@ -77,7 +77,7 @@ func Migrate(ctx context.Context, url, schema string, logger *slog.Logger) error
 	pgurl.LogClientOptions(cfg.Logger, "migrate", url)
 
 	if err := migrateIfNeeded(ctx, conn, cfg); err != nil {
-		return fmt.Errorf("migrate schema %q: %w", cfg.Schema, wrapMigrationError(cfg.Schema, classifyStartupError(err)))
+		return fmt.Errorf("migrate schema %q: %w", cfg.Schema, wrapMigrationError(classifyStartupError(err)))
 	}
 	return nil
 }
@@ -111,6 +111,9 @@ func migrateIfNeeded(ctx context.Context, conn *pgx.Conn, cfg Config) error {
 		_, err := tx.Exec(ctx, script)
 		return err
 	})
+	if hasCode(err, codeInsufficientPrivilege) {
+		return neededErr.withoutPermission(err)
+	}
 	if err != nil {
 		return err
 	}
@@ -221,12 +224,9 @@ func quoteLiteral(s string) string {
 }
 
 // wrapMigrationError adds a remedy to a migration error.
-func wrapMigrationError(schema string, err error) error {
+func wrapMigrationError(err error) error {
 	var pgErr *pgconn.PgError
 	switch {
-	case hasCode(err, codeInsufficientPrivilege):
-		return fmt.Errorf("permission denied to create or change the schema; run fanfare migrate%s as its owner, or, if it does not exist yet, "+
-			"have the database's owner run: CREATE SCHEMA %s AUTHORIZATION <role>: %w", schemaFlag(schema), pgx.Identifier{schema}.Sanitize(), err)
 	case hasCode(err, codeLockNotAvailable):
 		return fmt.Errorf("schema is locked by another migration or transaction; end it and retry: %w", err)
 	case errors.As(err, &pgErr) && pgErr.Code == codeDependentObjects:

@@ -130,7 +130,7 @@ func TestMigrate_UpgradeRemovesObsoleteObjects(t *testing.T) {
 	execute(t, upgradedURL, "create table fanfare.extra (); create view dependent as select * from fanfare.publish('c', 's', 'x')")
 	firstUpgrade := futureMigrationScript(t, "create table future ()")
 	_, err := pgtest.Dial(t, upgradedURL).Exec(t.Context(), firstUpgrade)
-	require.ErrorContains(t, wrapMigrationError(DefaultSchema, err), "view public.dependent")
+	require.ErrorContains(t, wrapMigrationError(err), "view public.dependent")
 
 	secondUpgrade := futureMigrationScript(t, "create table future ()", "drop table future")
 	execute(t, upgradedURL, "drop view dependent;"+firstUpgrade+secondUpgrade)
@@ -590,7 +590,7 @@ func TestMigrate_RepairsPrivilegesOnlyOnFanfareObjects(t *testing.T) {
 	app := dialAsApp(t, s).Config()
 	s.execute(t, `create table fanfare.extra (); create function fanfare.publish(int) returns int return 1;
 		grant all on all tables in schema fanfare to public; grant all on all functions in schema fanfare to public`)
-	requireErrorContains(t, Migrate(t.Context(), app.ConnString(), "", discardLogger), "as its owner", "PUBLIC")
+	requireErrorContains(t, Migrate(t.Context(), app.ConnString(), "", discardLogger), "as the schema's owner", "PUBLIC")
 	migrate(t, s.url, "")
 	require.Equal(t, []string{"extra", "publish"}, publicObjects(t, s.url))
 	execute(t, app.ConnString(), "select fanfare.publish(1), fanfare.publish('c', 's', 'x')")

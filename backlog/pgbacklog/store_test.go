@@ -295,7 +295,7 @@ func TestOpen_MissingPrivileges(t *testing.T) {
 	t.Cleanup(func() { execute(t, u, "drop owned by "+role+"; drop role "+role) })
 	roleConfig := Config{URL: withUser(t, u, role, "x")}
 
-	requireErrorContains(t, openError(t, roleConfig), role, "usage of the schema", "GRANT USAGE ON SCHEMA")
+	requireErrorContains(t, openError(t, roleConfig), role, "USAGE privilege", "GRANT USAGE ON SCHEMA")
 	execute(t, u, "grant usage on schema fanfare to "+role)
 	requireErrorContains(t, openError(t, roleConfig), "select on fanfare_version")
 	execute(t, u, "grant select on all tables in schema fanfare to "+role)
