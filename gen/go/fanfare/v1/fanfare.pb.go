@@ -813,8 +813,8 @@ type PublishPipelineRequest struct {
 	// is invalid, is not permitted or finds the queue full, that includes all later frames.
 	MoreFrames []*FrameInput `protobuf:"bytes,3,rep,name=more_frames,json=moreFrames,proto3" json:"more_frames,omitempty"`
 	// If true, a rejected frame does not abort the later frames of this message, so they behave
-	// exactly as if each had its own message. Servers before 0.3.0 ignore this field. To rely on
-	// it, send single frames until a response has supports_independent_frames.
+	// exactly as if each had its own message. The server confirms that it honors this field with
+	// supports_independent_frames.
 	IndependentFrames bool `protobuf:"varint,4,opt,name=independent_frames,json=independentFrames,proto3" json:"independent_frames,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -1754,7 +1754,9 @@ func (x *Gap) GetResumeAfter() *Position {
 	return nil
 }
 
-// Heartbeat shows that an idle subscription is still connected.
+// Heartbeat shows that an idle subscription is still connected. The server sends one after every
+// 15 seconds without another response. A proxy can keep a dead call open, so a client that gets
+// no response for 60 seconds should cancel the call and resume.
 type Heartbeat struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The client's position.
@@ -1808,9 +1810,9 @@ func (x *Heartbeat) GetPosition() *Position {
 // of unbroken readiness.
 type Status struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// False while LISTEN is not active. Since 0.4.0, also false after PostgreSQL has failed
-	// every ping for 10 seconds, and while stale revocations pause the call. True once every
-	// cause has cleared.
+	// False while LISTEN is not active, after PostgreSQL has failed every ping for 10 seconds,
+	// and while the server has paused the call because it cannot read the revocations. True once
+	// every cause has cleared.
 	Listening     bool `protobuf:"varint,1,opt,name=listening,proto3" json:"listening,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -74,10 +74,14 @@ const (
 //
 // The prefix "fanfare.presence." does not count towards the length of a name.
 //
+// If the server has authentication on, every call needs a JSON Web Token in the metadata entry
+// "authorization", as "Bearer TOKEN". The token's expiry also ends the calls that are using it.
+//
 // Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
 // (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
 // BadRequest if a field is invalid. An error without ErrorInfo comes from gRPC or a proxy.
-// Whatever its code, the request may have taken effect.
+// Whatever its code, the request may have taken effect. The details are defined in
+// google/rpc/error_details.proto of https://github.com/googleapis/googleapis.
 type FanfareServiceClient interface {
 	// Publish stores and announces one frame in a single transaction, and returns after
 	// the commit. An ephemeral frame is announced but not stored.
@@ -111,9 +115,8 @@ type FanfareServiceClient interface {
 	// the remaining responses and ends the call with OK.
 	//
 	// Errors that end the call:
-	//   - UNAVAILABLE (DRAINING or MAX_CALL_AGE): every accepted request has received
-	//     its response. Requests without a response were not published. Only servers
-	//     before 0.4.0 limit this call's age.
+	//   - UNAVAILABLE (DRAINING): every accepted request has received its response.
+	//     Requests without a response were not published.
 	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
 	//   - UNKNOWN (OUTCOME_UNKNOWN): the client stopped reading responses. Requests
 	//     without a response may have been published. The same is true after any error
@@ -125,7 +128,8 @@ type FanfareServiceClient interface {
 	//
 	// The first response is always Subscribed. Every frame committed after that reaches
 	// the subscription. The call lasts until the client cancels it, the stream is closed or
-	// sealed (Closed, then status OK), or the server ends it with an error status.
+	// sealed (Closed, then status OK), or the server ends it with an error status. Set no
+	// deadline. While the stream is idle, the server sends a Heartbeat every 15 seconds.
 	//
 	// When the server shuts down (DRAINING) or the call reaches its maximum age
 	// (MAX_CALL_AGE), the server sends Reconnect before the status. A client that is not
@@ -487,10 +491,14 @@ func (c *fanfareServiceClient) ReportPresence(ctx context.Context, in *ReportPre
 //
 // The prefix "fanfare.presence." does not count towards the length of a name.
 //
+// If the server has authentication on, every call needs a JSON Web Token in the metadata entry
+// "authorization", as "Bearer TOKEN". The token's expiry also ends the calls that are using it.
+//
 // Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
 // (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
 // BadRequest if a field is invalid. An error without ErrorInfo comes from gRPC or a proxy.
-// Whatever its code, the request may have taken effect.
+// Whatever its code, the request may have taken effect. The details are defined in
+// google/rpc/error_details.proto of https://github.com/googleapis/googleapis.
 type FanfareServiceServer interface {
 	// Publish stores and announces one frame in a single transaction, and returns after
 	// the commit. An ephemeral frame is announced but not stored.
@@ -524,9 +532,8 @@ type FanfareServiceServer interface {
 	// the remaining responses and ends the call with OK.
 	//
 	// Errors that end the call:
-	//   - UNAVAILABLE (DRAINING or MAX_CALL_AGE): every accepted request has received
-	//     its response. Requests without a response were not published. Only servers
-	//     before 0.4.0 limit this call's age.
+	//   - UNAVAILABLE (DRAINING): every accepted request has received its response.
+	//     Requests without a response were not published.
 	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
 	//   - UNKNOWN (OUTCOME_UNKNOWN): the client stopped reading responses. Requests
 	//     without a response may have been published. The same is true after any error
@@ -538,7 +545,8 @@ type FanfareServiceServer interface {
 	//
 	// The first response is always Subscribed. Every frame committed after that reaches
 	// the subscription. The call lasts until the client cancels it, the stream is closed or
-	// sealed (Closed, then status OK), or the server ends it with an error status.
+	// sealed (Closed, then status OK), or the server ends it with an error status. Set no
+	// deadline. While the stream is idle, the server sends a Heartbeat every 15 seconds.
 	//
 	// When the server shuts down (DRAINING) or the call reaches its maximum age
 	// (MAX_CALL_AGE), the server sends Reconnect before the status. A client that is not

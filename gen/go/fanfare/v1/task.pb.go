@@ -855,7 +855,8 @@ func (*WorkResponse_Heartbeat) isWorkResponse_Item() {}
 
 func (*WorkResponse_Status) isWorkResponse_Item() {}
 
-// WorkHeartbeat prevents proxies from closing an idle Work call.
+// WorkHeartbeat prevents proxies from closing an idle Work call. The server sends one every 15
+// seconds.
 type WorkHeartbeat struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields

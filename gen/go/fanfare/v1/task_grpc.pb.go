@@ -44,6 +44,7 @@ const (
 // FAILED_PRECONDITION (TASK_NOT_OPEN). An unknown task ID gives NOT_FOUND
 // (TASK_NOT_FOUND). All times come from the store's clock.
 //
+// Calls send their token in the metadata entry "authorization", as for FanfareService.
 // Permissions apply to tasks in the same way as to streams, with the task's group in
 // place of the stream's scope. Calls that take a task ID are authorized against the
 // channel and group of the stored task.
@@ -214,6 +215,7 @@ func (c *taskServiceClient) CancelTask(ctx context.Context, in *CancelTaskReques
 // FAILED_PRECONDITION (TASK_NOT_OPEN). An unknown task ID gives NOT_FOUND
 // (TASK_NOT_FOUND). All times come from the store's clock.
 //
+// Calls send their token in the metadata entry "authorization", as for FanfareService.
 // Permissions apply to tasks in the same way as to streams, with the task's group in
 // place of the stream's scope. Calls that take a task ID are authorized against the
 // channel and group of the stored task.

@@ -35,6 +35,7 @@ class TaskServiceStub(object):
     FAILED_PRECONDITION (TASK_NOT_OPEN). An unknown task ID gives NOT_FOUND
     (TASK_NOT_FOUND). All times come from the store's clock.
 
+    Calls send their token in the metadata entry "authorization", as for FanfareService.
     Permissions apply to tasks in the same way as to streams, with the task's group in
     place of the stream's scope. Calls that take a task ID are authorized against the
     channel and group of the stored task.
@@ -108,6 +109,7 @@ class TaskServiceServicer(object):
     FAILED_PRECONDITION (TASK_NOT_OPEN). An unknown task ID gives NOT_FOUND
     (TASK_NOT_FOUND). All times come from the store's clock.
 
+    Calls send their token in the metadata entry "authorization", as for FanfareService.
     Permissions apply to tasks in the same way as to streams, with the task's group in
     place of the stream's scope. Calls that take a task ID are authorized against the
     channel and group of the stored task.
@@ -274,6 +276,7 @@ class TaskService(object):
     FAILED_PRECONDITION (TASK_NOT_OPEN). An unknown task ID gives NOT_FOUND
     (TASK_NOT_FOUND). All times come from the store's clock.
 
+    Calls send their token in the metadata entry "authorization", as for FanfareService.
     Permissions apply to tasks in the same way as to streams, with the task's group in
     place of the stream's scope. Calls that take a task ID are authorized against the
     channel and group of the stored task.

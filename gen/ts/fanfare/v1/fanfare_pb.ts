@@ -365,8 +365,8 @@ export type PublishPipelineRequest = Message<"fanfare.v1.PublishPipelineRequest"
 
   /**
    * If true, a rejected frame does not abort the later frames of this message, so they behave
-   * exactly as if each had its own message. Servers before 0.3.0 ignore this field. To rely on
-   * it, send single frames until a response has supports_independent_frames.
+   * exactly as if each had its own message. The server confirms that it honors this field with
+   * supports_independent_frames.
    *
    * @generated from field: bool independent_frames = 4;
    */
@@ -862,7 +862,9 @@ export const GapSchema: GenMessage<Gap> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 15);
 
 /**
- * Heartbeat shows that an idle subscription is still connected.
+ * Heartbeat shows that an idle subscription is still connected. The server sends one after every
+ * 15 seconds without another response. A proxy can keep a dead call open, so a client that gets
+ * no response for 60 seconds should cancel the call and resume.
  *
  * @generated from message fanfare.v1.Heartbeat
  */
@@ -894,9 +896,9 @@ export const HeartbeatSchema: GenMessage<Heartbeat> = /*@__PURE__*/
  */
 export type Status = Message<"fanfare.v1.Status"> & {
   /**
-   * False while LISTEN is not active. Since 0.4.0, also false after PostgreSQL has failed
-   * every ping for 10 seconds, and while stale revocations pause the call. True once every
-   * cause has cleared.
+   * False while LISTEN is not active, after PostgreSQL has failed every ping for 10 seconds,
+   * and while the server has paused the call because it cannot read the revocations. True once
+   * every cause has cleared.
    *
    * @generated from field: bool listening = 1;
    */
@@ -2720,10 +2722,14 @@ export const GapReasonSchema: GenEnum<GapReason> = /*@__PURE__*/
  *
  * The prefix "fanfare.presence." does not count towards the length of a name.
  *
+ * If the server has authentication on, every call needs a JSON Web Token in the metadata entry
+ * "authorization", as "Bearer TOKEN". The token's expiry also ends the calls that are using it.
+ *
  * Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
  * (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
  * BadRequest if a field is invalid. An error without ErrorInfo comes from gRPC or a proxy.
- * Whatever its code, the request may have taken effect.
+ * Whatever its code, the request may have taken effect. The details are defined in
+ * google/rpc/error_details.proto of https://github.com/googleapis/googleapis.
  *
  * @generated from service fanfare.v1.FanfareService
  */
@@ -2777,9 +2783,8 @@ export const FanfareService: GenService<{
    * the remaining responses and ends the call with OK.
    *
    * Errors that end the call:
-   *   - UNAVAILABLE (DRAINING or MAX_CALL_AGE): every accepted request has received
-   *     its response. Requests without a response were not published. Only servers
-   *     before 0.4.0 limit this call's age.
+   *   - UNAVAILABLE (DRAINING): every accepted request has received its response.
+   *     Requests without a response were not published.
    *   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
    *   - UNKNOWN (OUTCOME_UNKNOWN): the client stopped reading responses. Requests
    *     without a response may have been published. The same is true after any error
@@ -2799,7 +2804,8 @@ export const FanfareService: GenService<{
    *
    * The first response is always Subscribed. Every frame committed after that reaches
    * the subscription. The call lasts until the client cancels it, the stream is closed or
-   * sealed (Closed, then status OK), or the server ends it with an error status.
+   * sealed (Closed, then status OK), or the server ends it with an error status. Set no
+   * deadline. While the stream is idle, the server sends a Heartbeat every 15 seconds.
    *
    * When the server shuts down (DRAINING) or the call reaches its maximum age
    * (MAX_CALL_AGE), the server sends Reconnect before the status. A client that is not

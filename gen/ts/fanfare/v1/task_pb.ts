@@ -449,7 +449,8 @@ export const WorkResponseSchema: GenMessage<WorkResponse> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_task, 6);
 
 /**
- * WorkHeartbeat prevents proxies from closing an idle Work call.
+ * WorkHeartbeat prevents proxies from closing an idle Work call. The server sends one every 15
+ * seconds.
  *
  * @generated from message fanfare.v1.WorkHeartbeat
  */
@@ -1159,6 +1160,7 @@ export const TaskStateSchema: GenEnum<TaskState> = /*@__PURE__*/
  * FAILED_PRECONDITION (TASK_NOT_OPEN). An unknown task ID gives NOT_FOUND
  * (TASK_NOT_FOUND). All times come from the store's clock.
  *
+ * Calls send their token in the metadata entry "authorization", as for FanfareService.
  * Permissions apply to tasks in the same way as to streams, with the task's group in
  * place of the stream's scope. Calls that take a task ID are authorized against the
  * channel and group of the stored task.
