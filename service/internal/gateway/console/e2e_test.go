@@ -59,6 +59,7 @@ func TestConsole_PublishAndWatchFirstStream(t *testing.T) {
 	page := s.openConsole(browser, "")
 	page.Wait("the ready state", hasText(".state", "ready"))
 	page.Wait("the welcome screen", hasText(".welcome", "No streams yet"))
+	require.Equal(t, "Database", page.Text(".awaited h2"))
 	for _, command := range []string{"fanfare publish chat/messages lobby", "fanfare subscribe chat/messages lobby", "curl '" + s.url + "/v1/events?", "curl -N '" + s.url + "/v1/events?"} {
 		page.Wait("the example command", hasText(".welcome", command), "document.querySelector('.welcome').innerText")
 	}
@@ -73,6 +74,12 @@ func TestConsole_PublishAndWatchFirstStream(t *testing.T) {
 	page.Wait("the client's frame", hasText(".tail-list > li", "hello from a client"))
 	page.Wait("three subscribers plus the console's own subscription", statValue("Subscribers on this replica")+" === '4'", statValue("Subscribers on this replica"))
 	page.Wait("the new head", statValue("Head")+".endsWith('-2')")
+	const distinct = `new Set([...document.querySelectorAll('.stream-head .stat %s')].map((e) => Math.round(%s))).size`
+	for _, width := range []int{1000, 1280} {
+		page.SetViewport(width, 860, false)
+		require.Equal(t, 1, browsertest.Eval[int](page, fmt.Sprintf(distinct, "dd", "e.getBoundingClientRect().top")), "rows of values at %d pixels", width)
+	}
+	require.Equal(t, 1, browsertest.Eval[int](page, fmt.Sprintf(distinct, "dt", "e.offsetHeight")), "heights of labels")
 	stop()
 	page.Wait("the subscriber count to drop", statValue("Subscribers on this replica")+" === '1'", statValue("Subscribers on this replica"))
 

@@ -42,7 +42,7 @@ export function AwaitedStreams({ search }: { search: string }) {
   }
   return (
     <section class="panel awaited" aria-labelledby="awaited-title">
-      <h2 id="awaited-title">Subscribed, but no frames</h2>
+      <h2 id="awaited-title">{replica?.awaited_stream_count ? 'Waiting for a first frame' : 'Database'}</h2>
       {replica ? (
         <Details replica={replica} />
       ) : (
