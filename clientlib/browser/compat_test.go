@@ -44,19 +44,19 @@ type thirdPartyClient struct {
 	closesItself bool
 	// stopsAtErrorStatus is true if the client does not reconnect after a proxy's 502.
 	stopsAtErrorStatus bool
+	// strictCSP forbids eval and inline scripts.
+	strictCSP bool
 }
 
 func TestThirdPartyClients(t *testing.T) {
 	require.NotEmpty(t, clientsDir(), "FANFARE_TEST_SSE_CLIENTS is not set; run make test-sse-clients")
-	guide, err := os.ReadFile("../../docs/guides/sse-clients.md")
-	require.NoError(t, err)
 	clients := map[string]thirdPartyClient{
 		"EventSource":             {stopsAtErrorStatus: true},
 		"eventsource for Node.js": {command: []string{"node", "--input-type=module"}, stopsAtErrorStatus: true},
 		"event-source-polyfill":   {stopsAtErrorStatus: true},
 		"fetch-event-source":      {closesItself: true},
 		"htmx 4":                  {scripts: []string{"htmx.org/dist/htmx.js", "htmx.org/dist/ext/hx-sse.js"}, payloadFormat: "<p>%s\r\n</p>", closesItself: true},
-		"htmx 2":                  {scripts: []string{"htmx2/dist/htmx.js", "htmx-ext-sse/sse.js"}, payloadFormat: "<p>%s\r\n</p>", closesItself: true},
+		"htmx 2":                  {scripts: []string{"htmx2/dist/htmx.js", "htmx-ext-sse/sse.js"}, payloadFormat: "<p>%s\r\n</p>", closesItself: true, strictCSP: true},
 		"Turbo": {
 			scripts:            []string{"@hotwired/turbo/dist/turbo.es2017-umd.js"},
 			payloadFormat:      "<turbo-stream action=append target=news><template><p>%s\r\n</p></template></turbo-stream>",
@@ -64,7 +64,7 @@ func TestThirdPartyClients(t *testing.T) {
 		},
 		"httpx-sse": {command: []string{"bin/python", "-"}},
 	}
-	sections := regexp.MustCompile("(?s)\n## (.*?)\n.*?```\\w+\n(.*?)```").FindAllStringSubmatch(string(guide), -1)
+	sections := regexp.MustCompile("(?s)\n## (.*?)\n.*?```\\w+\n(.*?)```").FindAllStringSubmatch(readClientsGuide(t), -1)
 	require.Len(t, sections, len(clients))
 	for _, section := range sections {
 		t.Run(section[1], func(t *testing.T) {
@@ -75,12 +75,21 @@ func TestThirdPartyClients(t *testing.T) {
 	}
 }
 
+func readClientsGuide(t *testing.T) string {
+	guide, err := os.ReadFile("../../docs/guides/sse-clients.md")
+	assert.NoError(t, err)
+	return string(guide)
+}
+
 func clientsDir() string { return os.Getenv("FANFARE_TEST_SSE_CLIENTS") }
 
 func (c thirdPartyClient) check(t *testing.T, snippet string) {
 	f := newFixture(t, func(o *options) { o.sseConfig.Heartbeat = 50 * time.Millisecond })
 	stream := &interruptedStream{fixture: f, payloadFormat: cmp.Or(c.payloadFormat, "%s")}
-	stream.errorStatusDue.Store(!c.stopsAtErrorStatus)
+	if !c.stopsAtErrorStatus {
+		stream.errorStatusDue[2].Store(true) // the client has its start position, but no frame
+		stream.errorStatusDue[4].Store(true)
+	}
 	f.mux.Handle(newsPath, stream)
 	// Subscribe with from=live to check that the client resumes from the position in its
 	// first response. A client that ignored that position would miss the frames published
@@ -88,7 +97,7 @@ func (c thirdPartyClient) check(t *testing.T, snippet string) {
 	// The Turbo snippet instead starts after a frame that its page has already rendered.
 	rendered := stream.send("rendered", false)
 	snippet = strings.NewReplacer("http://127.0.0.1:7480", f.url,
-		newsPath+"?after=POSITION", newsPath+"?after="+rendered.String(), newsPath+"?after=", newsPath+"?after=",
+		newsPath+"?after=POSITION", newsPath+"?after="+rendered.String(),
 		newsPath, newsPath+"?from=live").Replace(snippet)
 	wantRequests := int64(len(interruptions) + 1)
 	if !c.closesItself {
@@ -116,7 +125,16 @@ func (c thirdPartyClient) open(t *testing.T, f *fixture, snippet string) *browse
 		snippet = `<div id="news"></div><script>show = (text) => news.append(text + "\n");` + bundle + `</script>`
 	}
 	f.mux.Handle("/node_modules/", http.FileServer(http.Dir(clientsDir())))
-	f.mux.HandleFunc("/client", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, html, snippet) })
+	f.mux.HandleFunc("/resume.js", func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Content-Type", "text/javascript")
+		fmt.Fprint(w, regexp.MustCompile("// resume.js[^`]*").FindString(readClientsGuide(t)))
+	})
+	f.mux.HandleFunc("/client", func(w http.ResponseWriter, _ *http.Request) {
+		if c.strictCSP {
+			w.Header().Set("Content-Security-Policy", "script-src 'self'")
+		}
+		fmt.Fprint(w, html, snippet)
+	})
 	page := browsertest.Start(t).Open(f.url + "/client")
 	page.Allow(disconnectErrors)
 	page.Allow(`TypeError: network error|\[object Event\]|status 204|502`) // the libraries log each disconnect
@@ -154,12 +172,13 @@ type interruptedStream struct {
 	*fixture
 	payloadFormat string
 	requests      atomic.Int64
-	// errorStatusDue makes one request fail with status 502, after the first frames. It is not counted.
-	errorStatusDue atomic.Bool
+	// Element n of errorStatusDue makes one request fail with status 502, after n requests have been
+	// served. The failed request is not counted.
+	errorStatusDue [5]atomic.Bool
 }
 
 func (s *interruptedStream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	if s.requests.Load() == 4 && s.errorStatusDue.Swap(false) {
+	if n := int(s.requests.Load()); n < len(s.errorStatusDue) && s.errorStatusDue[n].Swap(false) {
 		http.Error(w, "no backend", http.StatusBadGateway)
 		return
 	}
