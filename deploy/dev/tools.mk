@@ -240,13 +240,19 @@ AI_SDK_NPM := ai@7.1.5 zod@4.6.7 resumable-stream@2.2.13 vite@8.4.6
 export FANFARE_TEST_AI_SDK := $(TOOLS)/ai-sdk-$(firstword $(shell echo $(AI_SDK_NPM) | cksum))
 E2E_TOOLS += $(FANFARE_TEST_AI_SDK)/installed
 
-# The Python with which cmd/fanfare/e2e runs docs/guides/stubs.md.
-export FANFARE_TEST_GRPCIO_TOOLS := $(GRPCIO_TOOLS)/bin/python
-E2E_TOOLS += $(GRPCIO_TOOLS)/installed
-
 $(FANFARE_TEST_AI_SDK)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(AI_SDK_NPM)
 	touch '$@'
+
+# The packages with which cmd/fanfare/e2e runs docs/guides/stubs.md. The directory name is a checksum
+# of the versions.
+STUBS_PYPI := grpcio-tools==1.86.1 grpcio-status==1.86.1
+STUBS := $(TOOLS)/stubs-$(firstword $(shell echo $(STUBS_PYPI) | cksum))
+export FANFARE_TEST_GRPCIO_TOOLS := $(STUBS)/bin/python
+E2E_TOOLS += $(STUBS)/installed
+
+$(STUBS)/installed:
+	deploy/dev/venv.sh '$(@D)' $(STUBS_PYPI)
 
 # The OpenTelemetry SDKs for the examples in docs/operations/tracing.md.
 export FANFARE_TEST_OTEL_PYTHON := $(TOOLS)/otel-python-0.67b1/packages

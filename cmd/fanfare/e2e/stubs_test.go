@@ -40,15 +40,15 @@ def pause_at_kill_points(call):
                 pass
 
 class Call:
-    def __init__(self, request, real=stub.Subscribe):
-        call = real(request)
+    def __init__(self, request, metadata=None, real=stub.Subscribe):
+        call = real(request, metadata=metadata)
         self.cancel, self.responses = call.cancel, pause_at_kill_points(call)
 
     def __next__(self):
         return next(self.responses)
 
 stub.Subscribe = Call
-follow()
+follow(pb.SubscribeRequest(channel="orders", live=True))
 print("duplicate:", publish(b"lost reply").duplicate)
 
 timer = threading.Timer
@@ -59,23 +59,109 @@ except grpc.RpcError as error:
     print("silence:", error.code().value[0])
 `
 
-// The guide's code runs with freshly generated stubs, behind a proxy that stands for a load balancer.
-func TestDocs_GeneratedStubs(t *testing.T) {
-	t.Parallel()
+// stubsProject is a directory with freshly generated stubs, in which the guide's code runs.
+type stubsProject struct {
+	t                 *testing.T
+	python, dir, code string
+}
+
+func newStubsProject(t *testing.T) stubsProject {
 	python, err := exec.LookPath(cmp.Or(os.Getenv("FANFARE_TEST_GRPCIO_TOOLS"), "python3"))
 	require.NoError(t, err)
+	p := stubsProject{t: t, python: python, dir: t.TempDir()}
+	for _, block := range regexp.MustCompile("(?s)```python\n(.*?)```").FindAllStringSubmatch(readStubsGuide(t), -1) {
+		p.code += block[1]
+	}
+	require.NoError(t, os.CopyFS(filepath.Join(p.dir, "proto"), os.DirFS(filepath.Join(testenv.Root(t), "proto"))))
+	generate := exec.Command(python, p.arguments("python")...)
+	generate.Dir = p.dir
+	output(t, generate)
+	p.setToken("unused")
+	return p
+}
+
+func readStubsGuide(t *testing.T) string {
 	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/guides/stubs.md"))
 	require.NoError(t, err)
-	code := map[string]string{}
-	for _, block := range regexp.MustCompile("(?s)```(\\w+)\n(.*?)```").FindAllStringSubmatch(string(guide), -1) {
-		code[block[1]] += block[2]
-	}
-	dir := t.TempDir()
-	require.NoError(t, os.CopyFS(filepath.Join(dir, "proto"), os.DirFS(filepath.Join(testenv.Root(t), "proto"))))
-	generate := exec.Command(python, strings.Fields(code["sh"])[1:]...)
-	generate.Dir = dir
-	output(t, generate)
+	return string(guide)
+}
 
+// arguments returns the arguments of the guide's first command for a program, without any redirection.
+func (p stubsProject) arguments(program string) []string {
+	match := regexp.MustCompile("```sh\n" + program + " ([^>\n]*)").FindStringSubmatch(readStubsGuide(p.t))
+	require.NotNil(p.t, match, "the guide does not run %s", program)
+	return strings.Fields(match[1])
+}
+
+func (p stubsProject) setToken(token string) {
+	path := filepath.Join(p.dir, "token")
+	require.NoError(p.t, os.WriteFile(path+".new", []byte(token), 0o600))
+	require.NoError(p.t, os.Rename(path+".new", path))
+}
+
+func (p stubsProject) start(address, driver string) *servicetest.Process {
+	script := exec.Command(p.python, "-u", "-c", strings.ReplaceAll(p.code, "127.0.0.1:7420", address)+driver)
+	script.Dir = p.dir
+	return servicetest.Launch(p.t, script)
+}
+
+func TestDocs_GeneratedStubsWithTokens(t *testing.T) {
+	t.Parallel()
+	p := newStubsProject(t)
+	secret := filepath.Join(p.dir, "secret")
+	require.NoError(t, os.WriteFile(secret, []byte(strings.Repeat("s", 32)), 0o600))
+	_, address := serveInMemory(t, "--jwt-secret-file", secret, "--jwt-leeway", "1ms")
+	issueToken := func(flags ...string) {
+		cmd := servicetest.Command(t, append(p.arguments("fanfare"), flags...)...)
+		cmd.Dir = p.dir
+		p.setToken(output(t, cmd))
+	}
+	const follow = `follow(pb.SubscribeRequest(channel="orders"))`
+
+	// An invalid token gets one more attempt.
+	refused := p.start(address, follow)
+	require.Error(t, refused.AwaitExit(t.Context()))
+	require.Equal(t, 1, strings.Count(refused.Log(), "resuming after UNAUTHENTICATED"), refused.Log())
+
+	// An expired token does not end the loop, and a key of the caller's own is not marked as generated.
+	issueToken("--expires-in", "3s")
+	subscriber := p.start(address, follow)
+	awaitOutput(t, subscriber, "(?s)(resuming after UNAUTHENTICATED.*){2}")
+	issueToken()
+	publisher := p.start(address, `
+real_publish = stub.Publish
+stub.Publish = lambda request, metadata: print(request.frame.generated_key, real_publish(request, metadata=metadata).duplicate)
+for payload, key in (b"paid", "4711-paid"), (b"paid", "4711-paid"), (b"shipped", None):
+    publish(payload, key)`)
+	require.NoError(t, publisher.AwaitExit(t.Context()))
+	require.Equal(t, []string{"False False", "False True", "True False"}, publisher.Stdout.Lines())
+	awaitOutput(t, subscriber, "shipped")
+	require.Equal(t, []string{"paid", "shipped"}, subscriber.Stdout.Lines())
+}
+
+// A stream that has 1,000 members refuses a join without RetryInfo, so the loop must not retry it.
+func TestDocs_GeneratedStubsStopAtPermanentLimit(t *testing.T) {
+	t.Parallel()
+	_, address := serveInMemory(t)
+	client := dialWithFastReconnect(t, address)
+	for batch := range uint64(2) {
+		request := &fanfarev1.ReportPresenceRequest{Holder: 1, Sequence: batch + 1}
+		for i := range 500 {
+			request.Changes = append(request.Changes, &fanfarev1.PresenceChange{Channel: "orders", Member: &fanfarev1.Member{Name: fmt.Sprint(batch, "-", i)}})
+		}
+		_, err := client.ReportPresence(t.Context(), request)
+		require.NoError(t, err)
+	}
+	subscriber := newStubsProject(t).start(address, `follow(pb.SubscribeRequest(channel="orders", join=pb.Member(name="late")))`)
+	require.Error(t, subscriber.AwaitExit(t.Context()))
+	require.Contains(t, subscriber.Log(), "RESOURCE_EXHAUSTED")
+	require.NotContains(t, subscriber.Log(), "resuming")
+}
+
+// The guide's code runs behind a proxy that stands for a load balancer.
+func TestDocs_GeneratedStubs(t *testing.T) {
+	t.Parallel()
+	project := newStubsProject(t)
 	flags := []string{"--store", pgtest.NewDatabase(t), "--backlog", "3"}
 	_, address := servicetest.Serve(t, flags...)
 	client := dialWithFastReconnect(t, address)
@@ -90,9 +176,7 @@ func TestDocs_GeneratedStubs(t *testing.T) {
 	replica, address := servicetest.Serve(t, flags...)
 	proxy := pgtest.Proxy(t, address)
 	proxy.HoldReply("lost reply")
-	script := exec.Command(python, "-u", "-c", strings.ReplaceAll(code["python"], "127.0.0.1:7420", proxy.Addr())+stubsDriver)
-	script.Dir = dir
-	subscriber := servicetest.Launch(t, script)
+	subscriber := project.start(proxy.Addr(), stubsDriver)
 	kill := func(point string, missed ...string) {
 		awaitOutput(t, subscriber, "kill "+point)
 		publish(missed...)
@@ -109,7 +193,7 @@ func TestDocs_GeneratedStubs(t *testing.T) {
 	kill("after a replay", "trimmed", "5", "6", "7")
 	kill("before a gap")
 	awaitOutput(t, subscriber, "(?m)^7$")
-	_, err = client.CloseStream(t.Context(), &fanfarev1.CloseStreamRequest{Channel: "orders"})
+	_, err := client.CloseStream(t.Context(), &fanfarev1.CloseStreamRequest{Channel: "orders"})
 	require.NoError(t, err)
 
 	// The script's publish reopens the stream. Its reply is lost, so the service config retries it.
