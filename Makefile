@@ -142,7 +142,7 @@ test-compat: $(COMPAT_TOOLS) test-metrics test-existing-application test-sse-cli
 	$(GO_TEST) -tags e2e,compat -count 1 -timeout 10m -run '^TestDNSName$$' ./clientlib/conformance
 
 POSTGRES_VERSIONS := 15 16 17 18
-SUITES := test-long test-balancing test-upgrade test-compat test-newest-grpc test-browsers test-cluster chaos chaos-tasks test-deploy test-containers
+SUITES := test-long test-balancing test-upgrade test-compat test-newest-grpc test-browsers test-cluster chaos chaos-tasks fuzz test-deploy test-containers
 
 .PHONY: nightly
 nightly: ## Run the long SUITES on each of POSTGRES_VERSIONS, and print a summary (takes hours)
@@ -171,6 +171,12 @@ test-cluster: $(CLUSTER)/run ## Fail over a Patroni cluster in network namespace
 chaos: ## Inject faults for TIME (default 10m) and check the delivery guarantees; set SEED to reproduce a run
 	FANFARE_CHAOS_TIME='$(TIME)' FANFARE_CHAOS_SEED='$(SEED)' $(WITH_POSTGRES) \
 		$(GO_TEST) -tags e2e -count 1 -v -run '^TestStreamChaos$$' -timeout 0 ./cmd/fanfare/e2e
+
+FUZZ_TIME ?= 1m
+
+.PHONY: fuzz
+fuzz: ## Run every fuzz target for FUZZ_TIME (default 1m)
+	@$(WITH_POSTGRES) deploy/dev/fuzz.sh '$(FUZZ_TIME)'
 
 chaos-tasks: # Run 100,000 tasks while killing workers, replicas and PostgreSQL
 	FANFARE_LONG=1 $(WITH_POSTGRES) $(GO_TEST) -tags e2e -count 1 -v -run '^TestTaskChaos$$' -timeout 30m ./cmd/fanfare/e2e
