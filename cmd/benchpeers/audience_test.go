@@ -5,6 +5,9 @@ package benchpeers
 import (
 	"bytes"
 	"context"
+	"encoding/json"
+	"fmt"
+	"io"
 	"math/rand/v2"
 	"net"
 	"os"
@@ -21,6 +24,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -35,31 +39,81 @@ const (
 )
 
 // measureLargeAudience publishes at a fixed rate to a busy stream, which has all the subscribers
-// but one. That one follows a quiet stream.
+// but one. That one follows a quiet stream, from a process of its own.
 func measureLargeAudience(b *testing.B, start func(*testing.B) server, rate float64) figures {
 	reserveServerCPU(b)
 	s := start(b)
 	busy := newTimedStream(b, s, streamName(0), *subscribers, history)
-	quiet := newTimedStream(b, s, streamName(1), 1, history)
+	quiet := startQuietProcess(b, s.endpoint)
 	runtime.GC()
 	defer pauseGC()()
 	time.Sleep(readInterval) // lets the server become idle
 
-	began, seconds := time.Now(), 5*duration.Seconds()
+	began, seconds := time.Now(), audienceSeconds()
 	usedHere := ownCPUTime(b)
-	var publishing sync.WaitGroup
-	publishing.Go(func() { busy.publishAt(rate, seconds) })
-	quiet.publishAt(quietRate, seconds)
-	publishing.Wait()
+	quiet.begin()
+	busy.publishAt(rate, seconds)
 	b.ReportMetric((ownCPUTime(b)-usedHere).Seconds()/time.Since(began).Seconds(), "generator-cores")
 	busy.awaitDeliveries()
-	quiet.awaitDeliveries()
-	return figures{
-		deliveries:   float64(busy.delivered.Load()) / max(seconds, busy.lastArrival.Sub(began).Seconds()),
-		busyLatency:  quantile(busy.latencies, 0.5),
-		quietLatency: quantile(quiet.latencies, 0.5),
-		quietPublish: quantile(quiet.publishTimes, 0.5),
+	result := quiet.awaitFigures()
+	result[deliveries] = float64(busy.delivered.Load()) / max(seconds, busy.lastArrival.Sub(began).Seconds())
+	result[busyLatency] = quantile(busy.latencies, 0.5)
+	return result
+}
+
+func audienceSeconds() float64 { return 5 * duration.Seconds() }
+
+// quietEndpointEnv names the variable that passes an endpoint to BenchmarkQuietProcess, as JSON.
+const quietEndpointEnv = "BENCHPEERS_QUIET_ENDPOINT"
+
+// quietProcess runs BenchmarkQuietProcess. In the audience's process, the quiet stream would also wait
+// for that process's thousands of goroutines, which says nothing about the server.
+type quietProcess struct {
+	b       *testing.B
+	process *servicetest.Process
+	stdin   io.Closer
+}
+
+// startQuietProcess returns when the process has subscribed. The process inherits this one's CPUs.
+func startQuietProcess(b *testing.B, e endpoint) quietProcess {
+	encoded, err := json.Marshal(e)
+	require.NoError(b, err)
+	cmd := exec.Command(os.Args[0], "-test.run=^$", "-test.bench=^BenchmarkQuietProcess$", "-test.benchtime=1x", "-time="+duration.String())
+	cmd.Env = append(os.Environ(), quietEndpointEnv+"="+string(encoded))
+	stdin, err := cmd.StdinPipe()
+	require.NoError(b, err)
+	q := quietProcess{b, servicetest.Launch(b, cmd), stdin}
+	_, err = q.process.AwaitOutput(b.Context(), "subscribed\n")
+	require.NoError(b, err)
+	return q
+}
+
+func (q quietProcess) begin() { require.NoError(q.b, q.stdin.Close()) }
+
+func (q quietProcess) awaitFigures() (result figures) {
+	match, err := q.process.AwaitOutput(q.b.Context(), "figures: (.*)\n")
+	require.NoError(q.b, err)
+	require.NoError(q.b, json.Unmarshal([]byte(match[1]), &result))
+	return result
+}
+
+// BenchmarkQuietProcess subscribes to the quiet stream, and publishes to it once its standard input ends.
+func BenchmarkQuietProcess(b *testing.B) {
+	if os.Getenv(quietEndpointEnv) == "" {
+		b.Skip("runs only as a child of another benchmark")
 	}
+	var e endpoint
+	require.NoError(b, json.Unmarshal([]byte(os.Getenv(quietEndpointEnv)), &e))
+	quiet := newTimedStream(b, e.connect(b), streamName(1), 1, history)
+	fmt.Println("subscribed")
+	_, err := io.ReadAll(os.Stdin)
+	require.NoError(b, err)
+
+	quiet.publishAt(quietRate, audienceSeconds())
+	quiet.awaitDeliveries()
+	result, err := json.Marshal(figures{quietLatency: quantile(quiet.latencies, 0.5), quietPublish: quantile(quiet.publishTimes, 0.5)})
+	require.NoError(b, err)
+	fmt.Printf("figures: %s\n", result)
 }
 
 // pauseGC keeps a collection of this process's large heap from delaying the prompt readers.

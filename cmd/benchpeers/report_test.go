@@ -105,7 +105,7 @@ var metrics = [...]struct{ title, suffix, unit string }{
 	secureReconnectMemory: {"Peak memory", " MiB", "MiB"},
 }
 
-// section is a table of the report and a band of the chart.
+// section is a table of the report.
 type section struct {
 	title   string
 	metrics []metric
@@ -214,27 +214,37 @@ const (
 	noFlushColor = "#c4ccd4"
 )
 
-// chart draws a panel of bars for each metric of the tables.
+// chartPanels are the metrics that the README shows.
+var chartPanels = []struct {
+	metric          metric
+	title, subtitle string
+}{
+	{manyCallers, "Publishes from 512 callers", "More is better"},
+	{latencyP50, "Median latency when idle", "Less is better"},
+	{deliveries, "Deliveries to a large audience", "On one core; more is better"},
+}
+
+// chart draws a panel of bars for each of chartPanels.
 func chart(rows []row) string {
 	var c canvas
-	y := 28
-	for _, s := range sections {
-		measured := s.measured(rows)
-		c.text(16, y, 700, s.title)
-		for i, r := range measured {
-			c.text(16, y+(i+1)*rowHeight, 400, r.name)
-		}
-		width := panelsWidth / len(s.metrics)
-		for i, m := range s.metrics {
-			c.panel(panelsLeft+i*width, y, width, m, measured)
-		}
-		y += (len(measured) + 2) * rowHeight
+	const titleY, subtitleY = 28, 46
+	for i, r := range rows {
+		c.text(16, subtitleY+(i+1)*rowHeight, 400, r.name)
 	}
+	width := panelsWidth / len(chartPanels)
+	for i, panel := range chartPanels {
+		x := panelsLeft + i*width
+		c.text(x, titleY, 700, panel.title)
+		c.text(x, subtitleY-2, 400, panel.subtitle)
+		c.panel(x, subtitleY, width, panel.metric, rows)
+	}
+	y := subtitleY + (len(rows)+2)*rowHeight
 	c.bar(panelsLeft, y, 14, fanfareColor)
 	c.bar(panelsLeft+18, y, 14, flushColor)
 	c.text(panelsLeft+38, y, 400, "Flushes to disk before acknowledging")
 	c.bar(panelsLeft+panelsWidth/2, y, 14, noFlushColor)
 	c.text(panelsLeft+panelsWidth/2+20, y, 400, "Does not flush first")
+	c.text(16, y, 400, "A dash means not measured.")
 	return c.svg(y + 20)
 }
 
@@ -258,9 +268,8 @@ func (c *canvas) bar(x, y int, length float64, color string) {
 	fmt.Fprintf(c, `<rect x="%d" y="%d" width="%.1f" height="14" fill="%s"/>`+"\n", x, y-12, length, color)
 }
 
-// panel draws the title of m and a bar for each row, on a linear scale from zero.
+// panel draws a bar for each row, starting one line below y, on a linear scale from zero.
 func (c *canvas) panel(x, y, width int, m metric, rows []row) {
-	c.text(x, y, 700, metrics[m].title)
 	var largest float64
 	for _, r := range rows {
 		value, _ := r.median(m)

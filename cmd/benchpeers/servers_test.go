@@ -37,6 +37,35 @@ type server struct {
 	// subscribe opens a connection that lasts until ctx is done. With fromLive, it returns when
 	// the server has confirmed the subscription. The function next blocks until more data arrives.
 	subscribe func(ctx context.Context, stream string, from startPoint) (next func() ([]byte, error), err error)
+	// endpoint lets another process use the server.
+	endpoint endpoint
+}
+
+// endpoint is the part of a server that a client needs in order to connect.
+type endpoint struct {
+	Product, Address string
+	// SSEURL is the base URL of the event streams, if the product also has another protocol.
+	SSEURL string
+}
+
+func (e endpoint) connect(b *testing.B) server {
+	switch e.Product {
+	case "Centrifugo":
+		return centrifugoServer(e.Address, e.SSEURL != "")
+	case "JetStream":
+		return jetStreamServer(b, e.Address, withoutIDs)
+	case "Nchan":
+		return nchanServer(e.Address)
+	}
+	var options []clientlib.Option
+	if strings.HasPrefix(e.SSEURL, "https:") {
+		options = append(options, clientlib.WithTLS(&tls.Config{InsecureSkipVerify: true}))
+	}
+	r := replica{grpcAddr: e.Address, client: dial(b, e.Address, options...)}
+	if e.SSEURL != "" {
+		return r.overSSEAt(e.SSEURL)
+	}
+	return r.overGRPC()
 }
 
 // publishFunc returns when the server has acknowledged the message.
@@ -121,7 +150,8 @@ func dial(b *testing.B, target string, options ...clientlib.Option) *clientlib.C
 // overGRPC makes one Publish RPC for each message.
 func (r replica) overGRPC() server {
 	return server{
-		pids: r.pids,
+		pids:     r.pids,
+		endpoint: endpoint{Product: "Fanfare", Address: r.grpcAddr},
 		publish: func(ctx context.Context, stream string, payload []byte) error {
 			_, err := r.client.Publish(ctx, frameInput(stream, payload))
 			return err
@@ -150,6 +180,7 @@ func (r replica) overSSE() server { return r.overSSEAt("http://" + r.httpAddr) }
 
 func (r replica) overSSEAt(baseURL string) server {
 	s := r.overGRPC()
+	s.endpoint.SSEURL = baseURL
 	s.subscribe = func(ctx context.Context, stream string, from startPoint) (func() ([]byte, error), error) {
 		return subscribeSSE(ctx, fmt.Sprintf("%s/v1/events?channel=bench&scope=%s&from=%s", baseURL, stream, from), from, "fanfare.subscribed")
 	}
@@ -225,40 +256,49 @@ func centrifugo(shards int, sse bool) func(*testing.B) server {
 	return func(b *testing.B) server {
 		db := startPostgreSQL(b)
 		pid, address := startCentrifugo(b, db, shards, nil)
-		return server{
-			pids: []int{pid, db.PID()},
-			publish: func(ctx context.Context, stream string, payload []byte) error {
-				_, err := publishToCentrifugo(ctx, address, stream, payload)
-				return err
-			},
-			subscribe: func(ctx context.Context, stream string, from startPoint) (func() ([]byte, error), error) {
-				connect := fmt.Sprintf(`{"subs":{%q:{"recover":%t}}}`, stream, from == fromOldest)
-				if sse {
-					return subscribeSSE(ctx, "http://"+address+"/connection/uni_sse?cf_connect="+url.QueryEscape(connect), from, `"subs"`)
-				}
-				config, err := websocket.NewConfig("ws://"+address+"/connection/uni_websocket", "http://"+address)
-				if err != nil {
-					return nil, err
-				}
-				socket, err := dialSubscriber(ctx, "tcp", address)
-				if err != nil {
-					return nil, err
-				}
-				context.AfterFunc(ctx, func() { socket.Close() })
-				conn, err := websocket.NewClient(config, socket)
-				if err != nil {
-					return nil, err
-				}
-				next := func() (data []byte, err error) {
-					err = websocket.Message.Receive(conn, &data)
-					return data, err
-				}
-				if err := websocket.Message.Send(conn, connect); err != nil {
-					return nil, err
-				}
-				return next, awaitConfirmation(next, from, `"subs"`)
-			},
-		}
+		return centrifugoServer(address, sse, pid, db.PID())
+	}
+}
+
+func centrifugoServer(address string, sse bool, pids ...int) server {
+	e := endpoint{Product: "Centrifugo", Address: address}
+	if sse {
+		e.SSEURL = "http://" + address
+	}
+	return server{
+		pids:     pids,
+		endpoint: e,
+		publish: func(ctx context.Context, stream string, payload []byte) error {
+			_, err := publishToCentrifugo(ctx, address, stream, payload)
+			return err
+		},
+		subscribe: func(ctx context.Context, stream string, from startPoint) (func() ([]byte, error), error) {
+			connect := fmt.Sprintf(`{"subs":{%q:{"recover":%t}}}`, stream, from == fromOldest)
+			if sse {
+				return subscribeSSE(ctx, e.SSEURL+"/connection/uni_sse?cf_connect="+url.QueryEscape(connect), from, `"subs"`)
+			}
+			config, err := websocket.NewConfig("ws://"+address+"/connection/uni_websocket", "http://"+address)
+			if err != nil {
+				return nil, err
+			}
+			socket, err := dialSubscriber(ctx, "tcp", address)
+			if err != nil {
+				return nil, err
+			}
+			context.AfterFunc(ctx, func() { socket.Close() })
+			conn, err := websocket.NewClient(config, socket)
+			if err != nil {
+				return nil, err
+			}
+			next := func() (data []byte, err error) {
+				err = websocket.Message.Receive(conn, &data)
+				return data, err
+			}
+			if err := websocket.Message.Send(conn, connect); err != nil {
+				return nil, err
+			}
+			return next, awaitConfirmation(next, from, `"subs"`)
+		},
 	}
 }
 
@@ -348,7 +388,8 @@ func jetStreamServer(b *testing.B, address string, ids messageIDs, pids ...int) 
 	js, err := connectNATS(b.Context(), address)
 	require.NoError(b, err)
 	return server{
-		pids: pids,
+		pids:     pids,
+		endpoint: endpoint{Product: "JetStream", Address: address},
 		publish: func(ctx context.Context, stream string, payload []byte) error {
 			options := []nats.PubOpt{nats.Context(ctx)}
 			if ids {
@@ -383,8 +424,13 @@ func jetStreamServer(b *testing.B, address string, ids messageIDs, pids ...int) 
 
 func nchan(b *testing.B) server {
 	pid, address := startNchan(b)
+	return nchanServer(address, pid)
+}
+
+func nchanServer(address string, pids ...int) server {
 	return server{
-		pids: []int{pid},
+		pids:     pids,
+		endpoint: endpoint{Product: "Nchan", Address: address},
 		publish: func(ctx context.Context, stream string, payload []byte) error {
 			_, err := post(ctx, "http://"+address+"/publish?stream="+stream, payload)
 			return err
