@@ -16,19 +16,15 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// The README and the package documentation show the same program. It must run, need no
-// import besides clientlib and the standard library, and link no driver or telemetry.
+// The program in the package documentation must run, need no import besides clientlib and the
+// standard library, and link no driver or telemetry.
 func TestFrontPageProgram(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
-	readme, err := os.ReadFile("../README.md")
-	require.NoError(t, err)
-	match := regexp.MustCompile("(?s)```go\n(.*?)```").FindSubmatch(readme)
-	require.NotNil(t, match, "the README has no Go program")
-	program := string(match[1])
 	doc, err := os.ReadFile("doc.go")
 	require.NoError(t, err)
-	require.Contains(t, regexp.MustCompile(`(?m)^//\t?`).ReplaceAllString(string(doc), ""), program)
+	program := regexp.MustCompile(`(?ms)^package main$.*?^}$`).FindString(regexp.MustCompile(`(?m)^//\t?`).ReplaceAllString(string(doc), ""))
+	require.NotEmpty(t, program)
 
 	address := servicetest.Start(t, clienttest.MemoryStore).Addr
 	source := filepath.Join(t.TempDir(), "main.go")

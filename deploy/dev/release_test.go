@@ -106,7 +106,7 @@ func (s *sandbox) runShellExamples() {
 	}
 	require.Contains(s.t, output, "hello, world")
 	require.Contains(s.t, s.run(s.example("README.md", "sh", "/v1/events/")), "position")
-	enqueue, worker, _ := strings.Cut(s.example("README.md", "sh", "task enqueue"), "\n")
+	enqueue, worker, _ := strings.Cut(s.example("docs/guides/tasks.md", "sh", "task enqueue"), "\n")
 	s.run(enqueue)
 	s.await(worker, "ann@example.com")
 	require.Contains(s.t, s.run("curl --fail http://"+s.ip+":7480/console/licenses.txt"), "preact")
@@ -138,11 +138,8 @@ func TestRelease_Archives(t *testing.T) {
 	s.await("fanfare subscribe orders 4711", "paid")
 	s.await("fanfare subscribe orders ''", "signal")
 
-	// Unlike a page, Node.js has no origin against which to resolve the URL.
-	writeFile(t, s.dir+"/page.mjs", `class EventSource extends globalThis.EventSource {
-		constructor(path) { super('http://`+s.ip+`:7480' + path); }
-	}
-	`+s.example("README.md", "js", "new EventSource"))
+	s.await(s.example("README.md", "sh", "fanfare edge"), "serving")
+	writeFile(t, s.dir+"/page.mjs", s.example("README.md", "js", "new EventSource"))
 	s.await("node --experimental-eventsource page.mjs", `\d+-1 hello, world`)
 }
 
@@ -158,9 +155,10 @@ func TestRelease_GoModule(t *testing.T) {
 	s.serve("")
 	s.runShellExamples()
 
-	writeFile(t, s.dir+"/app/main.go", s.example("README.md", "go", "package main"))
+	writeFile(t, s.dir+"/app/main.go", s.example("docs/guides/subscribing.md", "go", "package main"))
 	s.run("cd app && go mod init app && go get " + module + "/clientlib@v$VERSION && go install")
-	s.await("bin/app", `\d+-1 hello`)
+	s.run("fanfare publish chat/messages lobby --data hello")
+	s.await("bin/app", `hello`)
 }
 
 func TestRelease_Wheel(t *testing.T) {

@@ -24,6 +24,7 @@ import (
 type shop struct {
 	*site
 	store, origin, sql string
+	edgeURL            string
 }
 
 func newShop(t *testing.T, p project) *shop {
@@ -32,14 +33,23 @@ func newShop(t *testing.T, p project) *shop {
 	s.mux.HandleFunc("GET /api/orders", func(w http.ResponseWriter, r *http.Request) {
 		s.respond(w, r, asJSON(`select * from orders order by id`))
 	})
-	return &shop{site: s, store: s.database, origin: s.url, sql: example(t, "README.md", "stream_table")}
+	return &shop{site: s, store: s.database, origin: s.url, sql: example(t, "README.md", "stream_table"), edgeURL: "http://" + pgtest.FreeAddress(t)}
 }
 
 // setUp follows the README, and waits for the page's first result or error.
 func (s *shop) setUp() *browsertest.Page {
 	s.t.Helper()
-	command := strings.NewReplacer("postgres://user@host/db", s.store, "http://localhost:5173", s.origin).Replace(example(s.t, "README.md", "fanfare serve"))
-	s.serve(strings.Fields(strings.TrimPrefix(command, "bin/fanfare serve"))...)
+	arguments := func(command string, replacements ...string) []string {
+		return strings.Fields(strings.NewReplacer(replacements...).Replace(example(s.t, "README.md", command)))[1:]
+	}
+	s.serve(arguments("fanfare serve", "postgres://user@host/db", s.store)[1:]...)
+	replica, err := s.server.AwaitReady(s.t.Context())
+	require.NoError(s.t, err)
+	edge := servicetest.Launch(s.t, servicetest.Command(s.t, arguments("fanfare edge",
+		"127.0.0.1:7420", replica, "127.0.0.1:7580", strings.TrimPrefix(s.edgeURL, "http://"), "http://localhost:5173", s.origin)...))
+	_, err = edge.AwaitOutput(s.t.Context(), "serving")
+	require.NoError(s.t, err)
+	s.locked(func() { s.replacements = append(s.replacements, "http://127.0.0.1:7580", s.edgeURL) })
 	s.exec(s.sql)
 	page := browsertest.Start(s.t).Open(s.url + "/readme.html")
 	page.Wait("the page", `texts('p').length > 0`)
@@ -97,6 +107,7 @@ func (s *site) awaitConsole() *browsertest.Page {
 	s.t.Helper()
 	console := browsertest.Start(s.t).Open(s.fanfareURL + "/console/")
 	console.Wait("the subscriber", `/^orders.*\s1$/s.test(document.querySelector('.awaited tbody')?.innerText.trim())`, "document.body.innerText")
+	require.Equal(s.t, "Waiting for a first frame", console.Text(".awaited h2"))
 	return console
 }
 
@@ -105,7 +116,7 @@ func (s *site) awaitConsole() *browsertest.Page {
 func testTroubleshooting(t *testing.T, p project) {
 	for name, test := range map[string]func(*testing.T, *shop){
 		"NoServerOption": func(t *testing.T, s *shop) {
-			s.locked(func() { s.replacements = []string{`server: "http://127.0.0.1:7480"`, ""} })
+			s.locked(func() { s.replacements = []string{`server: "http://127.0.0.1:7580"`, ""} })
 			page := s.setUp()
 			page.Allow(`status of 404`)
 			page.Wait("the error", `texts('[role=alert]').length > 0`)
@@ -122,7 +133,7 @@ func testTroubleshooting(t *testing.T, p project) {
 			message := page.Text("[role=alert]")
 			t.Log(message)
 			require.Contains(t, message, "--http-allowed-origin")
-			require.Contains(t, message, s.fanfareURL)
+			require.Contains(t, message, s.edgeURL)
 			awaitTexts(t, page, "p:not([role=alert])", "1: new") // the list does not need Fanfare
 		},
 		"WrongDatabase": func(t *testing.T, s *shop) {
