@@ -61,8 +61,10 @@ func (a *audience) request() {
 	arrived, hasEphemerals := a.arrived, a.stream.hasEphemerals
 	a.arrived, a.requestQueued = 0, false
 	a.stream.mu.Unlock()
-	// The hub must not hold back the listener, so its window can overtake a round. Durable frames
-	// then come from the store, but a subscription that misses an ephemeral frame ends.
+	// The hub never makes the listener wait, so new frames can evict older ones from the tail before
+	// a round has woken every subscriber. Durable frames are then read from the store, but a
+	// subscription that misses an ephemeral frame ends. A stream that has such frames and is behind
+	// therefore wakes all its subscribers at once.
 	if behind := a.rounds.Request(arrived); behind && hasEphemerals {
 		a.rounds.Hurry()
 	}
