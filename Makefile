@@ -188,7 +188,7 @@ bench-peers: build $(CENTRIFUGO) $(NATS_SERVER) $(NCHAN)/installed ## Compare Fa
 	$(WITH_POSTGRES) go test -C cmd/benchpeers -bench . -benchtime 1x -timeout 0 -bin '$(abspath $(BIN))' \
 		-centrifugo '$(CENTRIFUGO)' -nats '$(NATS_SERVER)' -nchan '$(NCHAN)' $(TESTFLAGS)
 
-bench-tasks: # Compare the task queue with River; see docs/benchmarks/tasks.md
+bench-tasks: # Compare the task queue with River (about five minutes, on an idle Linux machine)
 	$(WITH_POSTGRES) go test -C cmd/benchtasks -v -bench . -benchtime 1x $(TESTFLAGS)
 
 bench-go: # Run the Go benchmarks

@@ -1,6 +1,11 @@
 // Package benchtasks compares Fanfare's task queue with River's on one PostgreSQL server.
 // It is a separate module so that Fanfare does not depend on River. Run it with
-// "make bench-tasks"; docs/benchmarks/tasks.md describes the method.
+// "make bench-tasks".
+//
+// Fanfare runs as a separate process with default settings, and is called through the Go client.
+// River runs inside the benchmark's process, with its shortest fetch cooldown. Payloads are 200 bytes,
+// handlers do nothing, and producers enqueue one task per call. A task counts once its completion is
+// committed.
 package benchtasks
 
 import (
