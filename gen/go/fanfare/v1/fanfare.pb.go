@@ -93,7 +93,7 @@ const (
 	ErrorReason_ERROR_REASON_EPHEMERAL_UNAVAILABLE ErrorReason = 18
 	// UNAUTHENTICATED: the credential is missing or invalid. The server log has the
 	// details. The code is UNAVAILABLE instead if the server could not fetch the keys
-	// needed to verify the token.
+	// or the revocations needed to verify the token.
 	ErrorReason_ERROR_REASON_UNAUTHENTICATED ErrorReason = 19
 	// UNAUTHENTICATED: the token has expired. Expiry also ends streaming calls in
 	// progress. Get a new token and resume from the last position.

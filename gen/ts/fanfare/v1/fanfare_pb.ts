@@ -2573,7 +2573,7 @@ export enum ErrorReason {
   /**
    * UNAUTHENTICATED: the credential is missing or invalid. The server log has the
    * details. The code is UNAVAILABLE instead if the server could not fetch the keys
-   * needed to verify the token.
+   * or the revocations needed to verify the token.
    *
    * @generated from enum value: ERROR_REASON_UNAUTHENTICATED = 19;
    */
