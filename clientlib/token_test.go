@@ -41,14 +41,33 @@ func TestAuthState_ConcurrentRejectionsShareOneRefresh(t *testing.T) {
 				assert.NoError(t, err)
 				md, _ := metadata.FromOutgoingContext(ctx)
 				assert.Equal(t, []string{"Bearer token-1"}, md.Get("authorization"))
-				assert.False(t, a.requestRefresh(rejection), "a second consecutive rejection must not cause another refresh")
-				a.onAccepted()
-				assert.True(t, a.requestRefresh(rejection))
 			})
 		}
 		wg.Wait()
 		require.Equal(t, 1, refreshes)
 	})
+}
+
+func TestAuthState_CachedTokenDoesNotUseUpRefresh(t *testing.T) {
+	refreshes := 0
+	cache := newTokenCache(func(_ context.Context, refresh bool) (string, error) {
+		if refresh {
+			refreshes++
+		}
+		return fmt.Sprint("token-", refreshes), nil
+	}, maxTokenWait)
+	a, rejection := authState{tokens: &cache}, &Error{Code: codes.Unauthenticated}
+	for i, want := range []string{"token-0", "token-1", "token-2"} {
+		_, err := a.authorize(t.Context())
+		require.NoError(t, err)
+		require.Equal(t, want, a.current)
+		if i == 0 {
+			cache.get(t.Context(), a.current) // another operation refreshes the token
+		}
+		require.Equal(t, i < 2, a.requestRefresh(rejection))
+	}
+	a.onAccepted()
+	require.True(t, a.requestRefresh(rejection))
 }
 
 func TestAuthState_UsersKeepTheirOwnTokens(t *testing.T) {
@@ -97,8 +116,7 @@ func TestTokenCache_RefreshesExpiringJWT(t *testing.T) {
 			refreshArgs = append(refreshArgs, refresh)
 			return test.token, nil
 		}, maxTokenWait)
-		_, err := cache.get(t.Context(), "")
-		require.NoError(t, err)
+		require.NoError(t, cache.get(t.Context(), "").err)
 		// The cache refreshes a token by calling the source a second time, with refresh set.
 		require.Equal(t, test.wantRefresh, len(refreshArgs) == 2 && refreshArgs[1], test.token)
 	}
@@ -116,9 +134,9 @@ func TestTokenCache_AbandonsHungSource(t *testing.T) {
 		}, maxTokenWait)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		_, err := cache.get(ctx, "")
+		err := cache.get(ctx, "").err
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		_, err = cache.get(t.Context(), "")
+		err = cache.get(t.Context(), "").err
 		require.NoError(t, err)
 		require.Equal(t, maxTokenWait, time.Since(start), "calls may overlap only after the timeout")
 		time.Sleep(time.Minute)
@@ -135,15 +153,15 @@ func TestTokenCache_LimitsEachCallOfSource(t *testing.T) {
 			}
 			return "e30.eyJleHAiOjF9.c2ln", nil // the claims are {"exp":1}
 		}, maxTokenWait)
-		token, err := cache.get(t.Context(), "")
-		require.NoError(t, err)
-		require.Equal(t, "new", token)
+		result := cache.get(t.Context(), "")
+		require.NoError(t, result.err)
+		require.Equal(t, "new", result.token)
 	})
 }
 
 func TestTokenCache_ReportsPanic(t *testing.T) {
 	cache := newTokenCache(func(context.Context, bool) (string, error) { panic("no key") }, maxTokenWait)
-	_, err := cache.get(t.Context(), "")
+	err := cache.get(t.Context(), "").err
 	require.ErrorContains(t, err, "no key")
 }
 
@@ -155,11 +173,11 @@ func TestTokenCache_WaitHonorsContext(t *testing.T) {
 		}, maxTokenWait)
 		blockingCtx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		go func() { _, _ = cache.get(blockingCtx, "") }()
+		go cache.get(blockingCtx, "")
 		synctest.Wait()
 		ctx, cancelShort := context.WithTimeout(t.Context(), time.Second)
 		defer cancelShort()
-		_, err := cache.get(ctx, "")
+		err := cache.get(ctx, "").err
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 	})
 }

@@ -29,6 +29,8 @@ class AuthState:
         # Set when the server rejects a token and cleared when it accepts a token. If the
         # refreshed token is rejected too, the call fails without another retry.
         self._refresh_attempted = False
+        # Set by `mark_cached`, and cleared when the server accepts a token.
+        self._tried_cached = False
         self.ever_accepted = False
 
     def needs_refresh(self, latest_token: str) -> bool:
@@ -41,6 +43,15 @@ class AuthState:
     def is_stale(self, token: str) -> bool:
         """Reports whether a token that the callback returned without a refresh needs one after all."""
         return expires_soon(token) or self.needs_refresh(token)
+
+    def mark_cached(self) -> None:
+        """Records that the callback returned the next token without a refresh.
+
+        If that token replaces a rejected one, it may be stale too, so the first such attempt
+        does not use up the one refresh.
+        """
+        if self._rejected_token and not self._tried_cached:
+            self._tried_cached, self._refresh_attempted = True, False
 
     def metadata(self, token: Optional[str]) -> Metadata:
         """Returns the metadata for the next attempt."""
@@ -67,7 +78,7 @@ class AuthState:
 
     def mark_accepted(self) -> None:
         """Records that the server accepted the token."""
-        self._refresh_attempted = False
+        self._refresh_attempted = self._tried_cached = False
         self.ever_accepted = True
 
 

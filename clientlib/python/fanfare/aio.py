@@ -427,6 +427,8 @@ class Client(ClientBase[_Connection]):
             token = await self._fetch_token(refresh)
             if not refresh and auth.is_stale(token):
                 token = await self._fetch_token(True)
+            elif not refresh:
+                auth.mark_cached()
             self._latest_token = token
             return token
 

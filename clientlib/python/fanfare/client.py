@@ -552,6 +552,8 @@ class Client(ClientBase[_Connection]):
             token = clean_token(self._token(refresh))
             if not refresh and auth.is_stale(token):
                 token = clean_token(self._token(True))
+            elif not refresh:
+                auth.mark_cached()
             self._latest_token = token
         except Exception as cause:
             raise TokenError(cause) from cause

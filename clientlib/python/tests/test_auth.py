@@ -9,7 +9,7 @@ import threading
 import time
 import unittest
 from collections.abc import Iterator
-from typing import Any, Optional
+from typing import Any, Callable, Optional
 
 import grpc
 
@@ -36,12 +36,16 @@ class AuthService(rpc.FanfareServiceServicer):
         self.lock = threading.Lock()
         self.auth_headers: list[Optional[str]] = []
         self.lose_next_response = False
+        self.on_rejection: Optional[Callable[[], object]] = None  # runs once, before the error is sent
 
     def authenticate(self, context: Any) -> None:
         token = dict(context.invocation_metadata()).get("authorization")
         with self.lock:
             self.auth_headers.append(token)
         if token != "Bearer " + self.valid_token:
+            action, self.on_rejection = self.on_rejection, None
+            if action:
+                action()
             reject(context, UNAUTHENTICATED, "UNAUTHENTICATED")
 
     def expire(self) -> None:
@@ -150,6 +154,17 @@ class TokenTest(unittest.TestCase):
         self.assertEqual(source.refresh_args, [False] * 5 + [True] + [False] * 4)
         self.assertEqual(self.server.auth_headers, ["Bearer token 1"] * 5 + ["Bearer token 2"] * 5)
 
+    def test_cached_token_does_not_use_up_refresh(self) -> None:
+        def source(refresh: bool) -> str:
+            return "token 1" if refresh else cached.pop(0)
+
+        client = Client(self.target, backoff=(0.01, 0.01), token=source)
+        self.addCleanup(client.close)
+        cached = ["old", "token 1", "revoked"]
+        self.server.on_rejection = lambda: client.publish("c")
+        client.publish("c")
+        self.assertEqual(self.server.auth_headers, ["Bearer old", "Bearer token 1", "Bearer revoked", "Bearer token 1"])
+
     def test_subscription_retries_failed_callback(self) -> None:
         fail_next_call = True
 
@@ -249,6 +264,16 @@ class AioTokenTest(unittest.IsolatedAsyncioTestCase):
             for frame in await asyncio.gather(*(test_aio.next_event(s, Frame) for s in subscriptions)):
                 self.assertEqual(frame.payload, b"2")
         self.assertEqual(tokens.refresh_args, [False] * 6 + [True] + [False] * 4)
+
+    async def test_cached_token_does_not_use_up_refresh(self) -> None:
+        def source(refresh: bool) -> str:
+            return "token 1" if refresh else cached.pop(0)
+
+        async with aio.Client(self.target, backoff=(0.01, 0.01), token=source) as client:
+            cached, loop = ["old", "token 1", "revoked"], asyncio.get_running_loop()
+            self.server.on_rejection = lambda: asyncio.run_coroutine_threadsafe(client.publish("c"), loop).result()
+            await client.publish("c")
+        self.assertEqual(self.server.auth_headers, ["Bearer old", "Bearer token 1", "Bearer revoked", "Bearer token 1"])
 
     async def test_second_rejection_fails_publish(self) -> None:
         # The callback may also be a plain function.

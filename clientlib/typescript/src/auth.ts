@@ -16,6 +16,12 @@ export type TokenSource = (refresh: boolean) => string | Promise<string>;
 const expiryMarginSeconds = 10;
 const maxTokenWaitMs = 20_000; // leaves a publisher time to retry within its default 30 s
 
+interface TokenResult {
+  token: string;
+  /** The source was asked for a new token. */
+  refreshed: boolean;
+}
+
 /**
  * Serializes the calls of a token source. It remembers the latest token only so that, of several
  * RPCs that were rejected with it, just the first asks the source for a refresh.
@@ -47,21 +53,22 @@ export class TokenCache {
    * It always calls the source, even if another RPC has just fetched a token. The source may take
    * the token from the caller's context, so that RPC's token can belong to another user.
    */
-  get(rejectedToken: string | undefined, signal: AbortSignal): Promise<string> {
+  get(rejectedToken: string | undefined, signal: AbortSignal): Promise<TokenResult> {
     const token = this.#queue.then(() => signal.throwIfAborted()).then(() => this.#fetchToken(rejectedToken));
     this.#queue = token.catch(() => {});
     return abortable(token, signal);
   }
 
-  async #fetchToken(rejectedToken: string | undefined): Promise<string> {
-    const refresh = rejectedToken === this.#latestToken;
+  async #fetchToken(rejectedToken: string | undefined): Promise<TokenResult> {
+    let refresh = rejectedToken === this.#latestToken;
     try {
       let token = await this.#callSource(refresh);
       if (!refresh && (token === rejectedToken || expiresSoon(token))) {
-        token = await this.#callSource(true);
+        refresh = true;
+        token = await this.#callSource(refresh);
       }
       this.#latestToken = token;
-      return token;
+      return { token, refreshed: refresh };
     } catch (cause) {
       throw new TokenError('UNKNOWN', `get token: ${cause instanceof Error ? cause.message : String(cause)}`, { cause });
     }
@@ -114,6 +121,11 @@ export class AuthState {
    * rejected while this flag is set, the call fails without another retry.
    */
   #refreshAttempted = false;
+  /**
+   * Set when the source replaces a rejected token without a refresh, and cleared when a token is
+   * accepted. That replacement may be stale too, so trying it does not use up the one refresh.
+   */
+  #triedCached = false;
 
   constructor(tokens: TokenCache | undefined) {
     this.#tokens = tokens;
@@ -123,7 +135,12 @@ export class AuthState {
   async metadata(signal: AbortSignal): Promise<Metadata> {
     const metadata = new Metadata();
     if (this.#tokens !== undefined) {
-      this.#sentToken = await this.#tokens.get(this.#rejectedToken, signal);
+      const { token, refreshed } = await this.#tokens.get(this.#rejectedToken, signal);
+      if (this.#rejectedToken !== undefined && !refreshed && !this.#triedCached) {
+        this.#triedCached = true;
+        this.#refreshAttempted = false;
+      }
+      this.#sentToken = token;
       this.#rejectedToken = undefined;
       metadata.set('authorization', `Bearer ${this.#sentToken}`);
     }
@@ -153,6 +170,7 @@ export class AuthState {
   /** Records that the server accepted the token. */
   markAccepted(): void {
     this.#refreshAttempted = false;
+    this.#triedCached = false;
   }
 }
 

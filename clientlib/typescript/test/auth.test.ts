@@ -5,7 +5,7 @@ import { inspect } from 'node:util';
 import { FanfareError, type Event, type Subscription } from '@fanfare/client';
 import { Metadata, status } from '@grpc/grpc-js';
 
-import { expiresSoon } from '../src/auth.js';
+import { AuthState, expiresSoon, TokenCache } from '../src/auth.js';
 import { frames, subscribed, summarize } from './scripted-server.js';
 import { ackPublish, serve, type PublishCall, type SubscribeCall } from './grpc-server.js';
 import { newClient } from './server.js';
@@ -146,6 +146,17 @@ test('shares one refresh between subscriptions', async (t) => {
   assert.deepEqual(await nextEventOfEach('frame'), Array(5).fill('7-2'));
   assert.deepEqual(refreshFlags, [false, false, false, false, false, true, false, false, false, false]);
   assert.deepEqual(server.authHeaders.slice(5), Array(5).fill('Bearer token 2'));
+});
+
+test('a cached token does not use up the refresh', async () => {
+  const { signal } = new AbortController();
+  const tokens = new TokenCache(newTokenSource('token 1', 'token 2', 'token 3').token, 1000, signal);
+  const auth = new AuthState(tokens);
+  for (const [token, retries] of [['token 1', true], ['token 2', true], ['token 3', false]]) {
+    assert.deepEqual((await auth.metadata(signal)).get('authorization'), [`Bearer ${token}`]);
+    await tokens.get('token 1', signal); // another call refreshes the first token
+    assert.equal(auth.tryRefresh(new FanfareError('UNAUTHENTICATED', 'expired') as never), retries);
+  }
 });
 
 test('if the token source throws, a publish fails but a subscription retries', async (t) => {
