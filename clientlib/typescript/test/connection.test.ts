@@ -90,3 +90,12 @@ test('a blocked event loop does not make an idle connection fail the next call',
   block(); // its timeout is now due, and runs before the reply is read
   await client.publish({ channel: 'c', ephemeral: true });
 });
+
+test('a connected client works with fake timers', async (t) => {
+  const client = newClient(t, await serve(t, { publish: ackPublish }));
+  await client.publish({ channel: 'c' });
+  const later = performance.now() + 60_000;
+  t.mock.method(performance, 'now', () => later);
+  t.mock.method(globalThis, 'setImmediate', () => {});
+  await client.publish({ channel: 'c', ephemeral: true });
+});
