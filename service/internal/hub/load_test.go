@@ -126,6 +126,32 @@ func TestLoad_OldFramesDoNotDelayResidentStream(t *testing.T) {
 	})
 }
 
+// The small query for resident streams must not undo the shrinking that the other query causes.
+func TestLoad_SplitBatchShrinksForLargeFrames(t *testing.T) {
+	const streams, frameBytes, batchBytes = 3000, 512, 64 << 10
+	withHub(t, Config{BatchBytes: batchBytes}, func(t *testing.T, fx *fixture) {
+		isResident := func(i int) bool { return i%20 == 0 }
+		for i := range streams {
+			fx.store.publish(streamName(i), strings.Repeat("x", frameBytes))
+			if isResident(i) {
+				fx.subscribe(streamName(i), Live())
+			}
+		}
+		fx.store.setBeforeRead(func(string) { time.Sleep(time.Millisecond) })
+		loadsBefore := fx.store.loadCount()
+		for i := range streams {
+			start := Last(1)
+			if isResident(i) {
+				start = Live()
+			}
+			defer fx.hub.Subscribe(streamName(i), start).Close()
+		}
+		time.Sleep(time.Second)
+		// Batches of 1,000, 500 and 250 streams leave 1,250, which need ten more, with two queries each.
+		require.GreaterOrEqual(t, fx.store.loadCount()-loadsBefore, 2*13)
+	})
+}
+
 // While the store hangs, the second part of a batch must not wait for a timeout of its own.
 func TestLoad_SplitBatchFailsTogether(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
@@ -384,7 +410,8 @@ func TestBatchSize_AdaptsToFrameSize(t *testing.T) {
 	h := New(nil, nil, nil, Config{BatchBytes: 1000})
 	size := h.newBatchSize()
 	simulateLoad := func(bytes int) {
-		size.adapt([]backlog.Loaded{{Frames: []backlog.Frame{{Payload: make([]byte, bytes)}}}})
+		size.observe([]backlog.Loaded{{Frames: []backlog.Frame{{Payload: make([]byte, bytes)}}}})
+		size.adapt()
 	}
 	for range 20 {
 		simulateLoad(2000)
