@@ -319,9 +319,13 @@ func checkPage(p *page, frames []backlog.Frame) error {
 func (h *Hub) finishPage(p *page, entries []*entry, err error) {
 	var hooks wakeHooks
 	defer hooks.call()
+	p.stream.mu.Lock()
+	defer p.stream.mu.Unlock()
+	h.finishPageLocked(p, entries, err, &hooks)
+}
+
+func (h *Hub) finishPageLocked(p *page, entries []*entry, err error, hooks *wakeHooks) {
 	s := p.stream
-	s.mu.Lock()
-	defer s.mu.Unlock()
 	if hole, ok := errors.AsType[*backlog.Hole](err); ok {
 		s.recordHoleLocked(p.tail, *hole)
 	} else if err == nil {
@@ -331,7 +335,7 @@ func (h *Hub) finishPage(p *page, entries []*entry, err error) {
 		})
 	}
 	if p.forEndedEpoch {
-		s.applyDrainPageLocked(p.tail, entries, err, &hooks)
+		s.applyDrainPageLocked(p.tail, entries, err, hooks)
 		return
 	}
 	if err == nil && p.tail.contradicts(entries[len(entries)-1].position) {
@@ -350,7 +354,7 @@ func (h *Hub) finishPage(p *page, entries []*entry, err error) {
 		}
 		h.freePageIfUnusedLocked(p)
 	}
-	p.waiters.wake(&hooks)
+	p.waiters.wake(hooks)
 }
 
 // pageQueue schedules page reads round-robin by stream, so that a stream with many slow

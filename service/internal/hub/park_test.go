@@ -2,6 +2,7 @@ package hub
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -301,6 +302,31 @@ func TestPark_EveryLoadedFrameIsUnannounced(t *testing.T) {
 			})
 		}
 	}
+}
+
+// Replays can occupy every page reader for seconds, so a live burst must not depend on one.
+func TestPark_LargeReadIsNotRepeated(t *testing.T) {
+	withHub(t, Config{TailBytes: 16 << 10}, func(t *testing.T, fx *fixture) {
+		fx.publishEphemerals(ordersStream, 0, 1)
+		s := fx.subscribe(ordersStream, Live())
+		s.expectCaughtUp()
+		for range 2 {
+			fx.bus.pause()
+			want := slices.Clone(s.all)
+			for i := range 4 {
+				payload := fmt.Sprint(i, strings.Repeat("x", 3000))
+				fx.bus.publishEphemeral(ordersStream, fmt.Sprint("e", i))
+				fx.bus.publishByReference(ordersStream, payload)
+				want = append(want, fmt.Sprint("e", i), payload)
+			}
+			fx.bus.requestRefresh()
+			synctest.Wait()
+			fx.bus.resume()
+			s.readUntil("all frames", func() bool { return len(s.all) == len(want) })
+			expectPayloads(t, s.all, want)
+			require.Zero(t, fx.store.pageCount())
+		}
+	})
 }
 
 func TestPark_EveryLoadedFrameOfNewStreamIsUnannounced(t *testing.T) {
