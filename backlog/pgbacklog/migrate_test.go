@@ -39,6 +39,7 @@ func TestReleasedSchemasAreUnchanged(t *testing.T) {
 		"0.5.0": {Version: 5, Migrations: "e6b54df19a231aa8", Checksum: releasedChecksums[5]},
 		"0.6.0": {Version: 5, Migrations: "e6b54df19a231aa8", Checksum: releasedChecksums[5]},
 		"0.7.0": {Version: 6, Migrations: "607ce3dfeab3303e", Checksum: releasedChecksums[6]},
+		"0.8.0": {Version: 7, Migrations: "d6d1a9df2772c49c", Checksum: releasedChecksums[7]},
 	}, migrations, embeddedSchema.checksum)
 }
 
