@@ -56,7 +56,8 @@ func newConsumerFixture(t *testing.T) *consumerFixture {
 	fx.pooler = startPgBouncer(t, "NEW", "transaction", asRole.String())
 	_, fx.address = servicetest.Serve(t, "--store", fx.url)
 	require.NoError(t, os.Symlink(filepath.Join(testenv.Root(t), "proto"), filepath.Join(fx.dir, "proto")))
-	fx.write("connect.py", strings.ReplaceAll(guideBlock(t, "stubs.md", "insecure_channel"), "127.0.0.1:7420", fx.address))
+	connect := guideBlock(t, "stubs.md", "insecure_channel") + guideBlock(t, "stubs.md", "def responses")
+	fx.write("connect.py", strings.ReplaceAll(connect, "127.0.0.1:7420", fx.address))
 	fx.write("effects.py", fx.block("# effects.py"))
 	fx.write("consumer.py", fx.block("# consumer.py"))
 	return fx
