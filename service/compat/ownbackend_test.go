@@ -12,6 +12,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 
@@ -102,6 +103,8 @@ func (b *ownBackend) subscribers() int {
 
 func TestOwnBackendGuide(t *testing.T) {
 	const users = 1100 // more than the default quota
+	// A crowd of connecting browsers saturates two cores. Several at once would starve the backends.
+	var crowd sync.Mutex
 	for _, file := range []string{"pass_through.py", "pass_through.ts", "relay.py", "relay.ts"} {
 		t.Run(file, func(t *testing.T) {
 			t.Parallel()
@@ -132,6 +135,9 @@ func TestOwnBackendGuide(t *testing.T) {
 			require.NoError(t, backend.Signal(syscall.SIGTERM))
 			require.NoError(t, backend.AwaitExit(t.Context()))
 			browsers.Kill()
+			crowd.Lock()
+			endCrowd := sync.OnceFunc(crowd.Unlock)
+			defer endCrowd()
 			backend, browsers = b.start(), b.openBrowsers(users)
 			b.await(browsers, "subscribed 1")
 
@@ -149,6 +155,7 @@ func TestOwnBackendGuide(t *testing.T) {
 
 			// A minute of silence breaks no connection.
 			b.await(browsers, "subscribed 4")
+			endCrowd()
 			for i := 1; i <= 4; i++ {
 				b.await(browsers, fmt.Sprint("heartbeat ", i))
 			}
