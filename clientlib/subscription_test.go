@@ -356,7 +356,9 @@ func TestSubscription_ReconnectsWhenHeartbeatsStop(t *testing.T) {
 func TestSubscription_DoesNotSendDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := &fakeServer{}
-		sub := server.client(t).Subscribe(clienttest.Context(t), clienttest.Stream("s"), clientlib.Oldest())
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second) // ends before the idle timeout
+		defer cancel()
+		sub := server.client(t).Subscribe(ctx, clienttest.Stream("s"), clientlib.Oldest())
 		_, hasDeadline := accept[*subscribeCall](server).ctx.Deadline()
 		require.False(t, hasDeadline)
 		_, err := sub.Next(t.Context())
