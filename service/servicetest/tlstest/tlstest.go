@@ -39,8 +39,16 @@ func (f Files) Rotate(t testing.TB) { f.RotateWithExpiry(t, time.Now().Add(24*ti
 
 // RotateWithExpiry is like Rotate, but the new certificates expire at the given time.
 func (f Files) RotateWithExpiry(t testing.TB, expiry time.Time) {
+	f.write(t, &x509.Certificate{DNSNames: []string{"localhost", Name}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}, expiry)
+}
+
+// RotateForHost is like Rotate, but the new certificate is valid only for the given host name.
+func (f Files) RotateForHost(t testing.TB, host string) {
+	f.write(t, &x509.Certificate{DNSNames: []string{host}}, time.Now().Add(24*time.Hour))
+}
+
+func (f Files) write(t testing.TB, leaf *x509.Certificate, expiry time.Time) {
 	ca := &x509.Certificate{IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign}
-	leaf := &x509.Certificate{DNSNames: []string{"localhost", Name}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}
 	caKey, key := newKey(t), newKey(t)
 	issue := func(path string, template *x509.Certificate, key *ecdsa.PrivateKey) {
 		template.Subject = pkix.Name{CommonName: filepath.Base(path)}
