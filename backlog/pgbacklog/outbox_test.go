@@ -533,6 +533,39 @@ func TestSequencer_BulkStreamsOvertakeLast(t *testing.T) {
 	}
 }
 
+// A bulk's streams overtake when they get a small send. Finding a rejected row takes up to ten
+// attempts, so one round must not search for all of the rejected rows of those streams.
+func TestSequencer_OvertakingLeavesRejectedBulkToLaterRounds(t *testing.T) {
+	t.Parallel()
+	for name, rejectEvery := range map[string]int{"some rows": 11, "all rows": 1} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			fx := newOutboxFixture(t, newMigratedDatabase(t))
+			// A sequence is not rolled back, so it can count the attempts that fail.
+			fx.execute(t, `create sequence public.failures;
+				alter table fanfare.channel_frames add check (case payload when 'poison' then nextval('public.failures') < 0 end)`)
+			fx.runRound()
+			fx.execute(t, `select fanfare.send('c', (i % 20)::text, case i % $1 when 0 then 'poison' else i::text end)
+				from generate_series(1, 4000) i`, rejectEvery)
+			for stream := range 8 {
+				fx.send(fx.conn, strconv.Itoa(stream), "small")
+			}
+			fx.send(fx.conn, "quiet", "1", "2")
+			pending := pgtest.Query[[]string](t, fx.conn,
+				"select array(select convert_from(payload, 'UTF8') from fanfare.outbox where scope = '1' and payload <> 'poison' order by id)")
+
+			require.Equal(t, sequencerMoreRows, fx.runRound())
+			require.Equal(t, []string{"1", "2"}, storedPayloads(t, fx.conn, "quiet"))
+			require.LessOrEqual(t, pgtest.Query[int](t, fx.conn, "select last_value from public.failures"), 2*10,
+				"one search in the batch, and one among the overtaking rows")
+
+			fx.execute(t, "delete from fanfare.outbox where payload = 'poison'")
+			fx.runUntil(sequencerIdle)
+			require.Equal(t, pending, storedPayloads(t, fx.conn, "1"))
+		})
+	}
+}
+
 func TestSequencer_OvertakingKeepsStreamOrder(t *testing.T) {
 	t.Parallel()
 	for name, scenario := range map[string]func(*testing.T, *outboxFixture) (want []string){

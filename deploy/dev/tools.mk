@@ -141,8 +141,8 @@ $(FANFARE_TEST_WEB_GUIDES)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(WEB_GUIDES_NPM)
 	deploy/dev/venv.sh '$(@D)' $(WEB_GUIDES_PYPI)
 
-# The release from which test-upgrade and test-deploy upgrade: 0.7.0.
-PREVIOUS_RELEASE := 0268fb3c
+# The release from which test-upgrade and test-deploy upgrade: 0.8.0.
+PREVIOUS_RELEASE := b518a4f2
 export FANFARE_TEST_PREVIOUS_SOURCE ?= $(TOOLS)/source-$(PREVIOUS_RELEASE)
 
 $(TOOLS)/source-%/bin/fanfare:

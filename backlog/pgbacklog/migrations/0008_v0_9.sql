@@ -1,0 +1,1 @@
+-- Version 8 is the schema of release 0.9.0. It changes only functions.
