@@ -255,7 +255,7 @@ func checkObjects(ctx context.Context, q querier, schema string) error {
 
 func incompatibleSchemaError(schema, problem string) error {
 	return fmt.Errorf("incompatible schema %q: %s; it was created by a different build or modified by hand; "+
-		"use a matching build (the same source, with the same line endings), or choose another --schema; "+
+		"use a matching build (the same source, with the same line endings), or choose another schema; "+
 		"recreating this one destroys data: it deletes all frames, tasks, policies and revocations, and drops its grants and the send_row triggers and views that use it; "+
 		"to do that anyway, as the schema's owner run DROP SCHEMA %s CASCADE, then fanfare migrate%s",
 		schema, problem, pgx.Identifier{schema}.Sanitize(), schemaFlag(schema))
