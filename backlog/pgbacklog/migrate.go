@@ -13,6 +13,7 @@ import (
 	"path"
 	"strings"
 	"text/template"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -44,6 +45,9 @@ const beginMigrationSQL = `begin isolation level read committed;
 	set local lock_timeout = '2min';
 	select set_config('transaction_timeout', '0', true) where current_setting('transaction_timeout', true) is not null`
 
+// slowMigrationDelay is how long a migration may take before Migrate logs a warning.
+const slowMigrationDelay = 5 * time.Second
+
 // Migrate creates the schema or upgrades it to this binary's version, in one transaction.
 // After a partial restore or TRUNCATE, it also recreates the required rows and corrects
 // the privileges of PUBLIC. It is safe to call while other replicas are starting or
@@ -52,7 +56,8 @@ const beginMigrationSQL = `begin isolation level read committed;
 // schema must be empty or not exist.
 //
 // An upgrade waits for locks too briefly to deadlock with an application, and then retries.
-// After 2 minutes it leaves the schema unchanged and returns an error that names the blockers.
+// It logs a warning after 5 seconds. After 2 minutes it leaves the schema unchanged and returns
+// an error that names the blockers.
 //
 // url may point to a connection pooler. If the schema needs changes, the connecting role
 // must own the schema or be allowed to create it. Connection failures wrap
@@ -76,6 +81,10 @@ func Migrate(ctx context.Context, url, schema string, logger *slog.Logger) error
 	defer conn.Close(context.WithoutCancel(ctx))
 	pgurl.LogClientOptions(cfg.Logger, "migrate", url)
 
+	warning := time.AfterFunc(slowMigrationDelay, func() {
+		cfg.Logger.Warn("still migrating; pg_dump, an open transaction or another migration can block this one for up to 2 minutes", "schema", cfg.Schema)
+	})
+	defer warning.Stop()
 	if err := migrateIfNeeded(ctx, conn, cfg); err != nil {
 		return fmt.Errorf("migrate schema %q: %w", cfg.Schema, wrapMigrationError(classifyStartupError(err)))
 	}
