@@ -437,6 +437,9 @@ func TestMigrate_RejectsStandby(t *testing.T) {
 func TestStore_IgnoresDatabaseDefaults(t *testing.T) {
 	t.Parallel()
 	dbURL := pgtest.NewDatabase(t)
+	if conn := pgtest.Dial(t, dbURL); pgtest.AllowsNonstandardStrings(t, conn) {
+		pgtest.Exec(t, conn, "alter database "+conn.Config().Database+" set standard_conforming_strings = off")
+	}
 	execute(t, dbURL, `do $$ begin
 		execute format('alter database %I set default_transaction_isolation = serializable', current_database());
 		execute format('alter database %I set search_path = nowhere', current_database());
@@ -445,7 +448,6 @@ func TestStore_IgnoresDatabaseDefaults(t *testing.T) {
 		execute format('alter database %I set intervalstyle = ''sql_standard''', current_database());
 		execute format('alter database %I set bytea_output = ''escape''', current_database());
 		execute format('alter database %I set timezone = ''Pacific/Chatham''', current_database());
-		execute format('alter database %I set standard_conforming_strings = off', current_database());
 		execute format('alter database %I set backslash_quote = off', current_database());
 		execute format('alter database %I set client_encoding = LATIN1', current_database());
 		execute format('alter database %I set lock_timeout = ''1ms''', current_database());
@@ -643,7 +645,10 @@ func TestMigrationSQL(t *testing.T) {
 		const settingsSQL = "select string_agg(name || '=' || setting, ' ') from pg_settings where name not like 'plpgsql.%'"
 		dbURL := server.NewDatabase(t)
 		conn := pgtest.Dial(t, dbURL)
-		pgtest.Exec(t, conn, "set search_path = app, public; set standard_conforming_strings = off")
+		pgtest.Exec(t, conn, "set search_path = app, public")
+		if pgtest.AllowsNonstandardStrings(t, conn) {
+			pgtest.Exec(t, conn, "set standard_conforming_strings = off")
+		}
 		settings := pgtest.Query[string](t, conn, settingsSQL)
 		for _, end := range []string{"rollback", "commit"} {
 			requireErrorContains(t, openError(t, Config{URL: dbURL, Schema: schema}), "not migrated")

@@ -496,8 +496,11 @@ func TestStreamTable_SurvivesDumpWithOddNames(t *testing.T) {
 		channel = `c'\"é %s`
 	)
 	conn := pgtest.Dial(t, source)
-	pgtest.Exec(t, conn, fmt.Sprintf(`create schema "a.%%s"; create table %s ("NULL" int primary key, %s text, %s text); set standard_conforming_strings = off`,
+	pgtest.Exec(t, conn, fmt.Sprintf(`create schema "a.%%s"; create table %s ("NULL" int primary key, %s text, %s text)`,
 		table, pgx.Identifier{scope}.Sanitize(), pgx.Identifier{column}.Sanitize()))
+	if pgtest.AllowsNonstandardStrings(t, conn) {
+		pgtest.Exec(t, conn, "set standard_conforming_strings = off")
+	}
 	for _, schema := range []string{"fanfare", `"Odd name"`} {
 		pgtest.Exec(t, conn, "select "+schema+".stream_table($1::text, $2, $3, $4), "+schema+".stream_table($1::text, 'signals', $3)",
 			table, channel, []string{scope, "NULL"}, []string{column})

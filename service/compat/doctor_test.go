@@ -53,10 +53,7 @@ func TestDoctor_Poolers(t *testing.T) {
 		t.Run(pgBouncerVersion, func(t *testing.T) {
 			t.Parallel()
 			directURL := migrateDatabase(t, pgtest.NewDatabase(t))
-			admin := pgtest.Dial(t, directURL)
-			for _, setting := range unusualDefaults {
-				pgtest.Exec(t, admin, "alter role current_user in database "+admin.Config().Database+" set "+setting)
-			}
+			setUnusualDefaults(t, directURL)
 			require.Regexp(t, "^ok", runDoctor(t, startPgBouncer(t, pgBouncerVersion, "session", directURL))["notify"])
 			poolerURL := startPgBouncer(t, pgBouncerVersion, "transaction", directURL)
 			results := runDoctor(t, poolerURL)

@@ -26,12 +26,21 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
-// unusualDefaults are uncommon PostgreSQL role settings that Fanfare must tolerate.
-var unusualDefaults = []string{
-	"default_transaction_isolation = serializable", "search_path = ''", "synchronous_commit = off",
-	"statement_timeout = '20s'", "lock_timeout = '1ms'", "idle_in_transaction_session_timeout = '10s'",
-	"bytea_output = escape", "DateStyle = 'German, DMY'", "IntervalStyle = iso_8601", "TimeZone = 'Asia/Kathmandu'",
-	"client_encoding = LATIN1", "standard_conforming_strings = off", "array_nulls = off", "extra_float_digits = -15",
+// setUnusualDefaults gives the role of url uncommon settings that Fanfare must tolerate.
+func setUnusualDefaults(t *testing.T, url string) {
+	settings := []string{
+		"default_transaction_isolation = serializable", "search_path = ''", "synchronous_commit = off",
+		"statement_timeout = '20s'", "lock_timeout = '1ms'", "idle_in_transaction_session_timeout = '10s'",
+		"bytea_output = escape", "DateStyle = 'German, DMY'", "IntervalStyle = iso_8601", "TimeZone = 'Asia/Kathmandu'",
+		"client_encoding = LATIN1", "array_nulls = off", "extra_float_digits = -15",
+	}
+	admin := pgtest.Dial(t, url)
+	if pgtest.AllowsNonstandardStrings(t, admin) {
+		settings = append(settings, "standard_conforming_strings = off")
+	}
+	for _, setting := range settings {
+		pgtest.Exec(t, admin, "alter role current_user in database "+admin.Config().Database+" set "+setting)
+	}
 }
 
 func TestPgBouncer_DocumentedSetups(t *testing.T) {
@@ -51,13 +60,12 @@ func TestPgBouncer_DocumentedSetups(t *testing.T) {
 			if tt.needsNewVersion && version == "OLD" {
 				continue
 			}
-			for name, defaults := range map[string][]string{"standard": nil, "unusual": unusualDefaults} {
+			for _, name := range []string{"standard", "unusual"} {
 				t.Run(fmt.Sprintf("%s/%s/%s defaults", tt.name, version, name), func(t *testing.T) {
 					t.Parallel()
 					directURL := pgtest.NewDatabase(t)
-					admin := pgtest.Dial(t, directURL)
-					for _, setting := range defaults {
-						pgtest.Exec(t, admin, "alter role current_user in database "+admin.Config().Database+" set "+setting)
+					if name == "unusual" {
+						setUnusualDefaults(t, directURL)
 					}
 					urlReplacer := strings.NewReplacer("DIRECT", directURL, "POOLER", startPgBouncer(t, version, tt.mode, directURL))
 					requireDeliveryAndReplay(t, strings.Fields(urlReplacer.Replace(tt.flags+" --backlog 1000000")), tt.name != "poll")

@@ -246,3 +246,10 @@ func Query[T any](t testing.TB, conn *pgx.Conn, sql string, args ...any) T {
 	require.NoError(t, conn.QueryRow(t.Context(), sql, args...).Scan(&v), sql)
 	return v
 }
+
+// AllowsNonstandardStrings reports whether standard_conforming_strings can be turned off, which
+// PostgreSQL forbids from version 19 on.
+func AllowsNonstandardStrings(t testing.TB, conn *pgx.Conn) bool {
+	t.Helper()
+	return Query[bool](t, conn, "select current_setting('server_version_num')::int < 190000")
+}
