@@ -88,6 +88,10 @@ test-java: build $(MAVEN) # Build examples/java, and run two instances while kil
 	'$(MAVEN)' --batch-mode --quiet --file examples/java package
 	$(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 ./examples/java
 
+.PHONY: test-stubs
+test-stubs: $(STUBS)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM) $(FANFARE_TEST_NGINX)) # Test the programs in examples/stubs, including the slow cases
+	$(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 ./examples/stubs
+
 .PHONY: test-metrics
 test-metrics: $(WITH_PROMETHEUS) # Test the metrics, alert rules and dashboard with Prometheus
 	$(WITH_PROMETHEUS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 ./deploy/monitoring
@@ -135,7 +139,7 @@ test-upgrade: $(FANFARE_TEST_PREVIOUS_SOURCE)/bin/fanfare # Upgrade from the pre
 	$(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 -run '^TestPreviousRelease$$' ./clientlib/conformance
 	FANFARE_LONG=1 $(WITH_POSTGRES) $(GO_TEST) -count 1 -v -run '^TestMigrate_UnderTraffic' ./backlog/pgbacklog
 
-test-compat: $(COMPAT_TOOLS) test-metrics test-existing-application test-sse-clients test-web-guides test-java test-python-versions # Test Prometheus, SSE clients, React 18, Django, Vue, Java, Python, SQL drivers, migration tools and PgBouncer
+test-compat: $(COMPAT_TOOLS) test-metrics test-existing-application test-sse-clients test-web-guides test-java test-stubs test-python-versions # Test Prometheus, SSE clients, React 18, Django, Vue, Java, Python, SQL drivers, migration tools and PgBouncer
 	$(MAKE) test-react REACT_VERSION=18
 	clientlib/typescript/setup.sh
 	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -skip 'Upgrade$$' ./service/compat
@@ -228,9 +232,9 @@ lint-proto: $(GENERATORS) # Lint the protobuf files, and check for breaking chan
 	@$(MAKE) --silent generate-copy
 	@diff -r -x __pycache__ bin/_generated/gen gen || { echo 'gen/ is out of date: run make generate'; exit 1; }
 
-lint-python: $(PYTHON_LINT)/installed # Check the Python client and examples/llm-stream with ruff and mypy
+lint-python: $(PYTHON_LINT)/installed # Check the Python client and examples with ruff and mypy
 	cd clientlib/python && export PATH='$(PYTHON_LINT)/bin':"$$PATH" && \
-		ruff check . ../../examples/llm-stream && ruff format --diff . ../../examples/llm-stream && python -m mypy
+		ruff check . ../../examples/{llm-stream,stubs} && ruff format --diff . ../../examples/{llm-stream,stubs} && python -m mypy
 
 lint-browser: # Type-check the browser client and check that fanfare.js is up to date
 	@clientlib/browser/setup.sh

@@ -244,9 +244,9 @@ $(FANFARE_TEST_AI_SDK)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(AI_SDK_NPM)
 	touch '$@'
 
-# The packages with which cmd/fanfare/e2e runs docs/guides/stubs.md. The directory name is a checksum
+# The packages for docs/guides/stubs.md and examples/stubs. The directory name is a checksum
 # of the versions.
-STUBS_PYPI := grpcio-tools==1.86.1 grpcio-status==1.86.1
+STUBS_PYPI := grpcio-tools==1.86.1 grpcio-status==1.86.1 aiohttp==3.14.5
 STUBS := $(TOOLS)/stubs-$(firstword $(shell echo $(STUBS_PYPI) | cksum))
 export FANFARE_TEST_GRPCIO_TOOLS := $(STUBS)/bin/python
 E2E_TOOLS += $(STUBS)/installed
