@@ -15,6 +15,7 @@ import (
 const (
 	responseFrames      = 1  // SubscribeResponse.frames and SessionResponse.frames
 	responseResumeToken = 12 // also the same in both messages
+	responseCreditUsed  = 13 // only in SessionResponse
 
 	framePosition    = 1
 	framePayload     = 2
@@ -72,8 +73,8 @@ func EncodeFrame(f backlog.Frame) []byte {
 }
 
 // encodeSuffix returns the fields that follow a response's shared frames or its notice: the
-// resume token and, in a session, the encoded subscription ID.
-func encodeSuffix(resume backlog.Position, encodedID []byte) *[]byte {
+// resume token and, in a session, the credit used and the encoded subscription ID.
+func encodeSuffix(resume backlog.Position, creditUsed int, encodedID []byte) *[]byte {
 	// This runs for every message to every subscriber, so the slice and its array share
 	// one allocation.
 	suffix := new(struct {
@@ -83,6 +84,7 @@ func encodeSuffix(resume backlog.Position, encodedID []byte) *[]byte {
 	var text [40]byte
 	b := protowire.AppendTag(suffix.array[:0], responseResumeToken, protowire.BytesType)
 	b = protowire.AppendBytes(b, resume.Append(text[:0]))
+	b = appendVarintField(b, responseCreditUsed, uint64(creditUsed))
 	suffix.bytes = append(b, encodedID...)
 	return &suffix.bytes
 }

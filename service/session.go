@@ -218,13 +218,17 @@ func (s *session) setNoticeLocked(notice *fanfarev1.SessionResponse) {
 // setDeliveryLocked makes s.current the pending message.
 func (s *session) setDeliveryLocked() {
 	delivery := &s.current
+	creditUsed := 0
 	if delivery.Notice == nil {
 		s.setFramesLocked(delivery.Frames)
+		if delivery.member.flowControlled {
+			creditUsed = s.pendingBytes // as charged by advanceMemberLocked
+		}
 	} else {
 		s.setMessageLocked(noticeProto(delivery.Notice))
 	}
 	if !delivery.broadcast {
-		s.pending.Suffix = encodeSuffix(delivery.Resume, delivery.member.encodedID)
+		s.pending.Suffix = encodeSuffix(delivery.Resume, creditUsed, delivery.member.encodedID)
 	}
 	s.pendingKind = kindDelivery
 }

@@ -577,7 +577,7 @@ func TestSession_SendsNeverBlock(t *testing.T) {
 func TestSession_SuffixFitsInMaxSuffixBytes(t *testing.T) {
 	t.Parallel()
 	longest := backlog.Position{Epoch: backlog.MaxPositionValue, Sequence: backlog.MaxPositionValue}
-	require.LessOrEqual(t, len(*encodeSuffix(longest, encodeSubscriptionID(math.MaxUint32))), grpcsend.MaxSuffixBytes)
+	require.LessOrEqual(t, len(*encodeSuffix(longest, math.MaxInt32, encodeSubscriptionID(math.MaxUint32))), grpcsend.MaxSuffixBytes)
 }
 
 func TestSession_ControlResponsesOvertakeFrames(t *testing.T) {

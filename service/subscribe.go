@@ -127,7 +127,7 @@ func (c *subscribeCall) prepareNextLocked() bool {
 // setResumeLocked adds a resume token to the pending message.
 func (c *subscribeCall) setResumeLocked(resume backlog.Position) {
 	c.pendingResume = resume
-	c.pending.Suffix = encodeSuffix(resume, nil)
+	c.pending.Suffix = encodeSuffix(resume, 0, nil)
 }
 
 // tryNext returns sub's next delivery, which can only be a notice if noticesOnly is true.

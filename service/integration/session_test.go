@@ -2,12 +2,15 @@ package integration
 
 import (
 	"context"
+	"math"
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -143,6 +146,52 @@ func TestSession_IndependentStartPositions(t *testing.T) {
 	}
 	fx.publishAndExpectMarker(otherStream, fx.subscribeVia(client, live(otherStream)))
 	fx.publishAndExpectMarker(testStream, subs...)
+}
+
+func TestSession_ReturningCreditUsedRestoresInitialCredit(t *testing.T) {
+	parallel(t)
+	const limited, unlimited, window = 1, 2, 4096
+	fx := newFixture(t, sqlite(t))
+	s := fx.openSession(fx.replicaA.Client)
+	grant := func(bytes uint64) {
+		s.send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Credit{
+			Credit: &fanfarev1.SessionCredit{SubscriptionId: limited, Bytes: bytes},
+		}})
+	}
+	receive := func(frames int) {
+		for remaining := 2 * frames; remaining > 0; {
+			response, err := s.call.Recv()
+			require.NoError(t, err)
+			require.Nil(t, response.GetEnded())
+			remaining -= len(response.GetFrames())
+			require.Equal(t, len(response.GetFrames()) > 0 && response.GetSubscriptionIds()[0] == limited, response.GetCreditUsed() > 0)
+			grant(response.GetCreditUsed())
+		}
+	}
+
+	fx.publishN(testStream, 300, 200)
+	request := subscribeRequest(limited, fromOldest(testStream))
+	request.GetSubscribe().Credit = proto.Uint64(window)
+	s.send(request)
+	s.send(subscribeRequest(unlimited, fromOldest(testStream)))
+	receive(300)
+	for _, frame := range []*fanfarev1.FrameInput{
+		durable(testStream, ""), ephemeral(testStream, "typing"), durable(testStream, strings.Repeat("x", 1<<20)),
+	} {
+		fx.publish(frame)
+		receive(1)
+	}
+
+	// The server ends a subscription whose credit would reach 2^63, which reveals its exact credit.
+	// It answers requests in order, so Unsubscribed shows that the first grant was accepted.
+	grant(math.MaxInt64 - window)
+	s.send(unsubscribeRequest(unlimited))
+	s.awaitNotice(unlimited, func(r *fanfarev1.SessionResponse) bool { return r.GetUnsubscribed() != nil })
+	require.Empty(t, s.notices[limited], "the credit was above the window")
+	grant(1)
+	s.send(unsubscribeRequest(limited))
+	s.awaitNotice(limited, func(*fanfarev1.SessionResponse) bool { return true })
+	require.Equal(t, "credit.bytes", s.notices[limited][0].GetEnded().GetError().GetField(), "the credit was below the window")
 }
 
 func TestSession_ClosedStreamFreesSubscriptionID(t *testing.T) {

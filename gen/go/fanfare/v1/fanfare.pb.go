@@ -1345,6 +1345,9 @@ type SubscribeResponse struct {
 	//
 	// The token is a position in its text form, which HTTP also accepts as `after`. On a closed
 	// stream and after a close, it is Stream.head.
+	//
+	// The token covers all of the response's frames. If you pass frames on one at a time, as in
+	// server-sent events, identify each by its own position instead.
 	ResumeToken   string `protobuf:"bytes,12,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2091,14 +2094,16 @@ func (*SessionRequest_Authenticate) isSessionRequest_Request() {}
 type SessionSubscribe struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A nonzero ID chosen by the client. It may be reused after Unsubscribed, Ended or
-	// Closed.
+	// Closed has arrived. Until then, responses for its previous subscription can still be in
+	// transit, so it is safest never to reuse an ID on a call.
 	SubscriptionId uint32 `protobuf:"varint,1,opt,name=subscription_id,json=subscriptionId,proto3" json:"subscription_id,omitempty"`
 	// The stream and starting point. Required. If the server rejects it, Ended gives the
 	// reason.
 	Request *SubscribeRequest `protobuf:"bytes,2,opt,name=request,proto3" json:"request,omitempty"`
-	// Initial flow-control credit, in bytes of encoded frames. Unset means unlimited. The
-	// server sends frames while the credit is positive, so the last message can exceed the
-	// credit by up to 16 KiB or one frame. Notices are sent even without credit.
+	// Initial flow-control credit, in bytes. Unset means unlimited. Each response reduces the
+	// credit by its credit_used. The server sends frames while the credit is positive, so the
+	// last message can exceed the credit by up to 16 KiB or one frame. That excess is deducted
+	// from later grants. Notices cost no credit, but CaughtUp and Closed wait behind unsent frames.
 	Credit        *uint64 `protobuf:"varint,3,opt,name=credit,proto3,oneof" json:"credit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2206,7 +2211,9 @@ type SessionCredit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The subscription to credit. Ignored if it has already ended.
 	SubscriptionId uint32 `protobuf:"varint,1,opt,name=subscription_id,json=subscriptionId,proto3" json:"subscription_id,omitempty"`
-	// Additional credit, in bytes of encoded frames. The total must stay below 2^63.
+	// Additional credit: normally the sum of SessionResponse.credit_used since the last grant.
+	// The frames' own sizes add up to less, so returning those would eventually stop delivery.
+	// The total must stay below 2^63.
 	Bytes         uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2330,6 +2337,10 @@ type SessionResponse struct {
 	// As in SubscribeResponse, for the listed subscriptions. It costs no credit. Empty in
 	// Unsubscribed, Ended and responses without subscription IDs.
 	ResumeToken string `protobuf:"bytes,12,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
+	// The credit, in bytes, that these frames cost each listed subscription. Return it in a
+	// SessionCredit on the same call, once you have handled the frames. It is 0 for notices and
+	// for subscriptions without a credit limit. Servers before 0.9.0 always leave it 0.
+	CreditUsed uint64 `protobuf:"varint,13,opt,name=credit_used,json=creditUsed,proto3" json:"credit_used,omitempty"`
 	// The subscriptions that this response applies to, without duplicates. Empty means
 	// all.
 	SubscriptionIds []uint32 `protobuf:"varint,15,rep,packed,name=subscription_ids,json=subscriptionIds,proto3" json:"subscription_ids,omitempty"`
@@ -2476,6 +2487,13 @@ func (x *SessionResponse) GetResumeToken() string {
 		return x.ResumeToken
 	}
 	return ""
+}
+
+func (x *SessionResponse) GetCreditUsed() uint64 {
+	if x != nil {
+		return x.CreditUsed
+	}
+	return 0
 }
 
 func (x *SessionResponse) GetSubscriptionIds() []uint32 {
@@ -4771,7 +4789,7 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x05start\"0\n" +
 	"\x06Member\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
-	"\x04info\x18\x02 \x01(\tR\x04info\"\xd5\x03\n" +
+	"\x04info\x18\x02 \x01(\tR\x04info\"\xdb\x03\n" +
 	"\x11SubscribeResponse\x12)\n" +
 	"\x06frames\x18\x01 \x03(\v2\x11.fanfare.v1.FrameR\x06frames\x128\n" +
 	"\n" +
@@ -4784,7 +4802,7 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x06closed\x18\a \x01(\v2\x12.fanfare.v1.ClosedH\x00R\x06closed\x125\n" +
 	"\treconnect\x18\b \x01(\v2\x15.fanfare.v1.ReconnectH\x00R\treconnect\x12!\n" +
 	"\fresume_token\x18\f \x01(\tR\vresumeTokenB\b\n" +
-	"\x06noticeJ\x04\b\t\x10\fJ\x04\b\x0f\x10\x10\"\xef\x01\n" +
+	"\x06noticeJ\x04\b\t\x10\fJ\x04\b\r\x10\x0eJ\x04\b\x0f\x10\x10\"\xef\x01\n" +
 	"\n" +
 	"Subscribed\x12(\n" +
 	"\x04head\x18\x01 \x01(\v2\x14.fanfare.v1.PositionR\x04head\x12\x16\n" +
@@ -4829,7 +4847,7 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x0fsubscription_id\x18\x01 \x01(\rR\x0esubscriptionId\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"+\n" +
 	"\x13SessionAuthenticate\x12\x14\n" +
-	"\x05token\x18\x01 \x01(\tR\x05token\"\xa0\x05\n" +
+	"\x05token\x18\x01 \x01(\tR\x05token\"\xc1\x05\n" +
 	"\x0fSessionResponse\x12)\n" +
 	"\x06frames\x18\x01 \x03(\v2\x11.fanfare.v1.FrameR\x06frames\x128\n" +
 	"\n" +
@@ -4845,7 +4863,9 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x05ended\x18\n" +
 	" \x01(\v2\x11.fanfare.v1.EndedH\x00R\x05ended\x12A\n" +
 	"\rauthenticated\x18\v \x01(\v2\x19.fanfare.v1.AuthenticatedH\x00R\rauthenticated\x12!\n" +
-	"\fresume_token\x18\f \x01(\tR\vresumeToken\x12)\n" +
+	"\fresume_token\x18\f \x01(\tR\vresumeToken\x12\x1f\n" +
+	"\vcredit_used\x18\r \x01(\x04R\n" +
+	"creditUsed\x12)\n" +
 	"\x10subscription_ids\x18\x0f \x03(\rR\x0fsubscriptionIdsB\b\n" +
 	"\x06notice\"\x0e\n" +
 	"\fUnsubscribed\"E\n" +

@@ -151,7 +151,10 @@ type FanfareServiceClient interface {
 	// Session multiplexes many subscriptions over one call, for clients such as edge
 	// servers. Each subscription has a client-chosen ID and the same guarantees as
 	// Subscribe. Each response lists the IDs of the subscriptions that it applies to. A
-	// failed subscription receives Ended and does not affect the others.
+	// failed subscription receives Ended and nothing further, and does not affect the others.
+	//
+	// Heartbeats belong to the call, so an idle subscription gets none while another is busy.
+	// Cancel the call and resume if it has no response of any kind for 60 seconds.
 	//
 	// The server processes requests in order. It gives notices priority over frames, but
 	// never reorders the responses of one subscription. A subscription without flow-control
@@ -568,7 +571,10 @@ type FanfareServiceServer interface {
 	// Session multiplexes many subscriptions over one call, for clients such as edge
 	// servers. Each subscription has a client-chosen ID and the same guarantees as
 	// Subscribe. Each response lists the IDs of the subscriptions that it applies to. A
-	// failed subscription receives Ended and does not affect the others.
+	// failed subscription receives Ended and nothing further, and does not affect the others.
+	//
+	// Heartbeats belong to the call, so an idle subscription gets none while another is busy.
+	// Cancel the call and resume if it has no response of any kind for 60 seconds.
 	//
 	// The server processes requests in order. It gives notices priority over frames, but
 	// never reorders the responses of one subscription. A subscription without flow-control

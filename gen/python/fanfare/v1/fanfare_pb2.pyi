@@ -377,7 +377,7 @@ class SessionAuthenticate(_message.Message):
     def __init__(self, token: _Optional[str] = ...) -> None: ...
 
 class SessionResponse(_message.Message):
-    __slots__ = ("frames", "subscribed", "caught_up", "gap", "heartbeat", "status", "closed", "reconnect", "unsubscribed", "ended", "authenticated", "resume_token", "subscription_ids")
+    __slots__ = ("frames", "subscribed", "caught_up", "gap", "heartbeat", "status", "closed", "reconnect", "unsubscribed", "ended", "authenticated", "resume_token", "credit_used", "subscription_ids")
     FRAMES_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIBED_FIELD_NUMBER: _ClassVar[int]
     CAUGHT_UP_FIELD_NUMBER: _ClassVar[int]
@@ -390,6 +390,7 @@ class SessionResponse(_message.Message):
     ENDED_FIELD_NUMBER: _ClassVar[int]
     AUTHENTICATED_FIELD_NUMBER: _ClassVar[int]
     RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    CREDIT_USED_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_IDS_FIELD_NUMBER: _ClassVar[int]
     frames: _containers.RepeatedCompositeFieldContainer[Frame]
     subscribed: Subscribed
@@ -403,8 +404,9 @@ class SessionResponse(_message.Message):
     ended: Ended
     authenticated: Authenticated
     resume_token: str
+    credit_used: int
     subscription_ids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, frames: _Optional[_Iterable[_Union[Frame, _Mapping]]] = ..., subscribed: _Optional[_Union[Subscribed, _Mapping]] = ..., caught_up: _Optional[_Union[CaughtUp, _Mapping]] = ..., gap: _Optional[_Union[Gap, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., closed: _Optional[_Union[Closed, _Mapping]] = ..., reconnect: _Optional[_Union[Reconnect, _Mapping]] = ..., unsubscribed: _Optional[_Union[Unsubscribed, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., authenticated: _Optional[_Union[Authenticated, _Mapping]] = ..., resume_token: _Optional[str] = ..., subscription_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, frames: _Optional[_Iterable[_Union[Frame, _Mapping]]] = ..., subscribed: _Optional[_Union[Subscribed, _Mapping]] = ..., caught_up: _Optional[_Union[CaughtUp, _Mapping]] = ..., gap: _Optional[_Union[Gap, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., closed: _Optional[_Union[Closed, _Mapping]] = ..., reconnect: _Optional[_Union[Reconnect, _Mapping]] = ..., unsubscribed: _Optional[_Union[Unsubscribed, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., authenticated: _Optional[_Union[Authenticated, _Mapping]] = ..., resume_token: _Optional[str] = ..., credit_used: _Optional[int] = ..., subscription_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Unsubscribed(_message.Message):
     __slots__ = ()
