@@ -20,7 +20,7 @@ help: # List the main targets, whose comments start with two number signs
 
 include deploy/dev/tools.mk
 
-.PHONY: build run chat orders approvals llm-stream clean
+.PHONY: build run chat orders approvals llm-stream sse-adapter clean
 
 build: ## Build the static binary bin/fanfare
 	$(BUILD) -o '$(BIN)/fanfare' ./cmd/fanfare
@@ -42,6 +42,9 @@ approvals: build ## Run examples/approvals on three replicas
 
 llm-stream: build ## Run examples/llm-stream, which streams generated text from Python to a page
 	@examples/llm-stream/run.sh '$(BIN)/fanfare'
+
+sse-adapter: build $(STUBS)/installed ## Run examples/stubs, an SSE adapter and a publisher that use only generated stubs
+	@examples/stubs/run.sh '$(BIN)/fanfare' '$(STUBS)/bin/python'
 
 clean: ## Remove binaries and downloaded tools
 	rm -rf bin .tools examples/java/target

@@ -12,12 +12,17 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest"
-	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+	"github.com/fanfare-io/fanfare/service/servicetest/browsertest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-func TestMain(m *testing.M) { clienttest.Main(m) }
+func TestMain(m *testing.M) { os.Exit(browsertest.Run(postgresMain{m})) }
+
+type postgresMain struct{ m *testing.M }
+
+func (p postgresMain) Run() int { return pgtest.Run(p.m) }
 
 // project is a temporary copy of the example, in which a test can shorten timeouts.
 type project struct {
