@@ -2,6 +2,7 @@ import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { writeFileSync } from 'node:fs';
 import { createServer as createHttp2Server, type ServerHttp2Stream } from 'node:http2';
+import { createRequire } from 'node:module';
 import { createServer, type AddressInfo } from 'node:net';
 import { test, type TestContext } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -98,4 +99,22 @@ test('a connected client works with fake timers', async (t) => {
   t.mock.method(performance, 'now', () => later);
   t.mock.method(globalThis, 'setImmediate', () => {});
   await client.publish({ channel: 'c', ephemeral: true });
+});
+
+test('a client that was imported under fake timers works with real timers', { timeout: 60_000 }, async (t) => {
+  // This file has already imported the ES module, so load the CommonJS build, as Jest does.
+  const require = createRequire(import.meta.url);
+  assert.equal(require.cache[require.resolve('@fanfare/client')], undefined);
+  const { setImmediate } = globalThis;
+  Object.assign(globalThis, { setImmediate: () => {} });
+  let imported: { Client: typeof Client };
+  try {
+    imported = require('@fanfare/client');
+  } finally {
+    globalThis.setImmediate = setImmediate;
+  }
+
+  const client = new imported.Client({ targets: (await Server.start(t)).address, channelOptions: { 'grpc.enable_http_proxy': 0 } });
+  t.after(() => client.close());
+  await client.enqueue('jobs', 'emails', 'user 42');
 });
