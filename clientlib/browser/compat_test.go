@@ -72,6 +72,14 @@ func TestThirdPartyClients(t *testing.T) {
 			require.Contains(t, clients, section[1])
 			clients[section[1]].check(t, section[2])
 		})
+		if section[1] == "htmx 2" {
+			t.Run("htmx 2 with data attributes", func(t *testing.T) {
+				t.Parallel()
+				snippet := strings.NewReplacer(" sse-", " data-sse-", " hx-", " data-hx-").Replace(section[2])
+				require.Contains(t, snippet, "data-sse-connect")
+				clients[section[1]].check(t, snippet)
+			})
+		}
 	}
 }
 
