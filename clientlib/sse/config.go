@@ -80,7 +80,8 @@ type Config struct {
 	// because it replaces its connection at 50-70% of the grant's life.
 	MaxAge time.Duration
 	// MaxConnections limits concurrent event streams. Further clients are told to
-	// reconnect later. Default: 20,000.
+	// reconnect later. One user can take all of them, unless [Grant.Begin] limits each user.
+	// Default: 20,000.
 	MaxConnections int
 	// MaxStreams limits the streams in one request. Default: 50.
 	MaxStreams int
@@ -156,6 +157,21 @@ type Grant struct {
 	// Expires is when the connection is closed. A write in progress gets one more second. Zero
 	// means never. See also [Config.MaxAge].
 	Expires time.Time
+	// Begin, if not nil, admits the connection before its event stream starts. Use it to limit
+	// each user's connections. Count them here and not in [Config.Authorize], which can run several
+	// times for one request. Begin is called at most once per request, however many streams the
+	// request names. It is not called for HEAD, or for a request that has already been refused, as
+	// at [Config.MaxConnections].
+	//
+	// If Begin returns an error, end is ignored. The client gets status 200 and a fanfare.reconnect
+	// event with the reason LIMIT_REACHED and the error's text, and reconnects later; see
+	// [Config.Retry]. Otherwise end, if not nil, is called exactly once when the response ends for
+	// any reason, even if the event stream never started. [Handler.Close] waits for that call.
+	//
+	// Begin and end run concurrently with those of other requests, and must not block. Leave room
+	// in a limit, because the browser client briefly needs two connections when it replaces one
+	// before Expires.
+	Begin func() (end func(), err error)
 
 	// The remaining fields serve Fanfare's own servers.
 
@@ -172,13 +188,6 @@ type Grant struct {
 	//
 	// Experimental: this field may change in any release.
 	Paused func() bool
-	// Begin, if not nil, is called before the event stream starts. Use it to enforce quotas
-	// or limits shared with other handlers. If it fails, the client receives the error's
-	// text and is told to reconnect later (LIMIT_REACHED). Otherwise the returned end
-	// function is called when the event stream ends. Begin must not block.
-	//
-	// Experimental: this field may change in any release.
-	Begin func() (end func(), err error)
 	// Presence handles the request's "join" parameters. If it is nil, a request that has such
 	// parameters is rejected with 403.
 	//

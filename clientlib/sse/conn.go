@@ -154,7 +154,9 @@ func (c *conn) serve(r *http.Request) {
 			c.respondWithReconnectMessage(reasonLimitReached, err.Error())
 			return
 		}
-		c.onRelease(end)
+		if end != nil {
+			c.onRelease(end)
+		}
 	}
 	// http.Server.ReadTimeout must not end a long-lived response. This is safe only because
 	// serveGet has read the body, which net/http would otherwise wait for indefinitely.

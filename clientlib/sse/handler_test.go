@@ -112,6 +112,17 @@ func TestHandler_MaxConnections(t *testing.T) {
 	b.expect("1-1")
 }
 
+func TestHandler_BeginMayReturnNilEnd(t *testing.T) {
+	f, _ := newFakeFixture(t, sse.Config{Authorize: func(*http.Request, []clientlib.Stream) (sse.Grant, error) {
+		return sse.Grant{Begin: func() (end func(), err error) { return end, nil }}, nil
+	}})
+	ctx, disconnect := context.WithCancel(t.Context())
+	disconnect()
+	require.NotPanics(t, func() {
+		f.ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, http.MethodGet, streamPath, nil))
+	})
+}
+
 func TestHandler_Drain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, upstream := newFakeFixture(t, sse.Config{WriteTimeout: time.Second})

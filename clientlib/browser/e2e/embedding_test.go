@@ -66,7 +66,7 @@ func TestEmbeddingGuide(t *testing.T) {
 	t.Parallel()
 	database := pgtest.NewDatabase(t)
 	url, db := startEmbeddingGuide(t, database), pgtest.Dial(t, database)
-	acme, globex := browsertest.Start(t).Open(url+"/login?tenant=acme"), browsertest.Start(t).Open(url+"/login?tenant=globex")
+	acme, globex := browsertest.Start(t).Open(url+"/login?tenant=acme&user=ann"), browsertest.Start(t).Open(url+"/login?tenant=globex&user=bo")
 	pgtest.Exec(t, db, example(t, embeddingGuide, "'Anvil'")+"insert into orders (tenant, item) values ('globex', 'Globe')")
 	awaitTexts(t, acme, "li", "Anvil")
 	awaitTexts(t, globex, "li", "Globe")
