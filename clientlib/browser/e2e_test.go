@@ -194,6 +194,21 @@ func TestSubscribe_MaximumPayloadSize(t *testing.T) {
 	require.Equal(t, want, got)
 }
 
+func TestSubscribe_PackagedClientWithPathPrefix(t *testing.T) {
+	t.Parallel()
+	f, mux := newFixture(t, nil), http.NewServeMux()
+	mux.Handle("/api/", http.StripPrefix("/api", f.mux))
+	mux.Handle("/fanfare.js", http.FileServer(http.Dir(".")))
+	mux.HandleFunc("/{$}", servePage)
+	server := httptest.NewServer(mux)
+	t.Cleanup(server.Close)
+	page := openPage(t, server.URL)
+	page.Allow(`favicon`)
+	f.publish("one")
+	page.Run("subscribeWithClient(" + lobbyJS + ", {}, {server: '/api'})")
+	require.Equal(t, []string{"one"}, awaitPayloadsThrough(page, "one"))
+}
+
 func TestSubscribe_FollowsRedirects(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)
