@@ -183,6 +183,7 @@ func TestReadPage_OverloadRefusesLongPagesWithNearDeadlines(t *testing.T) {
 		_, err := s.ReadPage(ctx, 0, backlog.PageRequest{Stream: publication("a", "").Stream, MaxFrames: 1000})
 		return errors.Is(err, errReadOverloaded)
 	})
+	testenv.Eventually(t, "the refused read to free its slot", func() bool { return len(s.longPageSlots) == 0 })
 }
 
 func TestReadPage_LongPagesLeaveConnectionForShortOnes(t *testing.T) {
