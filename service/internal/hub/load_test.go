@@ -106,24 +106,31 @@ func TestLoad_CountsReplayFromHead(t *testing.T) {
 // Clients join a stream while they open rooms whose frames are on a slow disk. The stream's large
 // frames need a refresh, which must not wait for those rooms.
 func TestLoad_OldFramesDoNotDelayResidentStream(t *testing.T) {
-	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		room := streamName(2)
-		fx.publishDurables(room, 0, 100)
-		fx.publishDurables(ordersStream, 0, 1)
-		s := fx.subscribe(ordersStream, Live())
-		s.expectCaughtUp()
-		fx.store.loadTimes = map[backlog.StreamName]time.Duration{room: time.Second, streamName(3): time.Millisecond}
-		fx.subscribeAsync(streamName(3), Live()) // occupies the loader, so that the next two share a batch
-		synctest.Wait()
-		opened, joined := fx.subscribeAsync(room, Last(50)), fx.subscribeAsync(ordersStream, Live())
-		time.Sleep(10 * time.Millisecond)
-		startedAt := time.Now()
-		fx.bus.publishByReference(ordersStream, "1")
-		s.readDurables(1)
-		require.Zero(t, time.Since(startedAt))
-		(<-joined).readDurables(1)
-		(<-opened).readDurables(50)
-	})
+	for name, resident := range map[string]bool{"new room": false, "resident room": true} {
+		t.Run(name, func(t *testing.T) {
+			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+				room := streamName(2)
+				fx.publishDurables(room, 0, 100)
+				if resident {
+					fx.subscribe(room, Live()) // loads none of the old frames
+				}
+				fx.publishDurables(ordersStream, 0, 1)
+				s := fx.subscribe(ordersStream, Live())
+				s.expectCaughtUp()
+				fx.store.loadTimes = map[backlog.StreamName]time.Duration{room: time.Second, streamName(3): time.Millisecond}
+				fx.subscribeAsync(streamName(3), Live()) // occupies the loader, so that the next two share a batch
+				synctest.Wait()
+				opened, joined := fx.subscribeAsync(room, Last(50)), fx.subscribeAsync(ordersStream, Live())
+				time.Sleep(10 * time.Millisecond)
+				startedAt := time.Now()
+				fx.bus.publishByReference(ordersStream, "1")
+				s.readDurables(1)
+				require.Zero(t, time.Since(startedAt))
+				(<-joined).readDurables(1)
+				(<-opened).readDurables(50)
+			})
+		})
+	}
 }
 
 // The small query for resident streams must not undo the shrinking that the other query causes.
