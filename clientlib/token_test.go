@@ -57,16 +57,18 @@ func TestAuthState_CachedTokenDoesNotUseUpRefresh(t *testing.T) {
 		return fmt.Sprint("token-", refreshes), nil
 	}, maxTokenWait)
 	a, rejection := authState{tokens: &cache}, &Error{Code: codes.Unauthenticated}
-	for i, want := range []string{"token-0", "token-1", "token-2"} {
-		_, err := a.authorize(t.Context())
-		require.NoError(t, err)
-		require.Equal(t, want, a.current)
-		if i == 0 {
-			cache.get(t.Context(), a.current) // another operation refreshes the token
+	for _, tokens := range [][]string{{"token-0", "token-1", "token-2"}, {"token-2", "token-3", "token-4"}} {
+		for i, want := range tokens {
+			_, err := a.authorize(t.Context())
+			require.NoError(t, err)
+			require.Equal(t, want, a.current)
+			if i == 0 {
+				cache.get(t.Context(), a.current) // another operation refreshes the token
+			}
+			require.Equal(t, i < 2, a.requestRefresh(rejection), want)
 		}
-		require.Equal(t, i < 2, a.requestRefresh(rejection))
+		a.onAccepted() // the next expiry gets the same attempts
 	}
-	a.onAccepted()
 	require.True(t, a.requestRefresh(rejection))
 }
 

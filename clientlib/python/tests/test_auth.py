@@ -14,7 +14,7 @@ from typing import Any, Callable, Optional
 import grpc
 
 from fanfare import Client, FanfareError, Frame, Interrupted, OutcomeUnknown, Subscribed, aio
-from fanfare._auth import expires_soon
+from fanfare._auth import AuthState, expires_soon
 from fanfare.v1 import fanfare_pb2 as pb
 from fanfare.v1 import fanfare_pb2_grpc as rpc
 
@@ -94,6 +94,19 @@ class TokenSource:
 def make_jwt(expires: float) -> str:
     claims = base64.urlsafe_b64encode(json.dumps({"exp": expires}).encode()).rstrip(b"=").decode()
     return f"e30.{claims}.c2ln"  # the header is "{}" and the signature is "sig", in base64
+
+
+class AuthStateTest(unittest.TestCase):
+    def test_cached_token_does_not_use_up_refresh_at_later_expiries(self) -> None:
+        auth, rejection = AuthState(True), FanfareError(grpc.StatusCode.UNAUTHENTICATED, "expired")
+        auth.metadata("first")
+        for expiry in range(2):
+            self.assertTrue(auth.try_refresh(rejection))
+            auth.mark_cached()
+            auth.metadata(f"cached {expiry}")
+            self.assertTrue(auth.try_refresh(rejection), f"expiry {expiry}")
+            auth.metadata(f"refreshed {expiry}")
+            auth.mark_accepted()
 
 
 class TokenTest(unittest.TestCase):

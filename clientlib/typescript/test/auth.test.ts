@@ -150,12 +150,15 @@ test('shares one refresh between subscriptions', async (t) => {
 
 test('a cached token does not use up the refresh', async () => {
   const { signal } = new AbortController();
-  const tokens = new TokenCache(newTokenSource('token 1', 'token 2', 'token 3').token, 1000, signal);
+  const tokens = new TokenCache(newTokenSource('token 1', 'token 2', 'token 3', 'token 4', 'token 5').token, 1000, signal);
   const auth = new AuthState(tokens);
-  for (const [token, retries] of [['token 1', true], ['token 2', true], ['token 3', false]]) {
-    assert.deepEqual((await auth.metadata(signal)).get('authorization'), [`Bearer ${token}`]);
-    await tokens.get('token 1', signal); // another call refreshes the first token
-    assert.equal(auth.tryRefresh(new FanfareError('UNAUTHENTICATED', 'expired') as never), retries);
+  for (const first of [1, 3]) {
+    for (const [i, retries] of [true, true, false].entries()) {
+      assert.deepEqual((await auth.metadata(signal)).get('authorization'), [`Bearer token ${first + i}`]);
+      await tokens.get(`token ${first}`, signal); // another call refreshes the first token
+      assert.equal(auth.tryRefresh(new FanfareError('UNAUTHENTICATED', 'expired') as never), retries);
+    }
+    auth.markAccepted(); // the next expiry gets the same attempts
   }
 });
 
