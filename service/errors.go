@@ -68,7 +68,7 @@ type rpcError struct {
 	positionKey string
 	// taskState is reported in the ErrorInfo metadata under "state", unless it is empty.
 	taskState backlog.TaskState
-	// retryIn is 0 if retrying would not help.
+	// retryIn is 0 if the server suggests no delay.
 	retryIn time.Duration
 	cause   error
 	// limit names the limit that rejected the request, if any. If the limit is a quota,

@@ -83,6 +83,10 @@ class Call:
         """Queues a request without blocking. If the call has ended, the request is never sent."""
         self._requests.put_nowait(request)
 
+    def close_send(self):
+        """Closes the sending side after the queued requests. Later requests are never sent."""
+        self._requests.put_nowait(None)
+
     async def receive(self):
         """Returns the next response. Raises CallError if the call ends or stays silent."""
         try:

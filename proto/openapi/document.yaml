@@ -341,7 +341,7 @@ components:
           additionalProperties: {type: string}
         retry_in_ms:
           type: integer
-          description: Milliseconds to wait before retrying. Absent if a retry would not help.
+          description: Milliseconds to wait before retrying. Absent if the server suggests no delay. A retry after STREAM_LOCKED can still succeed.
   securitySchemes:
     bearer:
       type: http
