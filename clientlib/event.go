@@ -80,7 +80,8 @@ type Subscribed struct {
 }
 
 // CaughtUp reports that the stored frames have been replayed. It occurs once after each
-// Subscribed, and once after each Gap that reports missing durable frames.
+// Subscribed. A later Gap that reports missing durable frames starts another replay, which
+// also ends with CaughtUp. A Gap during a replay adds none.
 type CaughtUp struct {
 	// Position is the subscription's current position.
 	Position Position

@@ -92,7 +92,8 @@ type ReadOptions struct {
 
 // Page is a part of a stream's backlog.
 type Page struct {
-	// Frames holds contiguous durable frames. It is empty if there are no more.
+	// Frames holds contiguous durable frames. It is empty if there are no more. An empty page
+	// can still have a Gap.
 	Frames []*Frame
 	// Gap is not nil if the read could not continue from [ReadOptions.After].
 	Gap *Gap

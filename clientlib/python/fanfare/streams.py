@@ -41,7 +41,7 @@ class Page:
     """One page of a stream's retained frames, returned by `Client.read_frames`.
 
     Attributes:
-        frames: Contiguous durable frames; empty if there are no more.
+        frames: Contiguous durable frames; empty if there are no more. An empty page can still have a gap.
         gap: Set if the read could not continue from the requested position.
         trimmed: True if the read skipped frames that are no longer retained.
         next: The position to pass as ``after`` to read the next page or to subscribe.

@@ -42,7 +42,7 @@ export interface PageRequest extends StreamName {
 
 /** A part of a stream's backlog. */
 export interface Page {
-  /** Contiguous frames; empty if there are no more. */
+  /** Contiguous frames; empty if there are no more. An empty page can still have a gap. */
   readonly frames: readonly DurableFrame[];
   /** Set if the read could not continue from `after`. */
   readonly gap: Gap | undefined;
