@@ -197,3 +197,24 @@ func TestConsumersGuide_ExitsAtSeal(t *testing.T) {
 	}
 	require.Equal(t, []string{"first", "last"}, pgtest.Query[[]string](t, fx.conn, "select array_agg(state order by id) from order_history"))
 }
+
+func TestConsumersGuide_ReportsGapAfterFeedWasDisabled(t *testing.T) {
+	fx := newConsumerFixture(t)
+	instance := fx.startInstance()
+	fx.send("first")
+	fx.requireHistory(0, "first")
+	fx.write("disable.py", `from connect import pb, stub
+stub.SetPolicy(pb.SetPolicyRequest(policy=pb.Policy(channel="orders", backlog=10), update_mask={"paths": ["*"]}))
+stub.Publish(pb.PublishRequest(frame=pb.FrameInput(channel="orders", payload=b"missed")))`)
+	mustRunCommand(t, frameworkCommand(t, fx.dir, `PYTHONPATH="$0/gen/python" "$tools/bin/python" disable.py`))
+	_, err := instance.AwaitOutput(t.Context(), "INVALID_ARGUMENT")
+	require.NoError(t, err)
+
+	pgtest.Exec(t, fx.conn, "select fanfare.set_policy('orders', feed_backlog => 10)")
+	_, err = instance.AwaitOutput(t.Context(), "(?s)INVALID_ARGUMENT.*RuntimeError: the feed was disabled")
+	require.NoError(t, err)
+	pgtest.Exec(t, fx.conn, "select fanfare.send('orders', '1', 'after')")
+	_, err = instance.AwaitOutput(t.Context(), "RuntimeError: frames are missing")
+	require.NoError(t, err)
+	require.Equal(t, 1, pgtest.Query[int](t, fx.conn, "select count(*) from order_history"))
+}

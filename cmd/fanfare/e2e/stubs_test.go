@@ -5,6 +5,8 @@ package e2e
 import (
 	"cmp"
 	"fmt"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -210,4 +212,92 @@ func TestDocs_GeneratedStubs(t *testing.T) {
 		"kill before the first frame", "1", "2", "typing", "kill after an ephemeral frame", "3", "kill after a replay",
 		"kill before a gap", "gap", "5", "6", "7", "duplicate: True", fmt.Sprintf("silence: %d", codes.Canceled),
 	}, subscriber.Stdout.Lines())
+}
+
+func TestDocs_GeneratedStubsHaveKeepaliveOptionsOfPythonClient(t *testing.T) {
+	t.Parallel()
+	options := func(file string) map[string]string {
+		content, err := os.ReadFile(filepath.Join(testenv.Root(t), file))
+		require.NoError(t, err)
+		found := map[string]string{}
+		for _, match := range regexp.MustCompile(`\("(grpc\.[\w.]*(?:keepalive|ping)\w*)", (\w+)\)`).FindAllStringSubmatch(string(content), -1) {
+			found[match[1]] = match[2]
+		}
+		require.NotEmpty(t, found, file)
+		return found
+	}
+	guide := options("docs/guides/stubs.md")
+	require.Equal(t, guide, options("examples/stubs/common.py"))
+	for name, value := range options("clientlib/python/fanfare/_base.py") {
+		require.Contains(t, guide, name)
+		if !strings.HasSuffix(name, "_ms") { // The client uses shorter times.
+			require.Equal(t, value, guide[name], name)
+		}
+	}
+}
+
+func TestDocs_GeneratedStubsResumeAfterProxyResponse(t *testing.T) {
+	t.Parallel()
+	project := newStubsProject(t)
+	for code, status := range map[string]int{"UNIMPLEMENTED": http.StatusNotFound, "PERMISSION_DENIED": http.StatusForbidden, "OK": http.StatusOK} {
+		t.Run(code, func(t *testing.T) {
+			p := project
+			p.t = t
+			noRoute := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+				if status == http.StatusOK {
+					w.Header().Set("Content-Type", "application/grpc")
+					w.Header().Set("Grpc-Status", "0")
+				}
+				w.WriteHeader(status)
+			}))
+			noRoute.Config.Protocols = new(http.Protocols)
+			noRoute.Config.Protocols.SetUnencryptedHTTP2(true)
+			noRoute.Start()
+			t.Cleanup(noRoute.Close)
+			_, address := serveInMemory(t)
+			proxy := pgtest.Proxy(t, address)
+			const follow = `follow(pb.SubscribeRequest(channel="orders"))`
+			subscriber := p.start(proxy.Addr(), `publish(b"before"); `+follow)
+			awaitOutput(t, subscriber, "(?m)^before$")
+			proxy.SetTarget(t, noRoute.Listener.Addr().String())
+			proxy.Cut()
+			awaitOutput(t, subscriber, "resuming after "+code)
+			proxy.SetTarget(t, address)
+			proxy.Cut()
+			frame := &fanfarev1.FrameInput{Channel: "orders", Payload: []byte("after"), Seal: true}
+			_, err := dialWithFastReconnect(t, address).Publish(t.Context(), &fanfarev1.PublishRequest{Frame: frame})
+			require.NoError(t, err)
+			require.NoError(t, subscriber.AwaitExit(t.Context()))
+			require.Equal(t, []string{"before", "after"}, subscriber.Stdout.Lines())
+
+			if status != http.StatusOK { // A subscription that has never worked has the wrong address.
+				subscriber = p.start(noRoute.Listener.Addr().String(), follow)
+				require.Error(t, subscriber.AwaitExit(t.Context()))
+				require.Contains(t, subscriber.Log(), "StatusCode."+code)
+			}
+		})
+	}
+}
+
+func TestDocs_GeneratedStubsReportGapAfterFeedWasDisabled(t *testing.T) {
+	t.Parallel()
+	_, address := serveInMemory(t)
+	subscriber := newStubsProject(t).start(address, `
+def set_policy(**limits):
+    stub.SetPolicy(pb.SetPolicyRequest(policy=pb.Policy(channel="orders", **limits), update_mask={"paths": ["*"]}))
+
+def responses(call, real=responses):
+    for response in real(call):
+        yield response
+        if response.frames:
+            set_policy(backlog=10)  # Disables the feed.
+
+request = pb.SubscribeRequest(channel="fanfare.feed", scope="orders")
+for payload in b"before", b"after":
+    set_policy(feed_backlog=10)
+    publish(payload)
+    follow(request)
+    publish(b"missed")`)
+	require.NoError(t, subscriber.AwaitExit(t.Context()))
+	require.Equal(t, []string{"before", "gap", "after"}, subscriber.Stdout.Lines())
 }
