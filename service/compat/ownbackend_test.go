@@ -20,6 +20,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/relaytest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -172,6 +173,20 @@ func TestOwnBackendGuide(t *testing.T) {
 			browsers = b.openBrowsers(1)
 			require.NoError(t, browsers.AwaitExit(t.Context()))
 			require.Contains(t, browsers.Log(), "history: 9 10 11 12.")
+		})
+	}
+}
+
+func TestOwnBackendGuide_RelayEventIDs(t *testing.T) {
+	for _, file := range []string{"relay.py", "relay.ts"} {
+		t.Run(file, func(t *testing.T) {
+			t.Parallel()
+			b := newOwnBackend(t, file)
+			servicetest.Serve(t, "--store", "sqlite::memory:", "--grpc", b.grpcAddr, "--jwt-secret-file", filepath.Join(b.dir, "secret"))
+			b.start()
+			token, err := os.ReadFile(filepath.Join(b.dir, "token"))
+			require.NoError(t, err)
+			relaytest.Check(t, b.origin+"/orders/7/events?user=0", "7", b.grpcAddr, string(token))
 		})
 	}
 }
