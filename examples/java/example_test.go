@@ -7,8 +7,11 @@ import (
 	"bufio"
 	"context"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
 	"net/url"
 	"os"
 	"os/exec"
@@ -24,6 +27,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/relaytest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -44,11 +48,12 @@ const instrumentSQL = `
 	create constraint trigger record_change after insert or update on orders
 	  initially deferred for each row execute function record_change()`
 
-// deployment is PostgreSQL, a Fanfare server and two instances of the example.
+// deployment is PostgreSQL, a Fanfare server and up to two instances of the example.
 type deployment struct {
 	t             *testing.T
 	db            *pgtest.Server
 	dir, grpcAddr string
+	target        string // the address that the instances dial
 	fanfare       *servicetest.Process
 	addresses     [2]string
 	instances     [2]*servicetest.Process
@@ -58,7 +63,14 @@ func newDeployment(t *testing.T) *deployment {
 	d := &deployment{t: t, db: pgtest.Start(t), dir: t.TempDir(), grpcAddr: pgtest.FreeAddress(t)}
 	require.NoError(t, os.WriteFile(filepath.Join(d.dir, "secret"), []byte(strings.Repeat("secret", 6)), 0o600))
 	d.renewTokens()
-	for i := range d.instances {
+	d.target = d.grpcAddr
+	return d
+}
+
+// start starts the instances and Fanfare, and creates the orders.
+func (d *deployment) start(instances int) {
+	t := d.t
+	for i := range instances {
 		d.addresses[i] = pgtest.FreeAddress(t)
 		d.startInstance(i)
 	}
@@ -70,7 +82,6 @@ func newDeployment(t *testing.T) *deployment {
 		require.NoError(t, response.Body.Close())
 		require.Equal(t, http.StatusOK, response.StatusCode)
 	}
-	return d
 }
 
 func (d *deployment) dial() *pgx.Conn { return pgtest.Dial(d.t, d.db.URL("postgres")) }
@@ -102,7 +113,7 @@ func (d *deployment) startInstance(i int) {
 	process := servicetest.Launch(d.t, exec.Command("java", "-XX:TieredStopAtLevel=1", "-jar", "target/example.jar", "--server.port="+port,
 		"--spring.datasource.url=jdbc:postgresql://"+db.Host+db.Path,
 		"--spring.datasource.username="+db.User.Username(), "--spring.datasource.password="+password,
-		"--fanfare.server="+d.grpcAddr, "--fanfare.token-file="+filepath.Join(d.dir, "token"),
+		"--fanfare.server="+d.target, "--fanfare.token-file="+filepath.Join(d.dir, "token"),
 		"--fanfare.relay-token-file="+filepath.Join(d.dir, "relay-token")))
 	_, err = process.AwaitOutput(d.t.Context(), "Started Application")
 	require.NoError(d.t, err)
@@ -164,11 +175,14 @@ func (d *deployment) readEvents(instance int, lastID string, n int) (states []st
 	response, err := http.DefaultClient.Do(request)
 	require.NoError(d.t, err)
 	defer response.Body.Close()
+	var event string
 	for lines := bufio.NewScanner(response.Body); lines.Scan(); {
 		field, value, _ := strings.Cut(lines.Text(), ":")
 		value = strings.TrimPrefix(value, " ")
 		switch {
-		case field == "data":
+		case field == "event":
+			event = value
+		case field == "data" && event == "message":
 			states = append(states, value)
 		case field == "id":
 			id = value
@@ -182,6 +196,7 @@ func (d *deployment) readEvents(instance int, lastID string, n int) (states []st
 
 func TestExample_AppliesEachChangeOnceDespiteFailures(t *testing.T) {
 	d := newDeployment(t)
+	d.start(2)
 	ctx, stopWriting := context.WithCancel(t.Context())
 	var writer sync.WaitGroup
 	writer.Go(func() { d.write(ctx) })
@@ -238,4 +253,59 @@ func TestExample_AppliesEachChangeOnceDespiteFailures(t *testing.T) {
 		require.NoError(t, err)
 	}
 	require.Equal(t, "1-1", pgtest.Query[string](t, conn, "select token from consumers"))
+}
+
+// The subtests share a deployment, because it is slow to start.
+func TestExample_FollowsRulesForStubs(t *testing.T) {
+	d := newDeployment(t)
+	var http2 http.Protocols
+	http2.SetUnencryptedHTTP2(true)
+	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: d.grpcAddr})
+	forward.Transport = &http.Transport{Protocols: &http2}
+	proxy := httptest.NewUnstartedServer(forward)
+	proxy.Config.Protocols = &http2
+	proxy.Start()
+	t.Cleanup(proxy.Close)
+	d.target = proxy.Listener.Addr().String()
+	d.start(1)
+	await := func(t *testing.T, pattern string) {
+		t.Helper()
+		_, err := d.instances[0].AwaitOutput(t.Context(), pattern)
+		require.NoError(t, err)
+	}
+	conn := d.dial()
+	testenv.Eventually(t, "the consumer catches up", func() bool {
+		return pgtest.Query[int](t, conn, "select count(*) from order_history") == orders
+	})
+	token, err := servicetest.Command(t, "token", "--jwt-secret-file", filepath.Join(d.dir, "secret"), "--admin", "--publish", "orders", "--seal", "orders").Output()
+	require.NoError(t, err)
+
+	t.Run("disabled feed", func(t *testing.T) {
+		disable := servicetest.Command(t, "policy", "set", "orders", "--feed-backlog", "off", "--server", d.grpcAddr)
+		disable.Env = append(disable.Env, "FANFARE_TOKEN="+strings.TrimSpace(string(token)))
+		require.NoError(t, disable.Run())
+		await(t, "history consumer interrupted.*INVALID_ARGUMENT")
+		pgtest.Exec(t, conn, "select fanfare.set_policy('orders', feed_backlog => 100)")
+		pgtest.Exec(t, conn, "select fanfare.send('orders', '1', 'after')")
+		await(t, "frames are missing")
+	})
+
+	t.Run("event IDs", func(t *testing.T) {
+		relaytest.Check(t, "http://"+d.addresses[0]+"/orders/100/events", "100", d.grpcAddr, string(token))
+	})
+
+	t.Run("frozen replica behind a proxy that answers pings", func(t *testing.T) {
+		client := http.Client{Timeout: time.Minute + testenv.Timeout}
+		response, err := client.Get("http://" + d.addresses[0] + "/orders/1/events")
+		require.NoError(t, err)
+		defer response.Body.Close()
+		for lines := bufio.NewScanner(response.Body); !strings.Contains(lines.Text(), "created"); {
+			require.True(t, lines.Scan(), "the response ended before the first frame")
+		}
+		require.NoError(t, d.fanfare.Signal(syscall.SIGSTOP))
+		_, err = io.Copy(io.Discard, response.Body)
+		require.NoError(t, err, "the relay must end the response")
+		await(t, "email worker interrupted.*TimeoutException")
+		await(t, "history consumer interrupted.*TimeoutException")
+	})
 }

@@ -6,9 +6,9 @@ import io.fanfare.v1.FanfareServiceGrpc;
 import io.fanfare.v1.TaskServiceGrpc;
 import io.grpc.CallCredentials;
 import io.grpc.ManagedChannel;
-import io.grpc.ManagedChannelBuilder;
 import io.grpc.Metadata;
 import io.grpc.Status;
+import io.grpc.netty.shaded.io.grpc.netty.NettyChannelBuilder;
 import java.io.IOException;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;
@@ -17,6 +17,8 @@ import java.util.Map;
 import java.util.concurrent.Executor;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
+import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
 import org.slf4j.Logger;
@@ -42,15 +44,22 @@ class Fanfare {
 
   private final ManagedChannel channel;
   private final ExecutorService loops = Executors.newCachedThreadPool();
+  private final ScheduledThreadPoolExecutor timers = new ScheduledThreadPoolExecutor(1);
 
   Fanfare(@Value("${fanfare.server}") String server, @Value("${fanfare.token-file}") String tokenFile,
       @Value("${fanfare.relay-token-file}") String relayTokenFile) throws IOException {
-    channel = ManagedChannelBuilder.forTarget(server)
+    channel = NettyChannelBuilder.forTarget(server)
         .usePlaintext()
         .defaultServiceConfig(serviceConfig()) // Retries publishes.
         .keepAliveTime(30, TimeUnit.SECONDS) // Detects a dead connection.
+        .keepAliveTimeout(10, TimeUnit.SECONDS)
+        .keepAliveWithoutCalls(true) // Load balancers drop idle connections.
+        .flowControlWindow(1 << 20) // A fixed window limits the memory that a slow browser's call holds.
         .maxInboundMessageSize(8 << 20) // Responses can exceed gRPC's default limit of 4 MiB.
         .build();
+    timers.setRemoveOnCancelPolicy(true); // Every relayed response cancels a timer.
+    // After a long outage, gRPC would wait up to two minutes before it connects again.
+    timers.scheduleWithFixedDelay(channel::resetConnectBackoff, 5, 5, TimeUnit.SECONDS);
     var token = new TokenFile(Path.of(tokenFile));
     streams = FanfareServiceGrpc.newBlockingV2Stub(channel).withCallCredentials(token);
     relay = FanfareServiceGrpc.newStub(channel).withCallCredentials(new TokenFile(Path.of(relayTokenFile)));
@@ -75,11 +84,14 @@ class Fanfare {
         }
         // The delay is random, so that instances do not all reconnect at once.
         Thread.sleep(ThreadLocalRandom.current().nextLong(1000, 3000));
-        // After a long outage, gRPC would wait up to two minutes before it connects again.
-        channel.resetConnectBackoff();
       }
       return null;
     });
+  }
+
+  /** Runs an action after {@link #IDLE_SECONDS}, unless the result is cancelled first. */
+  Future<?> startWatchdog(Runnable action) {
+    return timers.schedule(action, IDLE_SECONDS, TimeUnit.SECONDS);
   }
 
   /** Ends all calls first, because the web server's shutdown waits for open event streams. */
@@ -87,6 +99,7 @@ class Fanfare {
   void close() {
     channel.shutdownNow();
     loops.shutdown();
+    timers.shutdownNow();
   }
 
   /** Parses with Gson, because gRPC requires every number to be a Double. */
