@@ -1009,7 +1009,9 @@ type Error struct {
 	// The actual head for EXPECTATION_FAILED, the original frame's position for
 	// KEY_CONFLICT, or the last position sent for SLOW_SUBSCRIBER.
 	Position *Position `protobuf:"bytes,5,opt,name=position,proto3" json:"position,omitempty"`
-	// How long to wait before retrying. Unset if a retry would not help.
+	// How long to wait before retrying. Unset if the server suggests no delay. A retry can
+	// still succeed after STREAM_LOCKED, or for a frame in more_frames that failed with
+	// ABORTED because an earlier frame was rejected.
 	RetryIn       *durationpb.Duration `protobuf:"bytes,6,opt,name=retry_in,json=retryIn,proto3" json:"retry_in,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1626,8 +1628,9 @@ func (x *Subscribed) GetSealed() bool {
 }
 
 // CaughtUp reports that all frames stored before the subscription started have been
-// sent. The server sends it once after Subscribed, and again after each Gap whose reason
-// is not EPHEMERAL_MAYBE_MISSED.
+// sent. The server sends it once after Subscribed. A later Gap whose reason is not
+// EPHEMERAL_MAYBE_MISSED starts another replay, which also ends with CaughtUp. A Gap during a
+// replay, such as one before the first CaughtUp, adds none.
 type CaughtUp struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The last position sent, or the starting position if no frames were sent.
@@ -1859,6 +1862,9 @@ func (x *Status) GetListening() bool {
 }
 
 // Closed reports that the stream was closed or sealed.
+//
+// On a feed, it means that the feed was disabled. Do not save that response's resume_token:
+// resuming from it reports no Gap for the frames that were published while the feed was disabled.
 type Closed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The stream's final position.
@@ -2619,7 +2625,8 @@ func (*Unsubscribed) Descriptor() ([]byte, []int) {
 // Authenticated acknowledges a SessionAuthenticate.
 type Authenticated struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// When the token expires. The call ends then, unless the token is replaced again.
+	// When the token expires. Unless the token is replaced again, the call ends after this time
+	// plus the server's leeway for clock skew, which is 30 seconds by default.
 	// Unset if the token never expires.
 	Expires       *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=expires,proto3" json:"expires,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2787,10 +2794,11 @@ func (x *ReadFramesRequest) GetLimit() uint32 {
 // ReadFramesResponse is the response from ReadFrames.
 type ReadFramesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Contiguous frames in order. Empty if there are no more frames.
+	// Contiguous frames in order. Empty if there are no more frames. An empty page can still
+	// have a gap, so check that field before you stop.
 	Frames []*Frame `protobuf:"bytes,1,rep,name=frames,proto3" json:"frames,omitempty"`
-	// Set if frames between the requested position and the first returned one are
-	// not available.
+	// Set if frames between the requested position and the first returned one, or the end of
+	// the stream if the page is empty, are not available.
 	Gap *Gap `protobuf:"bytes,2,opt,name=gap,proto3" json:"gap,omitempty"`
 	// Pass this position as `after` to read the next page.
 	Next *Position `protobuf:"bytes,3,opt,name=next,proto3" json:"next,omitempty"`
@@ -3471,7 +3479,9 @@ func (x *SealStreamResponse) GetAlreadySealed() bool {
 type Policy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The channel name or prefix, up to 255 bytes. May be empty only if prefix is true.
-	// Must not begin with "fanfare.".
+	// Must not begin with "fanfare.", except for two kinds of exact name:
+	// "fanfare.presence.CHANNEL" accepts only feed_backlog, and "fanfare.revocations" accepts
+	// only retention_age.
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// If true, the policy applies to all channels whose name starts with channel.
 	Prefix bool `protobuf:"varint,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
@@ -3836,9 +3846,12 @@ type SetPolicyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The policy's channel or prefix, and its new limits. Required.
 	Policy *Policy `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// The limits to change: any of "backlog", "retention_age" and "stream_retention", or
-	// "*" for all. A named limit that is unset in policy is cleared, so that it is inherited
-	// again. Limits that are not named are ignored.
+	// The limits to change: any of "backlog", "retention_age", "stream_retention" and
+	// "feed_backlog", or "*" for all four. A named limit that is unset in policy is cleared, so
+	// that it is inherited again. Limits that are not named are ignored.
+	//
+	// Clearing feed_backlog disables the channel's feed and discards its frames. The mask "*"
+	// therefore disables the feed unless policy sets feed_backlog.
 	//
 	// An absent or empty mask names the limits that are set in policy, of which there must
 	// be at least one. Over REST, the mask is a comma-separated string, such as

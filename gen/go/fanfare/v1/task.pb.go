@@ -832,7 +832,7 @@ type WorkResponse_Error struct {
 }
 
 type WorkResponse_Heartbeat struct {
-	// Sent every 15 seconds. Workers can ignore it.
+	// Sent every 15 seconds. See WorkHeartbeat for how to detect a dead call.
 	Heartbeat *WorkHeartbeat `protobuf:"bytes,5,opt,name=heartbeat,proto3,oneof"`
 }
 
@@ -855,8 +855,9 @@ func (*WorkResponse_Heartbeat) isWorkResponse_Item() {}
 
 func (*WorkResponse_Status) isWorkResponse_Item() {}
 
-// WorkHeartbeat prevents proxies from closing an idle Work call. The server sends one every 15
-// seconds.
+// WorkHeartbeat shows that a Work call is alive, and prevents proxies from closing an idle
+// one. The server sends one every 15 seconds. After 60 seconds without any response, cancel
+// the call and reconnect: a proxy can keep a dead call open and answer keepalive pings itself.
 type WorkHeartbeat struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields

@@ -40,7 +40,8 @@ const (
 // only one completion is accepted.
 //
 // Each claim has a random lease token. The token stays valid until the task is completed,
-// failed, canceled or claimed again. After that, calls with the token fail with
+// failed, canceled or claimed again, or until the server marks it dead because the lease of
+// its last attempt has expired. After that, calls with the token fail with
 // FAILED_PRECONDITION (TASK_NOT_OPEN). An unknown task ID gives NOT_FOUND
 // (TASK_NOT_FOUND). All times come from the store's clock.
 //
@@ -63,7 +64,8 @@ type TaskServiceClient interface {
 	//
 	// When the worker closes its side, the server stops claiming, sends the remaining
 	// results and ends the call with OK. Leases outlive the call: a worker that reconnects
-	// can finish its tasks on the new call or with the unary RPCs.
+	// can finish its tasks on the new call or with the unary RPCs. Unused credits end with
+	// the call.
 	Work(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[WorkRequest, WorkResponse], error)
 	// ClaimTask leases one task by ID, even if its delay has not passed. It fails with
 	// TASK_NOT_OPEN if the task has finished or has an unexpired lease. It needs the work
@@ -211,7 +213,8 @@ func (c *taskServiceClient) CancelTask(ctx context.Context, in *CancelTaskReques
 // only one completion is accepted.
 //
 // Each claim has a random lease token. The token stays valid until the task is completed,
-// failed, canceled or claimed again. After that, calls with the token fail with
+// failed, canceled or claimed again, or until the server marks it dead because the lease of
+// its last attempt has expired. After that, calls with the token fail with
 // FAILED_PRECONDITION (TASK_NOT_OPEN). An unknown task ID gives NOT_FOUND
 // (TASK_NOT_FOUND). All times come from the store's clock.
 //
@@ -234,7 +237,8 @@ type TaskServiceServer interface {
 	//
 	// When the worker closes its side, the server stops claiming, sends the remaining
 	// results and ends the call with OK. Leases outlive the call: a worker that reconnects
-	// can finish its tasks on the new call or with the unary RPCs.
+	// can finish its tasks on the new call or with the unary RPCs. Unused credits end with
+	// the call.
 	Work(grpc.BidiStreamingServer[WorkRequest, WorkResponse]) error
 	// ClaimTask leases one task by ID, even if its delay has not passed. It fails with
 	// TASK_NOT_OPEN if the task has finished or has an unexpired lease. It needs the work

@@ -47,7 +47,8 @@ class FanfareServiceStub(object):
 
     Channels that begin with "fanfare." are reserved. Callers can only read these streams:
     - Channel "fanfare.feed", with a channel's name as the scope: a copy of that channel's
-    durable frames. See Policy.feed_backlog.
+    durable frames. It also has a marker frame without a payload for each seal or close, with
+    the event type "fanfare.source_sealed" or "fanfare.source_closed". See Policy.feed_backlog.
     - Channel "fanfare.presence." followed by a channel's name, with any scope: the changes
     to the members of that channel and scope. See GetPresence.
     - Channel "fanfare.revocations", with the empty scope. See Revoke.
@@ -184,7 +185,8 @@ class FanfareServiceServicer(object):
 
     Channels that begin with "fanfare." are reserved. Callers can only read these streams:
     - Channel "fanfare.feed", with a channel's name as the scope: a copy of that channel's
-    durable frames. See Policy.feed_backlog.
+    durable frames. It also has a marker frame without a payload for each seal or close, with
+    the event type "fanfare.source_sealed" or "fanfare.source_closed". See Policy.feed_backlog.
     - Channel "fanfare.presence." followed by a channel's name, with any scope: the changes
     to the members of that channel and scope. See GetPresence.
     - Channel "fanfare.revocations", with the empty scope. See Revoke.
@@ -238,12 +240,23 @@ class FanfareServiceServicer(object):
 
     def PublishPipeline(self, request_iterator, context):
         """PublishPipeline pipelines publishes. Each request gets one response with the same
-        request_id. Frames of the same stream are published in request order; responses for
-        different streams may arrive in any order. A rejected frame is reported in its
-        response and does not end the call. After the client half-closes, the server sends
-        the remaining responses and ends the call with OK.
+        request_id. Frames of the same stream are published in request order; errors, and
+        responses for different streams, may arrive in any order. After the client
+        half-closes, the server sends the remaining responses and ends the call with OK.
+
+        A rejected frame is reported in its response. It neither ends the call nor stops later
+        requests, even one that seals the stream, so send a seal only after all earlier frames
+        have succeeded. To keep frames in order, a stream's only writer can set
+        expected_sequence and idempotency_key on each, and after an error resend from the
+        first frame that has not succeeded.
+
+        The call has no heartbeats, and a proxy can keep a dead call open. After 60 seconds
+        without a response while frames are in flight, cancel the call and resend them with
+        the same idempotency keys.
 
         Errors that end the call:
+        - RESOURCE_EXHAUSTED without a reason: a message exceeds the server's size limit for
+        requests. Resending that message fails again.
         - UNAVAILABLE (DRAINING): every accepted request has received its response.
         Requests without a response were not published.
         - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
@@ -588,7 +601,8 @@ class FanfareService(object):
 
     Channels that begin with "fanfare." are reserved. Callers can only read these streams:
     - Channel "fanfare.feed", with a channel's name as the scope: a copy of that channel's
-    durable frames. See Policy.feed_backlog.
+    durable frames. It also has a marker frame without a payload for each seal or close, with
+    the event type "fanfare.source_sealed" or "fanfare.source_closed". See Policy.feed_backlog.
     - Channel "fanfare.presence." followed by a channel's name, with any scope: the changes
     to the members of that channel and scope. See GetPresence.
     - Channel "fanfare.revocations", with the empty scope. See Revoke.

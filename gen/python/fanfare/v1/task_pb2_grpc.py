@@ -31,7 +31,8 @@ class TaskServiceStub(object):
     only one completion is accepted.
 
     Each claim has a random lease token. The token stays valid until the task is completed,
-    failed, canceled or claimed again. After that, calls with the token fail with
+    failed, canceled or claimed again, or until the server marks it dead because the lease of
+    its last attempt has expired. After that, calls with the token fail with
     FAILED_PRECONDITION (TASK_NOT_OPEN). An unknown task ID gives NOT_FOUND
     (TASK_NOT_FOUND). All times come from the store's clock.
 
@@ -105,7 +106,8 @@ class TaskServiceServicer(object):
     only one completion is accepted.
 
     Each claim has a random lease token. The token stays valid until the task is completed,
-    failed, canceled or claimed again. After that, calls with the token fail with
+    failed, canceled or claimed again, or until the server marks it dead because the lease of
+    its last attempt has expired. After that, calls with the token fail with
     FAILED_PRECONDITION (TASK_NOT_OPEN). An unknown task ID gives NOT_FOUND
     (TASK_NOT_FOUND). All times come from the store's clock.
 
@@ -135,7 +137,8 @@ class TaskServiceServicer(object):
 
         When the worker closes its side, the server stops claiming, sends the remaining
         results and ends the call with OK. Leases outlive the call: a worker that reconnects
-        can finish its tasks on the new call or with the unary RPCs.
+        can finish its tasks on the new call or with the unary RPCs. Unused credits end with
+        the call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -272,7 +275,8 @@ class TaskService(object):
     only one completion is accepted.
 
     Each claim has a random lease token. The token stays valid until the task is completed,
-    failed, canceled or claimed again. After that, calls with the token fail with
+    failed, canceled or claimed again, or until the server marks it dead because the lease of
+    its last attempt has expired. After that, calls with the token fail with
     FAILED_PRECONDITION (TASK_NOT_OPEN). An unknown task ID gives NOT_FOUND
     (TASK_NOT_FOUND). All times come from the store's clock.
 

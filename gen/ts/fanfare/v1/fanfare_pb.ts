@@ -484,7 +484,9 @@ export type Error = Message<"fanfare.v1.Error"> & {
   position?: Position | undefined;
 
   /**
-   * How long to wait before retrying. Unset if a retry would not help.
+   * How long to wait before retrying. Unset if the server suggests no delay. A retry can
+   * still succeed after STREAM_LOCKED, or for a frame in more_frames that failed with
+   * ABORTED because an earlier frame was rejected.
    *
    * @generated from field: google.protobuf.Duration retry_in = 6;
    */
@@ -792,8 +794,9 @@ export const SubscribedSchema: GenMessage<Subscribed> = /*@__PURE__*/
 
 /**
  * CaughtUp reports that all frames stored before the subscription started have been
- * sent. The server sends it once after Subscribed, and again after each Gap whose reason
- * is not EPHEMERAL_MAYBE_MISSED.
+ * sent. The server sends it once after Subscribed. A later Gap whose reason is not
+ * EPHEMERAL_MAYBE_MISSED starts another replay, which also ends with CaughtUp. A Gap during a
+ * replay, such as one before the first CaughtUp, adds none.
  *
  * @generated from message fanfare.v1.CaughtUp
  */
@@ -917,6 +920,9 @@ export const StatusSchema: GenMessage<Status> = /*@__PURE__*/
 
 /**
  * Closed reports that the stream was closed or sealed.
+ *
+ * On a feed, it means that the feed was disabled. Do not save that response's resume_token:
+ * resuming from it reports no Gap for the frames that were published while the feed was disabled.
  *
  * @generated from message fanfare.v1.Closed
  */
@@ -1300,7 +1306,8 @@ export const UnsubscribedSchema: GenMessage<Unsubscribed> = /*@__PURE__*/
  */
 export type Authenticated = Message<"fanfare.v1.Authenticated"> & {
   /**
-   * When the token expires. The call ends then, unless the token is replaced again.
+   * When the token expires. Unless the token is replaced again, the call ends after this time
+   * plus the server's leeway for clock skew, which is 30 seconds by default.
    * Unset if the token never expires.
    *
    * @generated from field: google.protobuf.Timestamp expires = 1;
@@ -1387,15 +1394,16 @@ export const ReadFramesRequestSchema: GenMessage<ReadFramesRequest> = /*@__PURE_
  */
 export type ReadFramesResponse = Message<"fanfare.v1.ReadFramesResponse"> & {
   /**
-   * Contiguous frames in order. Empty if there are no more frames.
+   * Contiguous frames in order. Empty if there are no more frames. An empty page can still
+   * have a gap, so check that field before you stop.
    *
    * @generated from field: repeated fanfare.v1.Frame frames = 1;
    */
   frames: Frame[];
 
   /**
-   * Set if frames between the requested position and the first returned one are
-   * not available.
+   * Set if frames between the requested position and the first returned one, or the end of
+   * the stream if the page is empty, are not available.
    *
    * @generated from field: fanfare.v1.Gap gap = 2;
    */
@@ -1775,7 +1783,9 @@ export const SealStreamResponseSchema: GenMessage<SealStreamResponse> = /*@__PUR
 export type Policy = Message<"fanfare.v1.Policy"> & {
   /**
    * The channel name or prefix, up to 255 bytes. May be empty only if prefix is true.
-   * Must not begin with "fanfare.".
+   * Must not begin with "fanfare.", except for two kinds of exact name:
+   * "fanfare.presence.CHANNEL" accepts only feed_backlog, and "fanfare.revocations" accepts
+   * only retention_age.
    *
    * @generated from field: string channel = 1;
    */
@@ -1978,9 +1988,12 @@ export type SetPolicyRequest = Message<"fanfare.v1.SetPolicyRequest"> & {
   policy?: Policy | undefined;
 
   /**
-   * The limits to change: any of "backlog", "retention_age" and "stream_retention", or
-   * "*" for all. A named limit that is unset in policy is cleared, so that it is inherited
-   * again. Limits that are not named are ignored.
+   * The limits to change: any of "backlog", "retention_age", "stream_retention" and
+   * "feed_backlog", or "*" for all four. A named limit that is unset in policy is cleared, so
+   * that it is inherited again. Limits that are not named are ignored.
+   *
+   * Clearing feed_backlog disables the channel's feed and discards its frames. The mask "*"
+   * therefore disables the feed unless policy sets feed_backlog.
    *
    * An absent or empty mask names the limits that are set in policy, of which there must
    * be at least one. Over REST, the mask is a comma-separated string, such as
@@ -2731,7 +2744,8 @@ export const GapReasonSchema: GenEnum<GapReason> = /*@__PURE__*/
  *
  * Channels that begin with "fanfare." are reserved. Callers can only read these streams:
  *   - Channel "fanfare.feed", with a channel's name as the scope: a copy of that channel's
- *     durable frames. See Policy.feed_backlog.
+ *     durable frames. It also has a marker frame without a payload for each seal or close, with
+ *     the event type "fanfare.source_sealed" or "fanfare.source_closed". See Policy.feed_backlog.
  *   - Channel "fanfare.presence." followed by a channel's name, with any scope: the changes
  *     to the members of that channel and scope. See GetPresence.
  *   - Channel "fanfare.revocations", with the empty scope. See Revoke.
@@ -2793,12 +2807,23 @@ export const FanfareService: GenService<{
   },
   /**
    * PublishPipeline pipelines publishes. Each request gets one response with the same
-   * request_id. Frames of the same stream are published in request order; responses for
-   * different streams may arrive in any order. A rejected frame is reported in its
-   * response and does not end the call. After the client half-closes, the server sends
-   * the remaining responses and ends the call with OK.
+   * request_id. Frames of the same stream are published in request order; errors, and
+   * responses for different streams, may arrive in any order. After the client
+   * half-closes, the server sends the remaining responses and ends the call with OK.
+   *
+   * A rejected frame is reported in its response. It neither ends the call nor stops later
+   * requests, even one that seals the stream, so send a seal only after all earlier frames
+   * have succeeded. To keep frames in order, a stream's only writer can set
+   * expected_sequence and idempotency_key on each, and after an error resend from the
+   * first frame that has not succeeded.
+   *
+   * The call has no heartbeats, and a proxy can keep a dead call open. After 60 seconds
+   * without a response while frames are in flight, cancel the call and resend them with
+   * the same idempotency keys.
    *
    * Errors that end the call:
+   *   - RESOURCE_EXHAUSTED without a reason: a message exceeds the server's size limit for
+   *     requests. Resending that message fails again.
    *   - UNAVAILABLE (DRAINING): every accepted request has received its response.
    *     Requests without a response were not published.
    *   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.

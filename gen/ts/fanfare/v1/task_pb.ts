@@ -422,7 +422,7 @@ export type WorkResponse = Message<"fanfare.v1.WorkResponse"> & {
     case: "error";
   } | {
     /**
-     * Sent every 15 seconds. Workers can ignore it.
+     * Sent every 15 seconds. See WorkHeartbeat for how to detect a dead call.
      *
      * @generated from field: fanfare.v1.WorkHeartbeat heartbeat = 5;
      */
@@ -449,8 +449,9 @@ export const WorkResponseSchema: GenMessage<WorkResponse> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_task, 6);
 
 /**
- * WorkHeartbeat prevents proxies from closing an idle Work call. The server sends one every 15
- * seconds.
+ * WorkHeartbeat shows that a Work call is alive, and prevents proxies from closing an idle
+ * one. The server sends one every 15 seconds. After 60 seconds without any response, cancel
+ * the call and reconnect: a proxy can keep a dead call open and answer keepalive pings itself.
  *
  * @generated from message fanfare.v1.WorkHeartbeat
  */
@@ -1156,7 +1157,8 @@ export const TaskStateSchema: GenEnum<TaskState> = /*@__PURE__*/
  * only one completion is accepted.
  *
  * Each claim has a random lease token. The token stays valid until the task is completed,
- * failed, canceled or claimed again. After that, calls with the token fail with
+ * failed, canceled or claimed again, or until the server marks it dead because the lease of
+ * its last attempt has expired. After that, calls with the token fail with
  * FAILED_PRECONDITION (TASK_NOT_OPEN). An unknown task ID gives NOT_FOUND
  * (TASK_NOT_FOUND). All times come from the store's clock.
  *
@@ -1191,7 +1193,8 @@ export const TaskService: GenService<{
    *
    * When the worker closes its side, the server stops claiming, sends the remaining
    * results and ends the call with OK. Leases outlive the call: a worker that reconnects
-   * can finish its tasks on the new call or with the unary RPCs.
+   * can finish its tasks on the new call or with the unary RPCs. Unused credits end with
+   * the call.
    *
    * @generated from rpc fanfare.v1.TaskService.Work
    */
