@@ -11,6 +11,7 @@ import java.math.BigInteger;
 import java.util.Arrays;
 import java.util.Base64;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.Future;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
@@ -49,11 +50,16 @@ class EventController {
     }
     var request = SubscribeRequest.newBuilder().setChannel("orders").setScope(Long.toString(id)).setResumeToken(token);
     var emitter = new SseEmitter(0L); // No timeout.
-    emitter.send(SseEmitter.event().reconnectTime(2000));
+    sendLine(emitter, "retry: 2000");
     var call = Context.current().withCancellation();
     emitter.onCompletion(call::close);
     call.run(() -> fanfare.relay.subscribe(request.build(), new Relay(emitter, call, !token.isEmpty())));
     return emitter;
+  }
+
+  /** Unlike an event, the line is not followed by a blank one, at which some clients lose their last ID. */
+  private static void sendLine(SseEmitter emitter, String line) throws IOException {
+    emitter.send(Set.of(new SseEmitter.DataWithMediaType(line + "\n", MediaType.TEXT_PLAIN)));
   }
 
   /** A position is two decimal numbers below 2^63, without leading zeros. */
@@ -117,7 +123,7 @@ class EventController {
       } else if (response.hasCaughtUp()) {
         send("fanfare.caught_up", "{}", "");
       } else if (response.hasHeartbeat()) {
-        emitter.send(SseEmitter.event().comment("")); // Only a write detects a browser that has left.
+        sendLine(emitter, ":"); // Only a write detects a browser that has left.
       }
     }
 
