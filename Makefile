@@ -25,7 +25,7 @@ include deploy/dev/tools.mk
 build: ## Build the static binary bin/fanfare
 	$(BUILD) -o '$(BIN)/fanfare' ./cmd/fanfare
 
-run: build ## Run a server with the embedded SQLite store; pass server flags in FLAGS
+run: build ## Run a server with the SQLite store; pass server flags in FLAGS
 	@'$(BIN)/fanfare' serve --drain-delay 0 $(FLAGS)
 
 chat: build $(filter $(TOOLS)/%,$(FANFARE_TEST_NGINX)) ## Run examples/chat on three replicas behind nginx; pass flags in CHAT

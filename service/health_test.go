@@ -193,7 +193,7 @@ func TestHealth_StoreFailingExceptions(t *testing.T) {
 	}{
 		{"one slow ping", BusPostgreSQL, 90 * time.Second, false},
 		{"two slow pings", BusPostgreSQL, 150 * time.Second, true},
-		{"embedded store", BusInProcess, 150 * time.Second, false},
+		{"SQLite store", BusInProcess, 150 * time.Second, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			ping := func(ctx context.Context) error {

@@ -1,4 +1,4 @@
-// Package sqlitebacklog implements [backlog.Store] and [backlog.TaskStore] on an embedded
+// Package sqlitebacklog implements [backlog.Store] and [backlog.TaskStore] on a
 // SQLite database, for single-process deployments.
 //
 // This package is not part of the supported Go API and may change in any release.

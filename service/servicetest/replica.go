@@ -125,7 +125,7 @@ func openStore(ctx context.Context, url, instance string, cfg Config) (*replica.
 		if err != nil {
 			return nil, err
 		}
-		return replica.NewEmbeddedStore(backend, backend.Bus()), nil
+		return replica.NewSQLiteStore(backend, backend.Bus()), nil
 	}
 	pg := cfg.PostgreSQL
 	pg.URL, pg.Schema = url, cmp.Or(pg.Schema, pgbacklog.DefaultSchema)

@@ -77,7 +77,7 @@ func newFixtureOn(t *testing.T, lis net.Listener, path string, config Config) *f
 	store, err := sqlitebacklog.Open(t.Context(), sqlitebacklog.Config{Path: path, Logger: logger})
 	require.NoError(t, err)
 	f.store = &countingStore{Store: store}
-	server := replica.Start(replica.NewEmbeddedStore(f.store, store.Bus()), replica.Config{
+	server := replica.Start(replica.NewSQLiteStore(f.store, store.Bus()), replica.Config{
 		Logger: logger, Service: service.Config{DrainDelay: -1, Verifier: config.Verifier, Quotas: config.Quotas, MaxCallAge: config.MaxAge},
 	})
 	lifecycle.OnStop(server.Stop)

@@ -212,7 +212,7 @@ func (o *serveOptions) checkPostgreSQL() error {
 	return nil
 }
 
-// checkSQLite validates the flags for the embedded SQLite store. It rejects any flag
+// checkSQLite validates the flags for the SQLite store. It rejects any flag
 // that requires PostgreSQL.
 func (o *serveOptions) checkSQLite() error {
 	switch {

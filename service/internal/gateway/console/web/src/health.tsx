@@ -17,7 +17,7 @@ interface Check {
 
 const frameSources: Record<string, string> = {
   postgresql: 'a LISTEN connection to PostgreSQL',
-  'in-process': 'the embedded store',
+  'in-process': 'the SQLite store',
   poll: 'polling',
 };
 
