@@ -12,7 +12,7 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// Limits of a FailRequest.
+// Limits of a FailTaskRequest.
 const (
 	maxTaskErrorBytes = 4 << 10
 	maxRetryDelay     = 365 * 24 * time.Hour

@@ -256,7 +256,7 @@ func parseEnqueue(req *fanfarev1.EnqueueRequest) (backlog.NewTask, error) {
 	}, cmp.Or(groupErr, delayErr, textErr)
 }
 
-// updateRequest is a CompleteRequest, FailRequest or ExtendRequest.
+// updateRequest is a CompleteTaskRequest, FailTaskRequest or ExtendTaskRequest.
 type updateRequest interface {
 	GetTaskId() int64
 	GetLeaseToken() string

@@ -1,5 +1,7 @@
 // Package logsample limits repeated log messages, so that an outage or a misbehaving
 // client cannot flood the log.
+//
+// This package is not part of the supported Go API and may change in any release.
 package logsample
 
 import (

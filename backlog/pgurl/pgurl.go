@@ -1,4 +1,6 @@
 // Package pgurl handles the parameters of a PostgreSQL connection string.
+//
+// This package is not part of the supported Go API and may change in any release.
 package pgurl
 
 import (

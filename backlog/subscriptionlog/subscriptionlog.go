@@ -1,5 +1,7 @@
 // Package subscriptionlog logs the start and end of subscriptions, in the same form for gRPC and
 // SSE. docs/operations/troubleshooting.md describes the lines.
+//
+// This package is not part of the supported Go API and may change in any release.
 package subscriptionlog
 
 import (

@@ -6,6 +6,8 @@
 // them, so a stalled subscriber costs nothing. A turn is one hold of the token, and a round is one
 // pass over a stream's subscribers. Frames that arrive during a round cause one more round, and
 // share its writes.
+//
+// This package is not part of the supported Go API and may change in any release.
 package turns
 
 import (

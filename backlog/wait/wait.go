@@ -1,4 +1,6 @@
 // Package wait has the two functions with which background loops pause and wake each other.
+//
+// This package is not part of the supported Go API and may change in any release.
 package wait
 
 import (

@@ -1,6 +1,6 @@
 // Package grpcsend sends messages on many gRPC calls without blocking, and reports when
-// grpc-go has written them. It is the only package that depends on undocumented or
-// experimental behavior of grpc-go's transport.
+// grpc-go has written them. It depends on undocumented and experimental behavior of
+// grpc-go's transport. ARCHITECTURE.md lists the other code that does.
 //
 // [ServerOptions] attaches a [Conn] to every call and installs a [Codec] that accepts
 // pre-encoded bytes in a [Message]. Each Message has a [Tracker], which counts the
