@@ -45,7 +45,7 @@ type consumerFixture struct {
 
 func newConsumerFixture(t *testing.T) *consumerFixture {
 	t.Parallel()
-	fx := &consumerFixture{t: t, url: migrateDatabase(t, pgtest.NewDatabase(t)), dir: t.TempDir()}
+	fx := &consumerFixture{t: t, url: servicetest.MigrateDatabase(t, pgtest.NewDatabase(t)), dir: t.TempDir()}
 	fx.conn = pgtest.Dial(t, fx.url)
 	role := fx.conn.Config().Database + "_shop"
 	pgtest.Exec(t, fx.conn, strings.ReplaceAll("create role shop login password 'x';"+fx.block("-- consumers.sql"), "shop", role))

@@ -14,6 +14,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -32,7 +33,7 @@ func TestMigrationSQL_InstallsThroughMigrationTools(t *testing.T) {
 	functions := func(t *testing.T, url string) []string {
 		return pgtest.Query[[]string](t, pgtest.Dial(t, url), "select array(select pg_get_functiondef(oid) from pg_proc where pronamespace = 'fanfare'::regnamespace order by 1)")
 	}
-	want := functions(t, migrateDatabase(t, pgtest.NewDatabase(t)))
+	want := functions(t, servicetest.MigrateDatabase(t, pgtest.NewDatabase(t)))
 	for _, row := range rows {
 		tool, language, line := row[1], row[2], row[3]
 		t.Run(tool, func(t *testing.T) {
