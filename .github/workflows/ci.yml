@@ -15,13 +15,20 @@ concurrency:
 jobs:
   make:
     name: make ${{ matrix.target }}
-    # This image includes PostgreSQL, Chrome, nginx, Node.js, Python, Java and Maven.
+    # This image includes PostgreSQL, Chrome, nginx, Node.js, Python, Java, Maven and conda.
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     strategy:
       fail-fast: false
       matrix:
-        target: [lint, test-unit, test TESTFLAGS=-race, test-e2e, test-java]
+        target:
+          - lint
+          - test-unit
+          # The oldest and the newest supported version, because the store differs from 17 and 18 on.
+          - test TESTFLAGS=-race POSTGRES_VERSION=15
+          - test TESTFLAGS=-race POSTGRES_VERSION=18
+          - test-e2e
+          - test-java
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-go@v6
