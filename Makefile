@@ -201,7 +201,7 @@ bench-tasks: # Compare the task queue with River (about five minutes, on an idle
 bench-go: # Run the Go benchmarks
 	$(WITH_POSTGRES) go test -p 1 -run '^$$' -bench . -benchmem -timeout 60m ./...
 
-.PHONY: release release-check vulncheck proto-baseline
+.PHONY: release release-check vulncheck apidiff proto-baseline
 
 release: $(RELEASE_TOOLS) # Build the artifacts of the current commit into bin/release; limit them with PLATFORMS=linux_amd64
 	$(WITH_RELEASE_TOOLS) deploy/dev/release.sh
@@ -211,6 +211,9 @@ release-check: release # Also install each artifact and run the README's example
 
 vulncheck: $(GOVULNCHECK) # Check the Go code and toolchain against the Go vulnerability database
 	$(GOVULNCHECK) ./...
+
+apidiff: $(APIDIFF) $(FANFARE_TEST_PREVIOUS_SOURCE)/bin/fanfare # Check that the stable Go API is compatible with the previous release's
+	deploy/dev/apidiff.sh '$(APIDIFF)' '$(FANFARE_TEST_PREVIOUS_SOURCE)'
 
 proto-baseline: $(BUF) # Record the protobuf API of a release, which lint-proto then protects
 	$(BUF) build --exclude-source-info --output proto/baseline.binpb

@@ -22,6 +22,7 @@ GOTESTSUM := .tools/gotestsum-v1.13.0/gotestsum
 GOLANGCI_LINT := $(TOOLS)/golangci-lint-v2.15.0/golangci-lint
 ACTIONLINT := $(TOOLS)/actionlint-v1.7.12/actionlint
 GOVULNCHECK := $(TOOLS)/govulncheck-v1.11.0/govulncheck
+APIDIFF := $(TOOLS)/apidiff-v0.0.0-20261121134650-e1094eeca1b5/apidiff
 HEALTH_PROBE := $(TOOLS)/grpc-health-probe-v0.4.63/grpc-health-probe
 PROTOC_GEN_GO := $(TOOLS)/protoc-gen-go-v1.36.12/protoc-gen-go
 PROTOC_GEN_GO_GRPC := $(TOOLS)/protoc-gen-go-grpc-v1.6.2/protoc-gen-go-grpc
@@ -40,6 +41,9 @@ $(TOOLS)/actionlint-%/actionlint:
 
 $(TOOLS)/govulncheck-%/govulncheck:
 	GOBIN='$(@D)' go install golang.org/x/vuln/cmd/govulncheck@$*
+
+$(TOOLS)/apidiff-%/apidiff:
+	GOBIN='$(@D)' go install golang.org/x/exp/cmd/apidiff@$*
 
 $(TOOLS)/grpc-health-probe-%/grpc-health-probe:
 	GOBIN='$(@D)' go install github.com/grpc-ecosystem/grpc-health-probe@$*
@@ -141,7 +145,7 @@ $(FANFARE_TEST_WEB_GUIDES)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(WEB_GUIDES_NPM)
 	deploy/dev/venv.sh '$(@D)' $(WEB_GUIDES_PYPI)
 
-# The release from which test-upgrade and test-deploy upgrade: 0.8.0.
+# The release that test-upgrade, test-deploy and apidiff start from: 0.8.0.
 PREVIOUS_RELEASE := b518a4f2
 export FANFARE_TEST_PREVIOUS_SOURCE ?= $(TOOLS)/source-$(PREVIOUS_RELEASE)
 
