@@ -43,8 +43,8 @@ approvals: build ## Run examples/approvals on three replicas
 llm-stream: build ## Run examples/llm-stream, which streams generated text from Python to a page
 	@examples/llm-stream/run.sh '$(BIN)/fanfare'
 
-sse-adapter: build $(STUBS)/installed ## Run examples/stubs, an SSE adapter and a publisher that use only generated stubs
-	@examples/stubs/run.sh '$(BIN)/fanfare' '$(STUBS)/bin/python'
+sse-adapter: build $(TOOLS)/e2e/pip-installed ## Run examples/stubs, an SSE adapter and a publisher that use only generated stubs
+	@examples/stubs/run.sh '$(BIN)/fanfare' '$(TOOLS)/e2e/bin/python'
 
 clean: ## Remove binaries and downloaded tools
 	rm -rf bin .tools examples/java/target
@@ -92,7 +92,7 @@ test-java: build $(MAVEN) # Build examples/java, and run two instances while kil
 	$(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 ./examples/java
 
 .PHONY: test-stubs
-test-stubs: $(STUBS)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM) $(FANFARE_TEST_NGINX)) # Test the programs in examples/stubs, including the slow cases
+test-stubs: $(TOOLS)/e2e/pip-installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM) $(FANFARE_TEST_NGINX)) # Test the programs in examples/stubs, including the slow cases
 	$(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 ./examples/stubs
 
 .PHONY: test-metrics
@@ -100,11 +100,11 @@ test-metrics: $(WITH_PROMETHEUS) # Test the metrics, alert rules and dashboard w
 	$(WITH_PROMETHEUS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 ./deploy/monitoring
 
 .PHONY: test-existing-application
-test-existing-application: $(FANFARE_TEST_APPLICATION)/installed $(FANFARE_TEST_RAILS) $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Follow docs/guides/existing-application.md (needs openssl)
+test-existing-application: $(COMPAT_PACKAGES) $(FANFARE_TEST_RAILS) $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Follow docs/guides/existing-application.md (needs openssl)
 	$(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 -run '^TestExistingApplication' ./clientlib/browser/e2e
 
 .PHONY: test-sse-clients
-test-sse-clients: $(FANFARE_TEST_SSE_CLIENTS)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Test third-party SSE clients over interrupted connections
+test-sse-clients: $(COMPAT_PACKAGES) $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Test third-party SSE clients over interrupted connections
 	$(GO_TEST) -tags e2e,compat -count 1 -run '^TestThirdPartyClients$$' ./clientlib/browser
 
 .PHONY: test-browsers
@@ -112,16 +112,16 @@ test-browsers: $(filter $(TOOLS)/%,$(FANFARE_TEST_FIREFOX)) $(FANFARE_TEST_WEBKI
 	$(GO_TEST) -tags e2e,compat -count 1 -v -run '^TestSelfTest_' ./clientlib/browser
 
 .PHONY: test-react
-test-react: $(FANFARE_TEST_REACT)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Run the page of the React guide; set REACT_VERSION to 18 or 19
+test-react: $(FANFARE_TEST_REACT)/npm-installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Run the page of the React guide; set REACT_VERSION to 18 or 19
 	$(WITH_POSTGRES) $(GO_TEST) -tags e2e -count 1 ./clientlib/browser/e2e
 
 .PHONY: test-web-guides
-test-web-guides: $(FANFARE_TEST_WEB_GUIDES)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Run the applications of the Django and Vue guides
+test-web-guides: $(COMPAT_PACKAGES) $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Run the applications of the Django and Vue guides
 	$(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 -run '^Test(Django|Vue)' ./clientlib/browser/e2e
 
 .PHONY: test-python-versions
-test-python-versions: $(GRPCIO_TOOLS)/installed # Test the Python client with the oldest supported and newest grpcio and protobuf
-	FANFARE_TEST_PYTHON='$(GRPCIO_TOOLS)/bin/python' clientlib/python/test.sh
+test-python-versions: $(TOOLS)/generate/pip-installed # Test the Python client with the oldest supported and newest grpcio and protobuf
+	FANFARE_TEST_PYTHON='$(TOOLS)/generate/bin/python' clientlib/python/test.sh
 	rm -rf '$(TOOLS)/python-newest'
 	deploy/dev/venv.sh '$(TOOLS)/python-newest' grpcio protobuf
 	FANFARE_TEST_PYTHON='$(TOOLS)/python-newest/bin/python' clientlib/python/test.sh
@@ -215,7 +215,7 @@ vulncheck: $(GOVULNCHECK) # Check the Go code and toolchain against the Go vulne
 apidiff: $(APIDIFF) $(FANFARE_TEST_PREVIOUS_SOURCE)/bin/fanfare # Check that the stable Go API is compatible with the previous release's
 	deploy/dev/apidiff.sh '$(APIDIFF)' '$(FANFARE_TEST_PREVIOUS_SOURCE)'
 
-proto-baseline: $(BUF) # Record the protobuf API of a release, which lint-proto then protects
+proto-baseline: $(TOOLS)/generate/npm-installed # Record the protobuf API of a release, which lint-proto then protects
 	$(BUF) build --exclude-source-info --output proto/baseline.binpb
 
 .PHONY: lint lint-go lint-docs lint-proto lint-python lint-browser lint-console lint-actions lint-version generate generate-copy browser console docs
@@ -238,8 +238,8 @@ lint-proto: $(GENERATORS) # Lint the protobuf files, and check for breaking chan
 	@$(MAKE) --silent generate-copy
 	@diff -r -x __pycache__ bin/_generated/gen gen || { echo 'gen/ is out of date: run make generate'; exit 1; }
 
-lint-python: $(PYTHON_LINT)/installed # Check the Python client and examples with ruff and mypy
-	cd clientlib/python && export PATH='$(PYTHON_LINT)/bin':"$$PATH" && \
+lint-python: $(TOOLS)/lint/pip-installed # Check the Python client and examples with ruff and mypy
+	cd clientlib/python && export PATH='$(TOOLS)/lint/bin':"$$PATH" && \
 		ruff check . ../../examples/{llm-stream,stubs} && ruff format --diff . ../../examples/{llm-stream,stubs} && python -m mypy
 
 lint-browser: # Type-check the browser client and check that fanfare.js is up to date
@@ -264,7 +264,7 @@ generate: ## Regenerate gen/ from proto/
 generate generate-copy: $(GENERATORS)
 	$(BUF_GENERATE) --template proto/buf.gen.yaml --output '$(OUT)'
 	rm -rf '$(OUT)/gen/python' && mkdir '$(OUT)/gen/python'
-	'$(GRPCIO_TOOLS)/bin/python' -m grpc_tools.protoc -I proto --{python,pyi,grpc_python}_out='$(OUT)/gen/python' proto/fanfare/v1/*.proto
+	'$(TOOLS)/generate/bin/python' -m grpc_tools.protoc -I proto --{python,pyi,grpc_python}_out='$(OUT)/gen/python' proto/fanfare/v1/*.proto
 	$(BUF_GENERATE) --template proto/buf.gen.openapi.yaml --output '$(BIN)/openapi'
 	go run -C proto/openapi . ../fanfare/v1/http.yaml document.yaml '$(abspath $(BIN))/openapi/fanfare.swagger.json' '$(OUT)/gen/openapi'
 

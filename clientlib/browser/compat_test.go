@@ -49,7 +49,7 @@ type thirdPartyClient struct {
 }
 
 func TestThirdPartyClients(t *testing.T) {
-	require.NotEmpty(t, clientsDir(), "FANFARE_TEST_SSE_CLIENTS is not set; run make test-sse-clients")
+	require.NotEmpty(t, clientsDir(), "FANFARE_TEST_COMPAT_PACKAGES is not set; run make test-sse-clients")
 	clients := map[string]thirdPartyClient{
 		"EventSource":             {stopsAtErrorStatus: true},
 		"eventsource for Node.js": {command: []string{"node", "--input-type=module"}, stopsAtErrorStatus: true},
@@ -89,7 +89,7 @@ func readClientsGuide(t *testing.T) string {
 	return string(guide)
 }
 
-func clientsDir() string { return os.Getenv("FANFARE_TEST_SSE_CLIENTS") }
+func clientsDir() string { return os.Getenv("FANFARE_TEST_COMPAT_PACKAGES") }
 
 func (c thirdPartyClient) check(t *testing.T, snippet string) {
 	f := newFixture(t, func(o *options) { o.sseConfig.Heartbeat = 50 * time.Millisecond })

@@ -17,5 +17,5 @@ mkdir "$install_dir/source"
 cp -RL fanfare pyproject.toml setup.py README.md LICENSE "$install_dir/source"
 "${pip[@]}" wheel --no-deps --no-build-isolation --wheel-dir "$install_dir" "$install_dir/source"
 "$python" -m venv --without-pip "$install_dir"
-"${pip[@]}" --python "$install_dir/bin/python" install --constraint requirements-test.txt "$install_dir"/fanfare_client-*.whl
+"${pip[@]}" --python "$install_dir/bin/python" install --constraint ../../deploy/dev/packages/python-client/requirements.txt "$install_dir"/fanfare_client-*.whl
 cp conformance_agent.py "$install_dir"

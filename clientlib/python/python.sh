@@ -4,8 +4,9 @@
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 if [ -z "${FANFARE_TEST_PYTHON:-}" ]; then
-	venv=$here/../../.tools/python-$(cksum <"$here/requirements-test.txt" | cut -d ' ' -f 1)
-	"$here/../../deploy/dev/venv.sh" "$venv" --requirement "$here/requirements-test.txt"
+	lock=$here/../../deploy/dev/packages/python-client/requirements.txt
+	venv=$here/../../.tools/python-$(cksum <"$lock" | cut -d ' ' -f 1)
+	"$here/../../deploy/dev/venv.sh" "$venv" --requirement "$lock"
 fi
 
 # Keep __pycache__ out of gen/, which must contain only generated code.

@@ -18,7 +18,7 @@ import (
 func dryRun(t *testing.T, dirName string, args ...string) (string, error) {
 	t.Helper()
 	dir := filepath.Join(t.TempDir(), dirName)
-	require.NoError(t, os.MkdirAll(filepath.Join(dir, "deploy/dev"), 0o700))
+	require.NoError(t, os.CopyFS(filepath.Join(dir, "deploy/dev/packages"), os.DirFS("packages")))
 	for _, name := range []string{"Makefile", "deploy/dev/tools.mk"} {
 		text, err := os.ReadFile(filepath.Join(testenv.Root(t), name))
 		require.NoError(t, err)

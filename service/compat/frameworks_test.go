@@ -22,7 +22,7 @@ import (
 // repository, and $tools is the directory in which deploy/dev/tools.mk installs the frameworks.
 func frameworkCommand(t *testing.T, dir, script string) *exec.Cmd {
 	t.Helper()
-	const setup = `tools=${FANFARE_TEST_FRAMEWORKS:?}; export PYTHONPATH="$0/clientlib/python" PYTHONDONTWRITEBYTECODE=1; `
+	const setup = `tools=${FANFARE_TEST_COMPAT_PACKAGES:?}; export PYTHONPATH="$0/clientlib/python" PYTHONDONTWRITEBYTECODE=1; `
 	cmd := exec.Command("sh", "-ec", setup+script, testenv.Root(t))
 	cmd.Dir = dir
 	cmd.Env = append(os.Environ(), "PATH="+filepath.Dir(testenv.Build(t, "cmd/fanfare"))+string(os.PathListSeparator)+os.Getenv("PATH"))

@@ -22,7 +22,7 @@ import (
 // functions as Migrate. A tool that rewrites placeholders could change them without an error.
 func TestMigrationSQL_InstallsThroughMigrationTools(t *testing.T) {
 	t.Parallel()
-	root, tools := testenv.Root(t), os.Getenv("FANFARE_TEST_MIGRATION_TOOLS")
+	root, tools := testenv.Root(t), os.Getenv("FANFARE_TEST_COMPAT_PACKAGES")
 	require.NotEmpty(t, tools, "run make test-compat to install the migration tools")
 	guide, err := os.ReadFile(filepath.Join(root, "docs/guides/existing-application.md"))
 	require.NoError(t, err)

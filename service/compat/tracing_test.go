@@ -26,12 +26,10 @@ func TestTracing_GuideExamples(t *testing.T) {
 	require.NoError(t, err)
 	// Each shell script runs the example that it receives on standard input. The script
 	// starts in an empty directory, and $0 is the directory of the client library.
-	// deploy/dev/tools.mk sets the FANFARE_TEST_OTEL_* variables to the directories that
-	// contain the OpenTelemetry packages.
 	for language, script := range map[string]string{
-		"python": `cd "${FANFARE_TEST_OTEL_PYTHON:?}"; "$0/python.sh" -`,
+		"python": `FANFARE_TEST_PYTHON="${FANFARE_TEST_COMPAT_PACKAGES:?}/bin/python" "$0/python.sh" -`,
 		"typescript": `"$0/setup.sh" </dev/null; mkdir -p node_modules/@fanfare; ln -s "$0" node_modules/@fanfare/client
-			ln -s "${FANFARE_TEST_OTEL_NODE:?}/@opentelemetry" node_modules; node --input-type=module`,
+			ln -s "${FANFARE_TEST_COMPAT_PACKAGES:?}/node_modules/@opentelemetry" node_modules; node --input-type=module`,
 	} {
 		example := regexp.MustCompile("(?s)```" + language + "\n(.*?)```").FindStringSubmatch(string(guide))
 		require.NotNil(t, example, language)

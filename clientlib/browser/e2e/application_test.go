@@ -38,8 +38,8 @@ type application struct {
 }
 
 func newApplication(t *testing.T) *application {
-	tools := os.Getenv("FANFARE_TEST_APPLICATION")
-	require.NotEmpty(t, tools, `FANFARE_TEST_APPLICATION is not set; run "make test-existing-application"`)
+	tools := os.Getenv("FANFARE_TEST_COMPAT_PACKAGES")
+	require.NotEmpty(t, tools, `FANFARE_TEST_COMPAT_PACKAGES is not set; run "make test-existing-application"`)
 	a := &application{
 		project:    project{dir: t.TempDir()},
 		t:          t,

@@ -24,8 +24,8 @@ import (
 // webGuideTools returns the directory that holds Django, htmx and Vue.
 func webGuideTools(t *testing.T) string {
 	t.Helper()
-	tools := os.Getenv("FANFARE_TEST_WEB_GUIDES")
-	require.NotEmpty(t, tools, `FANFARE_TEST_WEB_GUIDES is not set; run "make test-web-guides"`)
+	tools := os.Getenv("FANFARE_TEST_COMPAT_PACKAGES")
+	require.NotEmpty(t, tools, `FANFARE_TEST_COMPAT_PACKAGES is not set; run "make test-web-guides"`)
 	return tools
 }
 

@@ -112,8 +112,8 @@ func requireAnswer(t *testing.T, page *browsertest.Page, chunks int, end string)
 // routes, and builds the page.
 func buildProject(t *testing.T, routes string) string {
 	t.Helper()
-	tools := os.Getenv("FANFARE_TEST_AI_SDK")
-	require.NotEmpty(t, tools, "FANFARE_TEST_AI_SDK is not set; run make test-e2e")
+	tools := os.Getenv("FANFARE_TEST_E2E_PACKAGES")
+	require.NotEmpty(t, tools, "FANFARE_TEST_E2E_PACKAGES is not set; run make test-e2e")
 	client, err := filepath.Abs("..")
 	require.NoError(t, err)
 	project := t.TempDir()
