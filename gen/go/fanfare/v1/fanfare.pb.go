@@ -5,7 +5,7 @@
 // source: fanfare/v1/fanfare.proto
 
 // Fanfare delivers published frames to every subscriber of their stream, in order and
-// exactly once. Frames are stored in PostgreSQL or in a single server's embedded store.
+// exactly once. Frames are stored in PostgreSQL or in a single server's SQLite store.
 
 package fanfarev1
 

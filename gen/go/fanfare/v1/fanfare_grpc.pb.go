@@ -5,7 +5,7 @@
 // source: fanfare/v1/fanfare.proto
 
 // Fanfare delivers published frames to every subscriber of their stream, in order and
-// exactly once. Frames are stored in PostgreSQL or in a single server's embedded store.
+// exactly once. Frames are stored in PostgreSQL or in a single server's SQLite store.
 
 package fanfarev1
 
@@ -197,7 +197,7 @@ type FanfareServiceClient interface {
 	ListStreams(ctx context.Context, in *ListStreamsRequest, opts ...grpc.CallOption) (*ListStreamsResponse, error)
 	// GetOutbox describes the frames from the SQL functions send and send_row that are not
 	// yet published or could not be published. It requires the admin permission. The
-	// response is empty on the embedded store, which has no outbox.
+	// response is empty on the SQLite store, which has no outbox.
 	GetOutbox(ctx context.Context, in *GetOutboxRequest, opts ...grpc.CallOption) (*GetOutboxResponse, error)
 	// GetReplica names this replica's database, and lists the streams that have subscribers
 	// on this replica but do not exist. Such a stream may be a misspelled scope. It requires
@@ -629,7 +629,7 @@ type FanfareServiceServer interface {
 	ListStreams(context.Context, *ListStreamsRequest) (*ListStreamsResponse, error)
 	// GetOutbox describes the frames from the SQL functions send and send_row that are not
 	// yet published or could not be published. It requires the admin permission. The
-	// response is empty on the embedded store, which has no outbox.
+	// response is empty on the SQLite store, which has no outbox.
 	GetOutbox(context.Context, *GetOutboxRequest) (*GetOutboxResponse, error)
 	// GetReplica names this replica's database, and lists the streams that have subscribers
 	// on this replica but do not exist. Such a stream may be a misspelled scope. It requires

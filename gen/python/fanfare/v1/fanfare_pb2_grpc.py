@@ -357,7 +357,7 @@ class FanfareServiceServicer(object):
     def GetOutbox(self, request, context):
         """GetOutbox describes the frames from the SQL functions send and send_row that are not
         yet published or could not be published. It requires the admin permission. The
-        response is empty on the embedded store, which has no outbox.
+        response is empty on the SQLite store, which has no outbox.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

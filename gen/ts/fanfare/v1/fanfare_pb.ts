@@ -3,7 +3,7 @@
 /* eslint-disable */
 
 // Fanfare delivers published frames to every subscriber of their stream, in order and
-// exactly once. Frames are stored in PostgreSQL or in a single server's embedded store.
+// exactly once. Frames are stored in PostgreSQL or in a single server's SQLite store.
 
 import type { GenEnum, GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
 import { enumDesc, fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
@@ -2942,7 +2942,7 @@ export const FanfareService: GenService<{
   /**
    * GetOutbox describes the frames from the SQL functions send and send_row that are not
    * yet published or could not be published. It requires the admin permission. The
-   * response is empty on the embedded store, which has no outbox.
+   * response is empty on the SQLite store, which has no outbox.
    *
    * @generated from rpc fanfare.v1.FanfareService.GetOutbox
    */
