@@ -3,6 +3,7 @@ package pgbacklog
 import (
 	"cmp"
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -334,6 +335,8 @@ func wrapConnectError(err error) error {
 		return fmt.Errorf("PostgreSQL did not use the authentication that require_auth or sslcertmode demands; check pg_hba.conf: %w", err)
 	case lacksRequiredTLS(err):
 		return fmt.Errorf("PostgreSQL lacks the TLS support that the URL requires; check its sslmode and channel_binding: %w", err)
+	case errors.As(err, new(x509.HostnameError)):
+		return fmt.Errorf("%w: PostgreSQL's certificate names another host; use that name in the URL, or sslmode=verify-ca with sslrootcert: %w", backlog.ErrUnavailable, err)
 	case isTLSAlert(err):
 		return fmt.Errorf("PostgreSQL rejected the TLS handshake; check the URL's sslcert and sslkey: %w", err)
 	}

@@ -36,9 +36,13 @@ func TestCredentials_VerifyCAWithCertificateOfAnotherHost(t *testing.T) {
 			cmd := servicetest.Command(t, "serve", "--grpc", "127.0.0.1:0", "--http", "off",
 				"--store", tt.store, "--listen-store", tt.listenStore, "--migrate", tt.migrate)
 			cmd.Env = []string{"SSL_CERT_FILE=" + certs.CA, "HOME=" + t.TempDir()}
-			match, err := servicetest.Launch(t, cmd).AwaitOutput(t.Context(), connected+"|"+refused)
+			server := servicetest.Launch(t, cmd)
+			match, err := server.AwaitOutput(t.Context(), connected+"|"+refused)
 			require.NoError(t, err)
 			require.Equal(t, tt.want, match[0])
+			if tt.want == refused {
+				require.Contains(t, server.Log(), "with sslrootcert")
+			}
 		})
 	}
 }
