@@ -203,5 +203,7 @@ async def main(port):
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description="Serves streams to browsers as server-sent events.")
     parser.add_argument("--port", type=int, default=7495)
-    with contextlib.suppress(KeyboardInterrupt):
+    try:
         asyncio.run(main(parser.parse_args().port))
+    except (OSError, RuntimeError, KeyboardInterrupt) as error:
+        raise SystemExit(str(error)) from None

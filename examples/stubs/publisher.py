@@ -99,7 +99,7 @@ def frame_error(number, error):
     reason = names.get(error.reason, "UNSPECIFIED")
     message = f"frame {number} failed with {reason}: {error.message}"
     if reason in ("EXPECTATION_FAILED", "KEY_CONFLICT", "STREAM_SEALED"):
-        message += "; check whether the stream has another writer, or use a new scope"
+        message += "; the stream has another writer, or had a run with other arguments; use a new scope"
     delay = error.retry_in.ToTimedelta().total_seconds() if error.HasField("retry_in") else None
     return common.CallError(code_pb2.Code.Name(error.code), message, reason, delay)
 
@@ -123,7 +123,7 @@ if __name__ == "__main__":
         parser.error("--count must be at least 1")
     try:
         asyncio.run(main(args))
-    except common.CallError as error:
+    except (common.CallError, OSError) as error:
         sys.exit(str(error))
     except KeyboardInterrupt:
         sys.exit(130)

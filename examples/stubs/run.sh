@@ -7,7 +7,10 @@ socket_dir=$(mktemp -d)
 export FANFARE_SERVER=unix://$socket_dir/grpc PYTHONPATH=$example_dir/../../gen/python
 trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -r "$socket_dir"' EXIT
 
+# In a process group of its own, the server gets only the signal from the trap, and not Ctrl-C too.
+set -m
 "$1" serve --grpc "$FANFARE_SERVER" --http off --store sqlite::memory: --drain-delay 0 --log-level warn &
+set +m
 until "$1" health >/dev/null 2>&1; do
 	kill -0 $! # Fails if the server has exited.
 	sleep 0.1

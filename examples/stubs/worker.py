@@ -21,6 +21,7 @@ import common
 SLOTS = 4  # tasks that can run at once
 LEASE = 30  # seconds
 
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 RETRYABLE_CODES = ("UNAVAILABLE", "UNKNOWN", "INTERNAL", "CANCELLED", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED")
 
 
@@ -45,7 +46,10 @@ class Worker:
         self.request_ids = itertools.count(1)
 
     def stop(self):
-        logging.info("stopping")
+        # While the server is away, reporting the outcomes can take any time.
+        for number in STOP_SIGNALS:
+            signal.signal(number, signal.SIG_DFL)
+        logging.info("stopping; a second signal exits at once")
         self.stopping = True
         self.close_if_done()
 
@@ -161,7 +165,7 @@ class Worker:
 async def main(args):
     async with common.connect() as channel:
         worker = Worker()
-        for number in (signal.SIGINT, signal.SIGTERM):
+        for number in STOP_SIGNALS:
             asyncio.get_running_loop().add_signal_handler(number, worker.stop)
         await worker.run(task_pb2_grpc.TaskServiceStub(channel), args.channel, args.group)
 
@@ -173,5 +177,5 @@ if __name__ == "__main__":
     parser.add_argument("group")
     try:
         asyncio.run(main(parser.parse_args()))
-    except common.CallError as error:
+    except (common.CallError, OSError) as error:
         sys.exit(str(error))

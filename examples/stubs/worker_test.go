@@ -156,6 +156,16 @@ func TestWorker_ReleasesClaimsWhileStopping(t *testing.T) {
 	require.NotRegexp(t, "(?s)(task 2: released.*){4}", w.process.Log())
 }
 
+func TestWorker_ExitsAtSecondSignal(t *testing.T) {
+	t.Parallel()
+	w := newWorkerFixture(t)
+	w.startFirstTask(w.connect())
+	require.NoError(t, w.process.Signal(syscall.SIGTERM))
+	w.await("stopping")
+	require.NoError(t, w.process.Signal(syscall.SIGTERM))
+	require.EqualError(t, w.process.AwaitExit(t.Context()), "signal: terminated")
+}
+
 func TestWorker_ReleasesClaimAfterClosingItsSide(t *testing.T) {
 	t.Parallel()
 	w := newWorkerFixture(t)
