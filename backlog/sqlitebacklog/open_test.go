@@ -281,6 +281,7 @@ func TestReleasedSchemasAreUnchanged(t *testing.T) {
 		"0.6.0": {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
 		"0.7.0": {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
 		"0.8.0": {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
+		"0.9.0": {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
 	}, migrations, fmt.Sprint(schemaChecksum))
 }
 
