@@ -404,22 +404,22 @@ func (d *diagnosis) checkPrivileges(context.Context) (Finding, error) {
 // sequencesSQL lists the sequences that generate IDs, each with the highest ID in its table.
 const sequencesSQL = `
 select name::regclass, id from (values
-  ('fanfare.task_ids', (select max(id) from fanfare.tasks)),
-  ('fanfare.outbox_id_seq', (select max(id) from fanfare.outbox)),
-  ('fanfare.dead_letters_id_seq', (select max(id) from fanfare.dead_letters)),
-  ('fanfare.announcement_keys_key_id_seq', (select max(key_id) from fanfare.announcement_keys))) s(name, id)`
+  (quote_ident($1) || '.task_ids', (select max(id) from fanfare.tasks)),
+  (quote_ident($1) || '.outbox_id_seq', (select max(id) from fanfare.outbox)),
+  (quote_ident($1) || '.dead_letters_id_seq', (select max(id) from fanfare.dead_letters)),
+  (quote_ident($1) || '.announcement_keys_key_id_seq', (select max(key_id) from fanfare.announcement_keys))) s(name, id)`
 
 // checkSequences finds sequences that are behind their tables, as after logical replication.
 func (d *diagnosis) checkSequences(ctx context.Context) (Finding, error) {
 	// Without a privilege, pg_sequence_last_value fails up to PostgreSQL 17, and later returns null.
 	sequences := qualify(d.cfg.Store.Schema, sequencesSQL)
 	var readable bool
-	err := d.pool.QueryRow(ctx, `select bool_and(has_sequence_privilege(name, 'select, usage')) from (`+sequences+`) s`).Scan(&readable)
+	err := d.pool.QueryRow(ctx, `select bool_and(has_sequence_privilege(name, 'select, usage')) from (`+sequences+`) s`, d.cfg.Store.Schema).Scan(&readable)
 	if !readable {
 		return skippedFinding("this role cannot read the sequences; after logical replication, run the check as the schema's owner"), err
 	}
 	statements, err := d.queryCommaSeparated(ctx, `select format('setval(%L, %s)', name, id) from (`+sequences+`) s
-		where id > coalesce(pg_sequence_last_value(name), 0)`)
+		where id > coalesce(pg_sequence_last_value(name), 0)`, d.cfg.Store.Schema)
 	if statements != "" {
 		return newFinding("sequences are behind their tables, as after logical replication, so writes can fail").
 			fail("once replication has stopped, and before the first write, run SELECT " + statements), err

@@ -31,8 +31,18 @@ func requireFinding(t *testing.T, cfg DiagnoseConfig, check string, verdict Verd
 	return f
 }
 
+func TestDiagnose_ChecksSequencesOfCustomSchema(t *testing.T) {
+	t.Parallel()
+	cfg := DiagnoseConfig{Store: Config{URL: pgtest.NewDatabase(t), Schema: "Shop's"}}
+	migrate(t, cfg.Store.URL, cfg.Store.Schema)
+	execute(t, cfg.Store.URL, `select "Shop's".enqueue('c', 'g', ''); alter sequence "Shop's".task_ids restart`)
+	_, remedy, _ := strings.Cut(requireFinding(t, cfg, "sequences", VerdictFail, "behind").Remedy, "run ")
+	execute(t, cfg.Store.URL, remedy)
+	requireFinding(t, cfg, "sequences", VerdictOK, "")
+}
+
 // Roles and transactions are cluster-wide, so this test has its own server. Package
-// service/compat covers the misconfigurations that are slow to set up.
+// service/integration covers the misconfigurations that are slow to set up.
 func TestDiagnose_Misconfigurations(t *testing.T) {
 	t.Parallel()
 	url := migrateDefaultSchema(t, pgtest.Start(t, "max_prepared_transactions=1").URL("postgres"))
