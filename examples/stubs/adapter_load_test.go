@@ -73,7 +73,6 @@ func TestAdapter_500BrowsersThroughFaults(t *testing.T) {
 	awaitFrames()
 	setToken("20s") // for the call to the second replica
 	firstReplica.Kill()
-	awaitFrames()
 	awaitOutput(t, adapter, "UNAUTHENTICATED")
 	setToken("1h")
 	awaitFrames()
