@@ -122,7 +122,8 @@ class InstallTest(unittest.TestCase):
 
     def test_install_agent_ignores_leftovers_of_pip_install(self) -> None:
         with tempfile.TemporaryDirectory() as directory:
-            source = shutil.copytree(PACKAGE_DIR, pathlib.Path(directory, "checkout"))
+            source = shutil.copytree(PACKAGE_DIR, pathlib.Path(directory, "clientlib/python"))
+            shutil.copytree(PACKAGE_DIR / "../../deploy/dev/packages", pathlib.Path(directory, "deploy/dev/packages"))
             metadata = f"Metadata-Version: 2.4\nName: fanfare-client\nVersion: {__version__}\n"
             for name, text in ("fanfare_client.egg-info/PKG-INFO", metadata), ("build/lib/fanfare/deleted.py", ""):
                 (source / name).parent.mkdir(parents=True, exist_ok=True)
