@@ -34,5 +34,5 @@ for (let user = 0; user < users; user++) {
       this.addEventListener('fanfare.subscribed', () => count(`subscribed ${++subscriptions}`));
     }
   }
-  page(UserEventSource, (data) => record(JSON.parse(data)), () => record('gap'));
+  page(UserEventSource, record, () => record('gap'));
 }
