@@ -44,8 +44,9 @@
       <artifactId>grpc-stub</artifactId>
     </dependency>
     <dependency>
+      <!-- Unlike grpc-netty-shaded, this gets Netty's security fixes with Spring Boot's. -->
       <groupId>io.grpc</groupId>
-      <artifactId>grpc-netty-shaded</artifactId>
+      <artifactId>grpc-netty</artifactId>
     </dependency>
     <dependency>
       <groupId>com.google.code.gson</groupId>
