@@ -105,7 +105,7 @@ test-existing-application: $(COMPAT_PACKAGES) $(FANFARE_TEST_RAILS) $(filter $(T
 
 .PHONY: test-sse-clients
 test-sse-clients: $(COMPAT_PACKAGES) $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Test third-party SSE clients over interrupted connections
-	$(GO_TEST) -tags e2e,compat -count 1 -run '^TestThirdPartyClients$$' ./clientlib/browser
+	$(GO_TEST) -tags e2e,compat -count 1 -run '^TestThirdPartyClients' ./clientlib/browser
 
 .PHONY: test-browsers
 test-browsers: $(filter $(TOOLS)/%,$(FANFARE_TEST_FIREFOX)) $(FANFARE_TEST_WEBKIT)/run # Test fanfare.js in Firefox and WebKit

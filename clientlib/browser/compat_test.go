@@ -83,6 +83,36 @@ func TestThirdPartyClients(t *testing.T) {
 	}
 }
 
+// The guide's script must save the position in the URL of the stream that the page shows now.
+func TestThirdPartyClients_Htmx2SwitchesStreams(t *testing.T) {
+	switches := map[string]string{
+		"new element":  `news.replaceWith(news.cloneNode());`,
+		"same element": "",
+	}
+	for name, prepare := range switches {
+		t.Run(name, func(t *testing.T) {
+			f := newFixture(t, nil)
+			publish := func(scope string) clientlib.Position {
+				frame := clientlib.FrameInput{Stream: clientlib.Stream{Channel: "news", Scope: scope}, Payload: []byte(scope)}
+				published, err := f.client.Publish(t.Context(), frame)
+				require.NoError(t, err)
+				return published.Position
+			}
+			publish("sport")
+			position := publish("weather")
+			client := thirdPartyClient{scripts: []string{"htmx2/dist/htmx.js", "htmx-ext-sse/sse.js"}}
+			page := client.open(t, f, regexp.MustCompile("<script src=\"/resume.js[^`]*").FindString(readClientsGuide(t)))
+			page.Wait("the first stream", `news.textContent.includes("sport")`)
+
+			page.Run(prepare + `news.setAttribute("sse-connect", "/v1/events/news/weather"); htmx.process(news)`)
+
+			page.Wait("the second stream", `news.textContent.includes("weather")`)
+			saved := browsertest.Eval[string](page, `news.getAttribute("sse-connect")`)
+			require.Equal(t, f.url+"/v1/events/news/weather?after="+position.String(), saved)
+		})
+	}
+}
+
 func readClientsGuide(t *testing.T) string {
 	guide, err := os.ReadFile("../../docs/guides/sse-clients.md")
 	assert.NoError(t, err)
