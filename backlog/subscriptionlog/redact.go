@@ -4,14 +4,28 @@ import (
 	"context"
 	"log/slog"
 	"regexp"
+	"strings"
 )
 
 // credential matches a JWT, or the signature of a URL. The shortest signature that Fanfare accepts
 // has 43 characters of base64url.
 var credential = regexp.MustCompile(`([\w-]*(\.[\w-]{15,})+\.|signature[=%])[\w-]{43,}`)
 
-// Redacting returns a logger that writes to logger, and replaces each JWT and each signature parameter
-// in a message, a string or an error with "[redacted]".
+// These patterns also match text that was quoted with %q. The first group precedes the secret.
+var (
+	// A password may contain an unescaped "@" or "/". It may instead contain spaces, unless it could be
+	// a port that is followed by other text.
+	urlPassword = regexp.MustCompile(`(://[^\s:/]*:)(?:\S*|[^\d\s/][^/@]*)@`)
+	// A value ends at its closing quote, at a semicolon in .NET and ODBC, and at a space in libpq.
+	keywordPassword = regexp.MustCompile(`(?i)(; ?(?:password|pwd)\s*=\s*)(?:` + quotedValue + `|(?:\\.|[^;"])+)` +
+		`|((?:password|\bpwd)\s*=\s*)(?:` + quotedValue + `|(?:\\+.|[^\s"])+)`)
+	privateKey = regexp.MustCompile(`(PRIVATE KEY-----)[\w\s+/=\\]{32,}`)
+)
+
+const quotedValue = `'(?:\\+.|''|[^'])*'|\\?"[^"]*"|\{[^}]*\}`
+
+// Redacting returns a logger that writes to logger, and applies [Redact] to each message, string
+// and error.
 func Redacting(logger *slog.Logger) *slog.Logger {
 	if _, ok := logger.Handler().(redactingHandler); ok {
 		return logger
@@ -22,7 +36,7 @@ func Redacting(logger *slog.Logger) *slog.Logger {
 type redactingHandler struct{ slog.Handler }
 
 func (h redactingHandler) Handle(ctx context.Context, record slog.Record) error {
-	redacted := slog.NewRecord(record.Time, record.Level, redactText(record.Message), record.PC)
+	redacted := slog.NewRecord(record.Time, record.Level, Redact(record.Message), record.PC)
 	for attr := range record.Attrs {
 		redacted.AddAttrs(redact(attr))
 	}
@@ -55,14 +69,27 @@ func redact(attr slog.Attr) slog.Attr {
 		return attr
 	}
 	text := attr.Value.String()
-	if redacted := redactText(text); redacted != text {
+	if redacted := Redact(text); redacted != text {
 		return slog.String(attr.Key, redacted)
 	}
 	return attr // an error keeps its type for the application's handler
 }
 
-// redactText keeps a bare signature, which cannot be told from a name.
-func redactText(text string) string { return credential.ReplaceAllLiteralString(text, "[redacted]") }
+// Redact replaces each JWT, signature parameter, PEM private key and password of a connection string
+// with "[redacted]". It keeps a bare key or signature, which cannot be told from a name.
+func Redact(text string) string {
+	text = urlPassword.ReplaceAllStringFunc(text, func(match string) string {
+		if match == "://USER:PASSWORD@" { // errors use this placeholder to show the syntax
+			return match
+		}
+		return urlPassword.ReplaceAllString(match, "$1[redacted]@")
+	})
+	if strings.Contains(text, "=") {
+		text = keywordPassword.ReplaceAllString(text, "$1$2[redacted]")
+	}
+	text = privateKey.ReplaceAllString(text, "$1[redacted]")
+	return credential.ReplaceAllLiteralString(text, "[redacted]")
+}
 
 // IsCredential reports whether text looks like a JWT or a signed URL. It verifies nothing.
 func IsCredential(text string) bool { return credential.MatchString(text) }

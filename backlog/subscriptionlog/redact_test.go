@@ -2,8 +2,10 @@ package subscriptionlog
 
 import (
 	"errors"
+	"fmt"
 	"log/slog"
 	"net/url"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -32,6 +34,23 @@ func TestRedact_RemovesCredentials(t *testing.T) {
 	}
 }
 
+func TestRedact_RemovesPasswords(t *testing.T) {
+	for format, passwords := range map[string][]string{
+		"postgres://u:%s@h:5432/db":          {"p", "1/b@c", `a"b`, "a b"},
+		"postgresql+psycopg://u@x:%s@h/db":   {"p"},
+		"jdbc:postgresql://h/db?password=%s": {"p"},
+		"host=h password = %s user=u":        {"p", "a;b", "'a b'", `'a\' b'`, `a\ b`},
+		"Host=h;Password=%s;Database=db":     {"p", "a b", `"a;b"`, "'a''b'"},
+		"Server=h;PWD=%s":                    {"p", "{a;b}"},
+	} {
+		for _, password := range passwords {
+			text, want := fmt.Sprintf(format, password), fmt.Sprintf(format, "[redacted]")
+			assert.Equal(t, want, Redact(text))
+			assert.Equal(t, strconv.Quote(want), Redact(strconv.Quote(text)))
+		}
+	}
+}
+
 func TestRedact_KeepsNames(t *testing.T) {
 	const uuid = "123e4567-e89b-12d3-a456-426614174000"
 	for _, attr := range []slog.Attr{
@@ -42,6 +61,9 @@ func TestRedact_KeepsNames(t *testing.T) {
 		slog.String("scope", "Order:"+strings.ToUpper(uuid)),
 		slog.String("scope", "organization_4711_userNotifications_unread"),
 		slog.String("scope", "user_01ARZ3NDEKTSV4RRFFQ69G5FAV_notifications"),
+		slog.String("subject", "service:ann@example.com"),
+		slog.String("error", "https://id.example.com:8443 rejected ann@example.com"),
+		slog.String("error", `password authentication failed for user "app"`),
 		slog.Int("count", 1),
 		slog.Any("error", errors.ErrUnsupported),
 	} {

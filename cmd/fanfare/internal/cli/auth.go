@@ -2,6 +2,7 @@ package cli
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -130,11 +131,19 @@ const (
 // keyFilePattern matches KID=PATH, where KID is a key ID.
 var keyFilePattern = regexp.MustCompile(`^([A-Za-z0-9._-]+)=(.+)$`)
 
+// splitKeyFile splits a value of the form [KID=]PATH.
+func splitKeyFile(value string) (id, path string) {
+	if m := keyFilePattern.FindStringSubmatch(value); m != nil {
+		return m[1], m[2]
+	}
+	return "", value
+}
+
 // readKeyFile reads the file named by a [KID=]PATH flag value and passes it to parse.
 func readKeyFile(flag, value string, parse func(id string, text []byte) error) error {
-	id, path := "", value
-	if m := keyFilePattern.FindStringSubmatch(value); m != nil {
-		id, path = m[1], m[2]
+	id, path := splitKeyFile(value)
+	if err := checkSecretPath(flag, value, path); err != nil {
+		return usagef("%v", err)
 	}
 	text, err := readSmallFile(path)
 	if err == nil {
@@ -255,7 +264,7 @@ func (t *clientToken) current() (string, error) {
 	defer t.mu.Unlock()
 	info, err := os.Stat(t.file)
 	if err != nil {
-		return "", fmt.Errorf("--%s %s: %w", tokenFileFlag, t.file, errors.Unwrap(err))
+		return "", cmp.Or(checkSecretPath(tokenFileFlag, t.file, t.file), fmt.Errorf("--%s %s: %w", tokenFileFlag, t.file, errors.Unwrap(err)))
 	}
 	state := fileState{info.ModTime(), info.Size()}
 	if t.cached != "" && state == t.cachedState {

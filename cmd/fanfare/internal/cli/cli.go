@@ -18,6 +18,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/fanfare-io/fanfare/backlog/subscriptionlog"
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
 )
 
@@ -188,17 +189,22 @@ func (p *program) addCommands(root *cobra.Command) {
 	p.addCompletion(root)
 }
 
-func requireNoArgs(_ *cobra.Command, args []string) error {
-	if len(args) > 0 {
-		return usagef("unexpected argument %q", args[0])
+func requireNoArgs(cmd *cobra.Command, args []string) error {
+	switch {
+	case len(args) == 0:
+		return nil
+	case cmd.Flag("store") != nil && isConnectionString(args[0]):
+		return usagef("unexpected argument; pass the database URL with --store or %s", envVarName("store"))
+	default:
+		return usagef("unexpected argument %s", quoteArgument(args[0]))
 	}
-	return nil
 }
 
 func (p *program) warn(cmd *cobra.Command, message string) { p.report(term.Warning, cmd, message) }
 
 // report writes message to standard error as a single line, prefixed by the command name.
 func (p *program) report(style term.Style, cmd *cobra.Command, message string) {
+	message = subscriptionlog.Redact(message)
 	if format, _ := cmd.Flags().GetString("log-format"); format == "json" { // only servers have this flag
 		level := map[term.Style]slog.Level{term.Warning: slog.LevelWarn, term.Error: slog.LevelError}[style]
 		slog.New(slog.NewJSONHandler(p.stderr, nil)).Log(cmd.Context(), level, message)

@@ -249,7 +249,7 @@ func validateStreamArgs(_ *cobra.Command, args []string) error {
 func withPayloadHint(validate cobra.PositionalArgs) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		if len(args) > 2 {
-			return usagef("unexpected argument %.40q; pass the payload with --data, --file or standard input", args[2])
+			return usagef("unexpected argument %s; pass the payload with --data, --file or standard input", quoteArgument(args[2]))
 		}
 		return validate(cmd, args)
 	}

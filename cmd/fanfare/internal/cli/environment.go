@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -118,7 +119,7 @@ func (p *program) applyEnvironment(cmd *cobra.Command) error {
 		return usagef("%s", strings.Join(errs, "; "))
 	}
 	p.warnUnknownVariables(cmd)
-	return checkExclusiveFlags(cmd)
+	return cmp.Or(checkExclusiveFlags(cmd), checkMisplacedConnectionString(cmd.Flags()))
 }
 
 func commandLineFlags(cmd *cobra.Command) map[string]bool {

@@ -67,6 +67,11 @@ func usageErrorText(err error) string {
 			return text
 		}
 	}
+	if _, unknownFlag := errors.AsType[*pflag.NotExistError](err); unknownFlag {
+		// pflag quotes all of "-name=value", and the value may be a secret.
+		text, _, _ := strings.Cut(err.Error(), "=")
+		return text
+	}
 	return err.Error()
 }
 

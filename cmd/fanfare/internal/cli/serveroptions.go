@@ -189,6 +189,9 @@ func (o *serverOptions) loadSigner() error {
 	}
 	var keys [][]byte
 	for _, path := range o.signingKeyFiles {
+		if err := checkSecretPath("signed-url-key-file", path, path); err != nil {
+			return usagef("%v", err)
+		}
 		key, err := readSmallFile(path)
 		if err != nil {
 			return usagef("--signed-url-key-file %s: %v", path, err)

@@ -18,6 +18,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/subscriptionlog"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
 )
@@ -152,7 +153,7 @@ func (o *subscribeOptions) parseStart(cmd *cobra.Command) (clientlib.Start, erro
 	if o.from != "" && strings.Trim(o.from, "0123456789") == "" {
 		hint = "include the epoch, as printed by \"fanfare publish\" and \"fanfare streams\";"
 	}
-	return clientlib.Start{}, &usageError{fmt.Sprintf("--from must be \"oldest\", \"live\" or a position (EPOCH-SEQUENCE), got %.64q", o.from), hint}
+	return clientlib.Start{}, &usageError{fmt.Sprintf("--from must be \"oldest\", \"live\" or a position (EPOCH-SEQUENCE), got %.64q", subscriptionlog.Redact(o.from)), hint}
 }
 
 func (p *program) subscribe(ctx context.Context, o *subscribeOptions, stream clientlib.Stream, start clientlib.Start) error {

@@ -34,7 +34,7 @@ func (o *serverTLS) load(logger *slog.Logger) error {
 	case o.files.Cert == "" || o.files.Key == "":
 		return usagef("serving TLS requires both --tls-cert-file and --tls-key-file")
 	}
-	certificates, err := app.LoadCertificates(o.files, logger)
+	certificates, err := loadCertificates(o.files, "tls-key-file", logger)
 	if err != nil {
 		return usagef("%v", err)
 	}
@@ -76,12 +76,20 @@ func (o *clientTLS) credentials(logger *slog.Logger, servers ...string) (credent
 	if !slices.ContainsFunc(servers, o.appliesTo) {
 		return nil, nil
 	}
-	certificates, err := app.LoadCertificates(o.files, logger)
+	certificates, err := loadCertificates(o.files, "tls-client-key-file", logger)
 	if err != nil {
 		return nil, usagef("%v", err)
 	}
 	o.certificates = certificates
 	return certificates.ClientCredentials(o.serverName), nil
+}
+
+// loadCertificates reads the files. keyFlag is the flag that gave the path of the private key.
+func loadCertificates(files app.TLSFiles, keyFlag string, logger *slog.Logger) (*app.Certificates, error) {
+	if err := checkSecretPath(keyFlag, files.Key, files.Key); err != nil {
+		return nil, err
+	}
+	return app.LoadCertificates(files, logger)
 }
 
 // tlsRemedy suggests a fix for a failed connection. It matches on the error message,

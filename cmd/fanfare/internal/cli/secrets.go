@@ -1,0 +1,65 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/spf13/pflag"
+)
+
+// minSecretBytes is the length of the shortest key that Fanfare accepts. Tokens are longer.
+const minSecretBytes = 32
+
+// quoteArgument quotes an argument for an error message, unless it may be a misplaced secret.
+func quoteArgument(arg string) string {
+	if len(arg) >= minSecretBytes || isConnectionString(arg) {
+		return "(not shown, because it may contain a secret)"
+	}
+	return strconv.Quote(arg)
+}
+
+// checkSecretPath fails if a flag that takes the path of a secret may hold the secret itself: the
+// value is long enough, and the path in it does not exist. If it succeeds, errors may quote the
+// path. The value's form proves nothing, because Base64 has slashes too.
+func checkSecretPath(flag, value, path string) error {
+	_, err := os.Lstat(path)
+	if err == nil || len(value) < minSecretBytes {
+		return nil
+	}
+	return fmt.Errorf("--%s: %w (the value is not shown, because it may be a secret); this flag and %s take a path, not the file's contents",
+		flag, errors.Unwrap(err), envVarName(flag))
+}
+
+var connectionStringPattern = regexp.MustCompile(`(?i)` +
+	`^\W*(jdbc:)?postgres[\w+]*://` + // a PostgreSQL URL
+	`|://[^/]*:.*@` + // any URL with a password
+	`|^[\w.]+:[^/\\]+@` + // the same without a scheme
+	`|(^|[\s;?&])(password|pwd)\s*=`) // keywords and values
+
+// isConnectionString reports whether value describes a connection to a database, in the syntax of
+// any common driver.
+func isConnectionString(value string) bool {
+	return !strings.HasPrefix(value, "unix:") && connectionStringPattern.MatchString(value)
+}
+
+// checkMisplacedConnectionString rejects a connection string in the flags that users mistake for
+// --store. Its password would otherwise end up in DNS queries, file names and the startup banner.
+func checkMisplacedConnectionString(flags *pflag.FlagSet) error {
+	for _, flag := range []struct{ name, takes string }{
+		{"server", "the address of a Fanfare server, such as " + defaultAddress},
+		{"data-dir", "a directory"},
+		{"schema", "the name of a schema"},
+	} {
+		values, _ := flags.GetStringArray(flag.name) // each call fails unless the flag has that type
+		value, _ := flags.GetString(flag.name)
+		if slices.ContainsFunc(append(values, value), isConnectionString) {
+			return usagef("--%s takes %s, not a connection string; a database URL belongs in the server's --store", flag.name, flag.takes)
+		}
+	}
+	return nil
+}
