@@ -11,6 +11,7 @@ import (
 	"net/netip"
 	"net/url"
 	"os"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"sync"
@@ -32,6 +33,7 @@ const maxSmallFileBytes = 1 << 20
 // authOptions are the JWT verification flags of the serve and edge commands.
 type authOptions struct {
 	secretFiles      []string
+	envSecret        string // FANFARE_JWT_SECRET, unless it is ignored
 	publicKeyFiles   []string
 	jwksURL          string
 	issuer           string
@@ -47,7 +49,7 @@ type authOptions struct {
 
 func (o *authOptions) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
-	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "require JWTs signed with the HMAC secret in a file, given as `[KID=]PATH` where KID is an optional key ID (repeatable)")
+	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "require JWTs signed with the HMAC secret in a file, given as `[KID=]PATH` where KID is an optional key ID (repeatable); alternatively, set "+secretVariable+" to the secret")
 	f.StringArrayVar(&o.publicKeyFiles, "jwt-public-key-file", nil, "require JWTs verified by a PEM public key in a file, given as `[KID=]PATH` where KID is an optional key ID (repeatable)")
 	f.StringVar(&o.jwksURL, "jwt-jwks-url", "", "require JWTs verified by the JSON Web Key Set at `URL`, which must use https unless the host is a loopback address")
 	f.StringVar(&o.issuer, "jwt-issuer", "", "accept only JWTs with this \"iss\" claim (default: not checked)")
@@ -59,7 +61,7 @@ func (o *authOptions) addFlags(cmd *cobra.Command) {
 
 // configured reports whether authentication is enabled.
 func (o *authOptions) configured() bool {
-	return len(o.secretFiles) > 0 || len(o.publicKeyFiles) > 0 || o.jwksURL != ""
+	return o.envSecret != "" || len(o.secretFiles) > 0 || len(o.publicKeyFiles) > 0 || o.jwksURL != ""
 }
 
 // check validates the flags and loads the key files.
@@ -79,7 +81,18 @@ func (o *authOptions) check() error {
 			return usagef("--jwt-jwks-url must be an https:// URL, or an http:// URL on a loopback address")
 		}
 	}
+	return cmp.Or(o.loadKeys(), o.loadRules())
+}
+
+func (o *authOptions) loadKeys() error {
 	o.keys = nil
+	if o.envSecret != "" {
+		key, err := parseEnvSecret(o.envSecret)
+		if err != nil {
+			return err
+		}
+		o.keys = append(o.keys, key)
+	}
 	for _, file := range o.secretFiles {
 		err := readKeyFile("jwt-secret-file", file, func(id string, text []byte) error {
 			key, err := auth.ParseSecret(id, text)
@@ -100,7 +113,54 @@ func (o *authOptions) check() error {
 			return err
 		}
 	}
-	return o.loadRules()
+	return nil
+}
+
+// secretVariable holds an HMAC secret, for platforms that cannot mount a file. It has no flag,
+// because other users can see command-line arguments.
+const secretVariable = environmentPrefix + "JWT_SECRET"
+
+// envSecret returns the value of secretVariable. If the command has another key, it warns and
+// returns "", so that a stray variable never adds to the keys that a server trusts.
+func (p *program) envSecret(cmd *cobra.Command, hasOtherKey bool) string {
+	secret := p.env[secretVariable]
+	if secret != "" && hasOtherKey {
+		p.warn(cmd, "warning: "+secretVariable+" is ignored, because another key is configured")
+		return ""
+	}
+	return secret
+}
+
+// parseEnvSecret returns the key in secretVariable. It refuses values that were meant for another
+// setting, because anyone could guess them and sign tokens.
+func parseEnvSecret(secret string) (auth.Key, error) {
+	switch {
+	case namesKeyFile(secret):
+		return auth.Key{}, usagef("%s takes the secret itself, but names a file; use %s for a path", secretVariable, envVarName("jwt-secret-file"))
+	case strings.Contains(secret, "-----BEGIN "): // ParseSecret recognizes PEM only with its line breaks
+		return auth.Key{}, usagef("%s takes an HMAC secret, but holds PEM data; use --jwt-public-key-file for a public key", secretVariable)
+	}
+	key, err := auth.ParseSecret("", []byte(secret))
+	if err != nil {
+		return key, usagef("%s: %v", secretVariable, err)
+	}
+	return key, nil
+}
+
+// namesKeyFile reports whether a line of value is [KID=]PATH, with a path that exists or lies in a
+// directory that this user cannot read.
+func namesKeyFile(value string) bool {
+	for line := range strings.Lines(value) {
+		line = strings.TrimSpace(line)
+		_, afterID := splitKeyFile(line)
+		for _, path := range []string{line, afterID} {
+			// In an unreadable working directory, every relative path gives a permission error.
+			if _, err := os.Lstat(path); err == nil || filepath.IsAbs(path) && errors.Is(err, os.ErrPermission) {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 func (o *authOptions) loadRules() error {

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"net/http"
 	"strings"
 	"testing"
 
@@ -55,4 +56,54 @@ func TestAuthOptions_PermissionsClaimAndRulesFile(t *testing.T) {
 	alice.run("publish inbox bob --data x").expectError(exitFailed, "PERMISSION_DENIED")
 	s.run("edge --jwt-rules-file", rules).expectError(exitUsage, "require --jwt-secret-file")
 	s.run("edge --jwt-secret-file", secret, "--jwt-rules-file", tempFile(t, "[1]")).expectError(exitUsage, "--jwt-rules-file", "rule 1")
+}
+
+func TestSecretVariable_EnablesAuthentication(t *testing.T) {
+	t.Parallel()
+	sh := newShell(t).withEnv("FANFARE_JWT_SECRET="+testSecret, "FANFARE_JWT_SECRET_FILE=", "FANFARE_STORE=sqlite::memory:")
+	token := strings.TrimSpace(sh.mustRun("token --edge --subscribe *"))
+	for _, s := range []*server{sh.serve(), sh.serve("--signed-url-key-file", tempFile(t, testSecret))} {
+		s.run("streams").expectError(exitFailed, "UNAUTHENTICATED")
+		s.withToken(signToken(t, "--subscribe *")).mustRun("streams")
+		edge := sh.withServer(s.address).withToken(token).start(edgeOnFreePort)
+		require.Equal(t, http.StatusUnauthorized, httpStatus(t, edge.url()+"/v1/events/c/s"))
+		require.Equal(t, http.StatusOK, httpStatus(t, edge.url()+"/v1/events/c/s", "Authorization", "Bearer "+token))
+		require.NotContains(t, edge.stop().stderr+s.stop().stderr, "warning")
+	}
+}
+
+func TestSecretVariable_IgnoredBesideAnotherKey(t *testing.T) {
+	t.Parallel()
+	const warning = "FANFARE_JWT_SECRET is ignored"
+	sh := newShell(t).withEnv("FANFARE_JWT_SECRET="+testSecret, "FANFARE_STORE=sqlite::memory:")
+	token, otherKey := signToken(t, "--subscribe *"), tempFile(t, strings.ToUpper(testSecret))
+	otherToken := strings.TrimSpace(sh.run("token --edge --subscribe * --jwt-secret-file", otherKey).expect(exitOK, warning).stdout)
+
+	s := sh.serve("--jwt-secret-file", otherKey)
+	s.await(warning)
+	s.withToken(token).run("streams").expectError(exitFailed, "UNAUTHENTICATED")
+	for _, flag := range []string{"--jwt-secret-file", "--signed-url-key-file"} {
+		edge := sh.withServer(s.address).withToken(otherToken).start(edgeOnFreePort, flag, otherKey)
+		edge.await(warning)
+		require.Equal(t, http.StatusUnauthorized, httpStatus(t, edge.url()+"/v1/events/c/s", "Authorization", "Bearer "+token), flag)
+	}
+}
+
+func TestSecretVariable_RefusesGuessableValues(t *testing.T) {
+	t.Parallel()
+	path := tempFile(t, testSecret)
+	for value, want := range map[string]string{
+		path:                    "FANFARE_JWT_SECRET_FILE",
+		"id=" + path:            "FANFARE_JWT_SECRET_FILE",
+		path + " \r\n":          "FANFARE_JWT_SECRET_FILE",
+		"a=/nowhere\nb=" + path: "FANFARE_JWT_SECRET_FILE",
+		"hunter2":               "too short",
+		`-----BEGIN PUBLIC KEY-----\nhunter2\n-----END PUBLIC KEY-----`: "PEM",
+	} {
+		sh := newShell(t).withEnv("FANFARE_JWT_SECRET="+value, "FANFARE_STORE=sqlite::memory:")
+		for _, command := range []string{"token", serveOnFreePorts, edgeOnFreePort} {
+			sh.run(command).expectError(exitUsage, want)
+			require.NotContains(t, sh.withEnv("FANFARE_LOG_FORMAT=json").run(command).expect(exitUsage, want).stderr, "hunter2")
+		}
+	}
 }

@@ -182,6 +182,8 @@ func TestEnvironment_WarnsAboutEmptySecuritySettings(t *testing.T) {
 		{"FANFARE_STORE=", serve, ""},
 		{"FANFARE_JWT_SECRET_FILE=", serve, "FANFARE_JWT_SECRET_FILE"},
 		{"FANFARE_JWT_SECRET_FILE= FANFARE_JWT_JWKS_URL=", serve + " --jwt-secret-file " + secret, ""},
+		{"FANFARE_JWT_SECRET=", serve, "FANFARE_JWT_SECRET"},
+		{"FANFARE_JWT_SECRET=", serve + " --jwt-secret-file " + secret, ""},
 		{"FANFARE_JWT_AUDIENCE=", serve + " --jwt-secret-file " + secret, "FANFARE_JWT_AUDIENCE"},
 		{"", serve + " --jwt-jwks-url=", "--jwt-jwks-url"},
 		{"", serve + " --tls-cert-file=", "--tls-cert-file"},

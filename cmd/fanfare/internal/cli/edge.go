@@ -66,6 +66,8 @@ edge exits immediately.`,
   fanfare edge --server dns:///fanfare:7420 --token-file /run/secrets/token --signed-url-key-file /run/secrets/urls`,
 		Args: requireNoArgs,
 		RunE: withFailureExitCode(func(cmd *cobra.Command, _ []string) error {
+			// Unlike a replica, an edge can authorize browsers with signed URLs alone.
+			o.auth.envSecret = p.envSecret(cmd, o.auth.configured() || len(o.signingKeyFiles) > 0)
 			if err := o.check(cmd.Context(), cmd.Flags()); err != nil {
 				return err
 			}

@@ -171,7 +171,7 @@ func checkExclusiveFlags(cmd *cobra.Command) error {
 
 func (p *program) warnUnknownVariables(cmd *cobra.Command) {
 	// The failover client reads FANFARE_HUB, which is often set for a whole host.
-	knownNames := map[string]bool{environmentPrefix + "HUB": true}
+	knownNames := map[string]bool{environmentPrefix + "HUB": true, secretVariable: true}
 	eachCommand(cmd.Root(), func(c *cobra.Command) {
 		c.LocalFlags().VisitAll(func(f *pflag.Flag) {
 			if hasEnvVar(f) {

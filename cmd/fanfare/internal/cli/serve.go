@@ -104,6 +104,7 @@ resume from, and exits with code 0. On a second signal, it exits immediately.`,
   fanfare serve --store postgres://pooler:6432/app --migrate off --poll-interval 1s`,
 		Args: requireNoArgs,
 		RunE: withFailureExitCode(func(cmd *cobra.Command, _ []string) error {
+			o.auth.envSecret = p.envSecret(cmd, o.auth.configured())
 			if err := o.check(cmd.Context(), p.env, cmd.Flags()); err != nil {
 				return err
 			}

@@ -287,7 +287,7 @@ func (p *program) warnEmptySecurityFlags(cmd *cobra.Command, o *serverOptions) {
 	if o.auth.configured() {
 		p.warnIfEmpty(cmd, "that claim is not checked", "jwt-issuer", "jwt-audience")
 	} else if o.signer == nil {
-		p.warnIfEmpty(cmd, "authentication is off", "jwt-secret-file", "jwt-public-key-file", "jwt-jwks-url", "signed-url-key-file")
+		p.warnIfEmpty(cmd, "authentication is off", "jwt-secret", "jwt-secret-file", "jwt-public-key-file", "jwt-jwks-url", "signed-url-key-file")
 	}
 	if o.tls.files == (app.TLSFiles{}) {
 		p.warnIfEmpty(cmd, "TLS is off", "tls-cert-file", "tls-key-file")

@@ -14,6 +14,7 @@ import (
 // tokenOptions are the flags of fanfare token.
 type tokenOptions struct {
 	secretFiles              []string
+	envSecret                string // FANFARE_JWT_SECRET, unless it is ignored
 	subscribe, publish, seal []string
 	enqueue, work            []string
 	admin                    bool
@@ -52,7 +53,8 @@ such as "service:". Otherwise, revoking a user of the same name stops the servic
   # An edge (a relay for browsers) serves many users, so it needs higher quotas:
   fanfare token --jwt-secret-file secret --subject service:edge --edge --subscribe '*' --quota-subscriptions 50000`,
 		Args: requireNoArgs,
-		RunE: withFailureExitCode(func(*cobra.Command, []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, _ []string) error {
+			o.envSecret = p.envSecret(cmd, len(o.secretFiles) > 0)
 			token, err := o.sign()
 			if err != nil {
 				return err
@@ -64,7 +66,7 @@ such as "service:". Otherwise, revoking a user of the same name stops the servic
 		}),
 	}
 	f := cmd.Flags()
-	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "sign with the HMAC secret in a file, given as `[KID=]PATH` where KID is an optional key ID; if repeated, only the first file is used")
+	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "sign with the HMAC secret in a file, given as `[KID=]PATH` where KID is an optional key ID; if repeated, only the first file is used; alternatively, set "+secretVariable+" to the secret")
 	f.StringArrayVar(&o.subscribe, "subscribe", nil, "allow subscribing to `CHANNEL[=SCOPE]` (repeatable)")
 	f.StringArrayVar(&o.publish, "publish", nil, "allow publishing to `CHANNEL[=SCOPE]` (repeatable)")
 	f.StringArrayVar(&o.ephemeral, "ephemeral", nil, "allow publishing only ephemeral frames to `CHANNEL[=SCOPE]` (repeatable)")
@@ -86,8 +88,8 @@ such as "service:". Otherwise, revoking a user of the same name stops the servic
 }
 
 func (o *tokenOptions) sign() (string, error) {
-	if len(o.secretFiles) == 0 {
-		return "", usagef("--jwt-secret-file is required; use the same file as the server")
+	if len(o.secretFiles) == 0 && o.envSecret == "" {
+		return "", usagef("--jwt-secret-file or %s is required; use the same secret as the server", secretVariable)
 	}
 	if o.expiresIn < time.Second {
 		return "", usagef("--expires-in must be at least 1s")
@@ -110,17 +112,24 @@ func (o *tokenOptions) sign() (string, error) {
 			return "", err
 		}
 	}
-	var key auth.Key
-	err := readKeyFile("jwt-secret-file", o.secretFiles[0], func(id string, text []byte) (err error) {
-		key, err = auth.ParseSecret(id, text)
-		return err
-	})
+	key, err := o.loadKey()
 	if err != nil {
 		return "", err
 	}
 	return auth.Sign(key, auth.Grant{
 		Subject: o.subject, Issuer: o.issuer, Audience: o.audience, Lifetime: o.expiresIn, Permissions: permissions,
 	})
+}
+
+func (o *tokenOptions) loadKey() (key auth.Key, err error) {
+	if o.envSecret != "" {
+		return parseEnvSecret(o.envSecret)
+	}
+	err = readKeyFile("jwt-secret-file", o.secretFiles[0], func(id string, text []byte) (err error) {
+		key, err = auth.ParseSecret(id, text)
+		return err
+	})
+	return key, err
 }
 
 // parsePermissions parses flag values of the form CHANNEL[=SCOPE].
