@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/url"
 	"path"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -169,15 +170,15 @@ func toRejection(err error) error {
 	}
 }
 
-// extractTokens returns the token in the Authorization header or, without that header,
-// the values of all matching cookies. Several cookies can match, because a sibling domain
-// can set a cookie with the same name. extractTokens fails if the request has no token.
+// extractTokens returns the token in the Authorization header or else the values of all
+// matching cookies. Several cookies can match, because a sibling domain can set a cookie
+// with the same name. extractTokens fails if the request has no token.
 func (a *authorizer) extractTokens(r *http.Request) (tokens []string, err error) {
 	headers := r.Header.Values("Authorization")
 	if len(headers) > 1 {
 		return nil, &sse.Rejection{Status: http.StatusUnauthorized, Message: fmt.Sprintf("multiple Authorization headers (%d); send only one", len(headers))}
 	}
-	if header := strings.Join(headers, ""); header != "" {
+	if header := strings.Join(headers, ""); header != "" && !a.allowsCookie(r) {
 		scheme, token, _ := strings.Cut(header, " ")
 		if !strings.EqualFold(scheme, "Bearer") || token == "" {
 			return nil, &sse.Rejection{Status: http.StatusUnauthorized, Message: "malformed Authorization header; expected \"Bearer <token>\""}
@@ -195,6 +196,15 @@ func (a *authorizer) extractTokens(r *http.Request) (tokens []string, err error)
 		return tokens, nil
 	}
 	return nil, &sse.Rejection{Status: http.StatusUnauthorized, Message: "missing token"}
+}
+
+// allowsCookie reports whether the request's token may come from a cookie. An Authorization header
+// takes precedence, unless it holds the login for a proxy in front of Fanfare. Browsers add such a
+// login to every request, and a page cannot remove it.
+func (a *authorizer) allowsCookie(r *http.Request) bool {
+	header := r.Header.Get("Authorization")
+	scheme, _, _ := strings.Cut(strings.ToLower(header), " ")
+	return a.cookieName != "" && (header == "" || slices.Contains([]string{"basic", "digest", "negotiate", "ntlm"}, scheme))
 }
 
 func checkSubscribePermission(identity *auth.Identity, streams []clientlib.Stream) error {

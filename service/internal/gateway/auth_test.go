@@ -336,3 +336,35 @@ func TestGateway_IncompleteRequestsCountAgainstQuota(t *testing.T) {
 		}
 	})
 }
+
+func TestAuth_CookieBesideSiteLogin(t *testing.T) {
+	t.Parallel()
+	f := newAuthFixture(t)
+	room := subscribePermissions.Subscribe
+	token := f.newToken(t, time.Hour, auth.Permissions{Subscribe: room, Publish: room, Presence: room})
+	for _, tc := range []struct {
+		path, body string
+		want       int
+	}{
+		{"/v1/events/c/room-1", "", 200},
+		{"/v1/events/c/room-2", "", 403},
+		{presencePath + "?channel=c&scope=room-1", "", 200},
+		{signPath, signRequestBody, 200},
+		{"/v1/frames?channel=c&scope=room-1", "", 401},
+		{"/v1/events/c/room-1", "x", 401},
+		{"/v1/publish", publishBody("c", "room-1", "x"), 401},
+	} {
+		status := func(header, cookie string) int {
+			response := roundTrip(t, http1Client, f.url+tc.path, tc.body, withHeader("Authorization", header), withCookies(cookie))
+			defer response.Body.Close()
+			return response.StatusCode
+		}
+		for _, header := range []string{"", "Basic dTpw", "basic dTpw", `Digest username="u"`, "Negotiate YII=", "NTLM TlRM"} {
+			assert.Equal(t, tc.want, status(header, token), "%s with %q", tc.path, header)
+			assert.Equal(t, 401, status(header, corruptSignature(token)), "%s with %q", tc.path, header)
+		}
+		for _, header := range []string{"Bearer " + corruptSignature(token), "Bearer", "Token " + token, token} {
+			assert.Equal(t, 401, status(header, token), "%s with %q", tc.path, header)
+		}
+	}
+}

@@ -126,7 +126,7 @@ type snapshotHandler struct {
 
 func (h *snapshotHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	_, noCookie := r.Cookie(h.routes.access.cookieName)
-	hasCookie := noCookie == nil && r.Header.Get("Authorization") == ""
+	hasCookie := noCookie == nil && h.routes.access.allowsCookie(r)
 	if h.routes.transcoder != nil && !hasCookie && !r.URL.Query().Has("signature") {
 		h.routes.transcoder.ServeHTTP(w, r)
 		return
