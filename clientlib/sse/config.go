@@ -41,7 +41,7 @@ type Config struct {
 	// used, so Authorize should have no side effects.
 	//
 	// Authorize is called concurrently, should honor the request's context, and must not
-	// retain the slice. If Authorize is nil, all requests are allowed.
+	// retain the slice. If Authorize is nil, all pages can read responses.
 	Authorize func(r *http.Request, streams []clientlib.Stream) (Grant, error)
 	// Parameters lists extra query parameters that Authorize reads. The parameters that
 	// a [Signer] adds are always allowed. Unknown parameters are rejected with 400.

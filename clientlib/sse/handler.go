@@ -302,7 +302,7 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 	}
 	grant, err := h.authorizeStreams(r, &req)
 	if err == nil {
-		err = grant.authorizeJoins(&req)
+		err = grant.authorizeJoins(r, &req)
 		if invalid := asInvalidField(err); invalid != nil {
 			h.logRejection(r, &req, grant, err)
 			h.writeError(w, http.StatusBadRequest, *invalid)

@@ -80,7 +80,19 @@ func parseJoins(query url.Values, streams []clientlib.Stream) (joins []Join, err
 	return joins, nil
 }
 
-func (g Grant) authorizeJoins(req *streamRequest) error {
+// isNavigation reports whether a browser is loading the URL as a page. Browsers send Sec-Fetch-Mode
+// only to HTTPS and loopback origins (W3C Fetch Metadata). They send the other header with every
+// navigation (W3C Upgrade Insecure Requests), and not with EventSource or fetch.
+func isNavigation(r *http.Request) bool {
+	return r.Header.Get("Sec-Fetch-Mode") == "navigate" || r.Header.Get("Upgrade-Insecure-Requests") != ""
+}
+
+func (g Grant) authorizeJoins(r *http.Request, req *streamRequest) error {
+	// Any site can link to this URL, and the browser then sends even a SameSite=Lax cookie.
+	// Sec-Fetch-Site would not help, because a link in another application looks like a typed address.
+	if len(req.joins) > 0 && isNavigation(r) {
+		return &Rejection{Status: http.StatusForbidden, Message: "permission denied: a page navigation cannot join a stream; use EventSource or fetch"}
+	}
 	for _, join := range req.joins {
 		if req.refusals[join.index] != nil {
 			continue

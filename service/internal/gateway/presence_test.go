@@ -136,6 +136,19 @@ func TestPresence_Credentials(t *testing.T) {
 	}
 }
 
+func TestPresence_NavigationCannotJoin(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, Config{})
+	for _, navigation := range []requestOption{withHeader("Sec-Fetch-Mode", "navigate"), withHeader("Upgrade-Insecure-Requests", "1")} {
+		for query, want := range map[string]int{"": 200, "member=a&join=": 403, "member=a&join.0=x": 403, "member=a&join=x&per_stream=true": 403} {
+			response := roundTrip(t, http1Client, f.url+"/v1/events/c/s?"+query, "", navigation)
+			response.Body.Close()
+			require.Equal(t, want, response.StatusCode, query)
+		}
+	}
+	get(t, f.url+presencePath+"?channel=c&scope=s").requireMembers(t, "[]")
+}
+
 // At this rate, one join uses up the burst, and a page's joins take 50 seconds to repay.
 func TestPresence_JoinsCountTowardPublishRate(t *testing.T) {
 	t.Parallel()

@@ -23,6 +23,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// InsecureHost resolves to 127.0.0.1 in the browser. Unlike a page on localhost, a page that this
+// host serves without TLS is not a secure context.
+const InsecureHost = "insecure.test"
+
 // Browser is an isolated browser profile that belongs to one test.
 type Browser struct {
 	t testing.TB
@@ -95,6 +99,8 @@ func launch() (context.Context, context.CancelFunc, error) {
 		chromedp.ExecPath(binary),
 		chromedp.Headless, chromedp.NoSandbox, chromedp.DisableGPU, chromedp.NoFirstRun,
 		chromedp.IgnoreCertErrors, // httptest's certificates are self-signed
+		chromedp.Flag("host-resolver-rules", "MAP "+InsecureHost+" 127.0.0.1"),
+		chromedp.Flag("no-proxy-server", true),
 		// These features start extra renderer processes for every window.
 		chromedp.Flag("disable-features", "WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup,"+
 			"PreloadTopChromeWebUI,InitialWebUI,WebUIReloadButton,SpareRendererForSitePerProcess"),
