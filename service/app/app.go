@@ -90,7 +90,7 @@ func newGateway(lis net.Listener, cfg gateway.Config, logger *slog.Logger) *gate
 	if maxFiles, known := openFileLimit(); known && cmp.Or(cfg.MaxConnections, gateway.DefaultMaxConnections) > maxFiles/2 {
 		log := logger.Warn
 		if cfg.MaxConnections == 0 {
-			log = logger.Debug // the user did not choose a limit, so no warning is needed
+			log = logger.Info // the user did not choose a limit, so no warning is needed
 		}
 		cfg.MaxConnections = max(maxFiles/2, 1)
 		log("HTTP connection limit reduced to fit the open file limit; raise it with ulimit -n",

@@ -118,6 +118,36 @@ func TestDrainDelay_ServesUntilSecondSignal(t *testing.T) {
 	}
 }
 
+func TestServers_OutliveLogReader(t *testing.T) {
+	t.Parallel()
+	_, address := serveInMemory(t)
+	for _, line := range []string{"serve --grpc 127.0.0.1:0 --store sqlite::memory:", "edge --server " + address} {
+		httpAddress := pgtest.FreeAddress(t)
+		cmd := command(t, line+" --drain-delay 0 --http", httpAddress)
+		log, err := cmd.StderrPipe()
+		require.NoError(t, err)
+		require.NoError(t, log.Close())
+		require.NoError(t, cmd.Start())
+		t.Cleanup(func() { _ = cmd.Process.Kill() })
+
+		dropped := regexp.MustCompile(`(?m)^fanfare_log_dropped_lines_total [1-9]`)
+		testenv.Eventually(t, "the metrics to count a lost line", func() bool {
+			metrics, _ := exec.Command("curl", "-s", httpAddress+"/metrics").Output()
+			return dropped.Match(metrics)
+		})
+		require.NoError(t, cmd.Process.Signal(syscall.SIGTERM))
+		require.NoError(t, cmd.Wait(), line)
+	}
+}
+
+func TestServe_LogsReducedConnectionLimit(t *testing.T) {
+	t.Parallel()
+	serve := command(t, "serve --grpc 127.0.0.1:0 --http 127.0.0.1:0 --store sqlite::memory:")
+	cmd := exec.Command("bash", append([]string{"-c", `ulimit -n 256 && exec "$@"`, "bash"}, serve.Args...)...)
+	cmd.Env = serve.Env
+	awaitOutput(t, servicetest.Launch(t, cmd), "level=INFO .*connections=128 open_files=256")
+}
+
 func TestServe_GRPCHealthProbe(t *testing.T) {
 	t.Parallel()
 	probe, err := exec.LookPath(cmp.Or(os.Getenv("FANFARE_TEST_HEALTH_PROBE"), "grpc-health-probe"))

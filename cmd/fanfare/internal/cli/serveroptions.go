@@ -10,8 +10,10 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"os/signal"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -146,6 +148,8 @@ func (o *serverOptions) gatewayConfig(verifier *auth.Verifier) app.GatewayConfig
 
 // runServer sets up logging, TLS, authentication and GC tuning, and then calls run.
 func (p *program) runServer(ctx context.Context, o *serverOptions, run func(*slog.Logger, *auth.Verifier) error) error {
+	// If the log's reader exits, count the lost lines instead of dying without a drain.
+	signal.Ignore(syscall.SIGPIPE)
 	logger, flushLog, err := o.startLog(p.stderr)
 	if err != nil {
 		return err
