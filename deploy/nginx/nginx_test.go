@@ -21,6 +21,7 @@ import (
 	"testing"
 	"time"
 
+	"connectrpc.com/connect"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
@@ -249,6 +250,18 @@ server {
 	location / { proxy_pass http://fanfare; proxy_set_header Host $host; }
 }`
 
+// startProxyVariants puts three setups in front of a server: our configuration, a default nginx,
+// and a default nginx that forwards to our configuration.
+func startProxyVariants(t *testing.T, address string) map[string]*proxy {
+	t.Helper()
+	shipped := startNginx(t, upstreams{http: []string{address}})
+	return map[string]*proxy{
+		"shipped": shipped,
+		"default": startCustomNginx(t, strings.ReplaceAll(defaultSiteConfig, "UPSTREAM", address)),
+		"chained": startCustomNginx(t, strings.ReplaceAll(defaultSiteConfig, "UPSTREAM", shipped.http)),
+	}
+}
+
 // Each frame must arrive before the next is published, so buffering would stall the test.
 // With default settings, only the X-Accel-Buffering header prevents buffering.
 func TestSSE_IsNotBuffered(t *testing.T) {
@@ -256,10 +269,7 @@ func TestSSE_IsNotBuffered(t *testing.T) {
 	server := newSSEServer(t, newReplica(t), sse.Config{})
 	directHeaders := openStream(t, server.address, "headers").response.Header
 	require.Equal(t, "no", directHeaders.Get("X-Accel-Buffering"))
-	for scope, nginx := range map[string]*proxy{
-		"shipped": startNginx(t, upstreams{http: []string{server.address}}),
-		"default": startCustomNginx(t, strings.ReplaceAll(defaultSiteConfig, "UPSTREAM", server.address)),
-	} {
+	for scope, nginx := range startProxyVariants(t, server.address) {
 		subscription := openStream(t, nginx.http, scope)
 		require.Contains(t, subscription.response.Header.Get("Cache-Control"), "no-transform", scope)
 		subscription.expectSubscribed()
@@ -267,6 +277,29 @@ func TestSSE_IsNotBuffered(t *testing.T) {
 			payload := fmt.Sprintf("%s frame %d", scope, n)
 			server.publish(scope, payload)
 			subscription.expect("data: " + payload)
+		}
+	}
+}
+
+func TestSubscribeOverHTTP_IsNotBuffered(t *testing.T) {
+	t.Parallel()
+	address := pgtest.FreeAddress(t)
+	servicetest.Serve(t, "--store", "sqlite::memory:", "--http", address)
+	for name, nginx := range startProxyVariants(t, address) {
+		for protocol, option := range map[string]connect.ClientOption{"Connect": connect.WithProtoJSON(), "gRPC-Web": connect.WithGRPCWeb()} {
+			t.Run(name+"/"+protocol, func(t *testing.T) {
+				t.Parallel()
+				url := "http://" + nginx.http + fanfarev1.FanfareService_Subscribe_FullMethodName
+				client := connect.NewClient[fanfarev1.SubscribeRequest, fanfarev1.SubscribeResponse](httpClient, url, option)
+				// A deadline would reach the server, which would end the call and so flush the proxy.
+				ctx, cancel := context.WithCancel(t.Context())
+				defer cancel()
+				defer time.AfterFunc(testenv.Timeout, cancel).Stop()
+				stream, err := client.CallServerStream(ctx, connect.NewRequest(&fanfarev1.SubscribeRequest{Channel: "orders"}))
+				require.NoError(t, err)
+				require.True(t, stream.Receive(), stream.Err())
+				require.NotNil(t, stream.Msg().GetSubscribed())
+			})
 		}
 	}
 }

@@ -30,6 +30,7 @@ func (h *Handler) serveStream(w http.ResponseWriter, r *http.Request, method Met
 		}
 		defer release()
 	}
+	w.Header().Set("X-Accel-Buffering", "no") // nginx buffers responses by default
 	stream := &deadlineWriter{ResponseWriter: w, control: http.NewResponseController(w), timeout: h.config.WriteTimeout}
 	// Also set a deadline for the final write that net/http makes after the handler returns.
 	defer stream.setDeadline()
