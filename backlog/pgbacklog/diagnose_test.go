@@ -41,6 +41,18 @@ func TestDiagnose_ChecksSequencesOfCustomSchema(t *testing.T) {
 	requireFinding(t, cfg, "sequences", VerdictOK, "")
 }
 
+func TestDiagnose_MigrateRemedyNamesCustomSchema(t *testing.T) {
+	t.Parallel()
+	url := pgtest.NewDatabase(t)
+	for schema, want := range map[string]string{DefaultSchema: "fanfare migrate as", "events": "fanfare migrate --schema events as"} {
+		migrate(t, url, schema)
+		execute(t, url, fmt.Sprintf(`create table %[1]s_orders (); select %[1]s.stream_table('%[1]s_orders');
+			revoke execute on function %[1]s.signal from public`, schema))
+		finding := requireFinding(t, DiagnoseConfig{Store: Config{URL: url, Schema: schema}}, "triggers", VerdictFail, "PUBLIC cannot execute")
+		require.Contains(t, finding.Remedy, want)
+	}
+}
+
 // Roles and transactions are cluster-wide, so this test has its own server. Package
 // service/integration covers the misconfigurations that are slow to set up.
 func TestDiagnose_Misconfigurations(t *testing.T) {

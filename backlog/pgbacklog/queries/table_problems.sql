@@ -105,7 +105,7 @@ problems(relation, channel, fatal, problem, remedy) as (
    group by 1, 2
   union all
   select relation, channel, true, 'PUBLIC cannot execute the functions that triggers call, so writes can fail',
-         'run fanfare migrate as the schema''s owner'
+         format('run fanfare migrate%s as the schema''s owner', ' --schema ' || quote_ident(nullif($1::text, 'fanfare')))
     from streamed
    where exists (select from pg_proc
                   where pronamespace = quote_ident($1::text)::regnamespace and not has_function_privilege('public', oid, 'execute')

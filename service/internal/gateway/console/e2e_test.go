@@ -303,6 +303,7 @@ func TestConsole_ShowsFramesFromSQL(t *testing.T) {
 	page.Wait("the published frames", statValue("Published frames")+" === '2'")
 	page.Wait("the dead letter", hasText("[aria-labelledby=outbox-title]", "the limit is 255"))
 	page.Wait("advice to delete it", hasText("[aria-labelledby=outbox-title]", "delete from fanfare.dead_letters"))
+	page.Wait("advice on the schema", hasText("[aria-labelledby=outbox-title]", "--schema"))
 	page.Wait("no advice to resend it", "!("+hasText("main", "resend")+")")
 }
 

@@ -60,6 +60,10 @@ export function OutboxPanel() {
                   text={`delete from fanfare.dead_letters where id = ${unresendable.id};`}
                 />
               )}
+              <p class="empty">
+                If this server runs with <code>--schema</code>, replace <code>fanfare</code> in the SQL with that
+                schema.
+              </p>
             </>
           ) : (
             <p class="empty">No dead letters.</p>
