@@ -46,6 +46,8 @@ type thirdPartyClient struct {
 	stopsAtErrorStatus bool
 	// strictCSP forbids eval and inline scripts.
 	strictCSP bool
+	// preamble is HTML that precedes the snippet.
+	preamble string
 }
 
 func TestThirdPartyClients(t *testing.T) {
@@ -113,6 +115,64 @@ func TestThirdPartyClients_Htmx2SwitchesStreams(t *testing.T) {
 	}
 }
 
+// Pages in Chromium's back/forward cache keep their connections, and HTTP/1.1 allows six per site.
+func TestThirdPartyClients_BackForwardCache(t *testing.T) {
+	htmx2 := thirdPartyClient{scripts: []string{"htmx2/dist/htmx.js", "htmx-ext-sse/sse.js"}}
+	for name, client := range map[string]thirdPartyClient{"EventSource": {}, "htmx 2": htmx2} {
+		snippet := regexp.MustCompile("(?s)\n## " + name + "\n.*?```\\w+\n(.*?)```").FindStringSubmatch(readClientsGuide(t))[1]
+		for query, replayed := range map[string]string{"": "old", "?from=live": ""} {
+			t.Run(name+query, func(t *testing.T) {
+				t.Parallel()
+				client.checkBackForwardCache(t, strings.Replace(snippet, newsPath, newsPath+query, 1), replayed)
+			})
+		}
+	}
+}
+
+func (c thirdPartyClient) checkBackForwardCache(t *testing.T, snippet, replayed string) {
+	f := newFixture(t, nil)
+	stream := &interruptedStream{fixture: f, payloadFormat: "%s"}
+	stream.send("old", false)
+	c.preamble = `<input id="draft" autocomplete="off"><a id="next">Next</a><a id="away" href="/">Away</a><script>
+		next.href = "/client" + (location.search || "?") + "x";
+		sources = [];
+		EventSource = class extends EventSource {
+			constructor(...args) {
+				super(...args);
+				sources.push(this);
+				for (const name of ["caught_up", "closed"]) this.addEventListener("fanfare." + name, () => (window.state = name));
+			}
+		};
+	</script>`
+	page := c.open(t, f, snippet)
+	page.Wait("the first page", `window.state`)
+	for n := 1; n <= 8; n++ {
+		page.Click("#next")
+		page.Wait("the next page", fmt.Sprintf(`location.search === "?%s" && window.state`, strings.Repeat("x", n)))
+		f.awaitConnections(1)
+	}
+	page.Type("#draft", "typed")
+	leave := func() {
+		page.Run("away.click()")
+		page.Wait("the other page", "window.ready")
+		f.awaitConnections(0)
+	}
+	for _, text := range []string{"one", "two"} {
+		leave()
+		stream.send(text, false)
+		page.Back()
+		page.Wait("the missed frame", fmt.Sprintf("news.textContent.includes(%q)", text))
+	}
+	stream.send("last", true)
+	page.Wait("the end of the stream", `window.state === "closed"`)
+	leave()
+	page.Back()
+	page.Wait("the cached page", `draft.value === "typed"`)
+	page.Run("new Promise((resolve) => setTimeout(resolve, 1000))") // htmx would reconnect after 500 ms
+	require.Equal(t, 3, browsertest.Eval[int](page, "sources.length"), "an ended stream must stay closed")
+	require.Equal(t, replayed+"onetwolast", browsertest.Eval[string](page, `news.textContent.replaceAll("\n", "")`))
+}
+
 func readClientsGuide(t *testing.T) string {
 	guide, err := os.ReadFile("../../docs/guides/sse-clients.md")
 	assert.NoError(t, err)
@@ -171,7 +231,7 @@ func (c thirdPartyClient) open(t *testing.T, f *fixture, snippet string) *browse
 		if c.strictCSP {
 			w.Header().Set("Content-Security-Policy", "script-src 'self'")
 		}
-		fmt.Fprint(w, html, snippet)
+		fmt.Fprint(w, html, c.preamble, snippet)
 	})
 	page := browsertest.Start(t).Open(f.url + "/client")
 	page.Allow(disconnectErrors)
