@@ -98,7 +98,9 @@ def frame_error(number, error):
     names = {value: name.removeprefix("ERROR_REASON_") for name, value in pb.ErrorReason.items()}
     reason = names.get(error.reason, "UNSPECIFIED")
     message = f"frame {number} failed with {reason}: {error.message}"
-    if reason in ("EXPECTATION_FAILED", "KEY_CONFLICT", "STREAM_SEALED"):
+    if reason == "EXPECTATION_FAILED" and error.position.sequence < number - 1:
+        message += "; the stream was closed or a failover lost frames; after a failover, run this command again"
+    elif reason in ("EXPECTATION_FAILED", "KEY_CONFLICT", "STREAM_SEALED"):
         message += "; the stream has another writer, or had a run with other arguments; use a new scope"
     delay = error.retry_in.ToTimedelta().total_seconds() if error.HasField("retry_in") else None
     return common.CallError(code_pb2.Code.Name(error.code), message, reason, delay)
