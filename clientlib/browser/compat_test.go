@@ -136,6 +136,10 @@ func (c thirdPartyClient) checkBackForwardCache(t *testing.T, snippet, replayed 
 	c.preamble = `<input id="draft" autocomplete="off"><a id="next">Next</a><a id="away" href="/">Away</a><script>
 		next.href = "/client" + (location.search || "?") + "x";
 		sources = [];
+		// This listener runs after the snippet's. Chromium itself frees a connection after a minute.
+		onload = () => addEventListener("pagehide", () => {
+			sessionStorage.leftOpen = sources.some((source) => source.readyState !== EventSource.CLOSED);
+		});
 		EventSource = class extends EventSource {
 			constructor(...args) {
 				super(...args);
@@ -149,6 +153,8 @@ func (c thirdPartyClient) checkBackForwardCache(t *testing.T, snippet, replayed 
 	for n := 1; n <= 8; n++ {
 		page.Click("#next")
 		page.Wait("the next page", fmt.Sprintf(`location.search === "?%s" && window.state`, strings.Repeat("x", n)))
+		page.Wait("the previous page's report", "sessionStorage.leftOpen")
+		require.Equal(t, "false", browsertest.Eval[string](page, "sessionStorage.leftOpen"))
 		f.awaitConnections(1)
 	}
 	page.Type("#draft", "typed")
