@@ -24,7 +24,7 @@ func TestOpen_NamedPipe(t *testing.T) {
 func worldReadableDir(t *testing.T) string {
 	t.Helper()
 	dir := realTempDir(t)
-	for d := dir; d != "/" && d != os.TempDir(); d = filepath.Dir(d) {
+	for _, d := range []string{dir, filepath.Dir(dir)} { // t.TempDir creates both
 		require.NoError(t, os.Chmod(d, 0o755))
 	}
 	return dir
