@@ -94,7 +94,7 @@ func TestLock_Symlinks(t *testing.T) {
 
 func TestLock_FileRemovedOnClose(t *testing.T) {
 	t.Parallel()
-	dir := t.TempDir()
+	dir := realTempDir(t)
 	path := filepath.Join(dir, "fanfare.db")
 	s := openRunning(t, Config{Path: path})
 	publish(t, s, "a", "x")

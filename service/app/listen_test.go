@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -35,7 +36,7 @@ func requireOwnerOnlySocket(t *testing.T, path string) {
 
 // When several servers try to replace a stale socket file at once, exactly one succeeds.
 func TestListenUnix_StaleSocketRace(t *testing.T) {
-	path := filepath.Join(t.TempDir(), "s")
+	path := servicetest.SocketPath(t)
 	for range testenv.Scale(20, 200) {
 		stale, err := bindSocket(path)
 		require.NoError(t, err)
@@ -58,7 +59,7 @@ func TestListenUnix_StaleSocketRace(t *testing.T) {
 }
 
 func TestListenUnix_LeavesNoFiles(t *testing.T) {
-	dir := t.TempDir()
+	dir := filepath.Dir(servicetest.SocketPath(t))
 	path := filepath.Join(dir, "s")
 	lis := mustListenUnix(t, path, discardLogger)
 	requireOwnerOnlySocket(t, path)
@@ -70,7 +71,7 @@ func TestListenUnix_LeavesNoFiles(t *testing.T) {
 }
 
 func TestListenUnix_CloseDoesNotRemoveNewerSocket(t *testing.T) {
-	path := filepath.Join(t.TempDir(), "s")
+	path := servicetest.SocketPath(t)
 	first := mustListenUnix(t, path, discardLogger)
 	require.NoError(t, os.Remove(path))
 	mustListenUnix(t, path, discardLogger)
@@ -82,7 +83,7 @@ func TestListenUnix_CloseDoesNotRemoveNewerSocket(t *testing.T) {
 
 func TestListenUnix_WarnsIfDirWritable(t *testing.T) {
 	for mode, wantWarnings := range map[fs.FileMode]int{0o755: 0, 0o775: 1, 0o777: 1, fs.ModeSticky | 0o777: 0} {
-		dir := t.TempDir()
+		dir := filepath.Dir(servicetest.SocketPath(t))
 		require.NoError(t, os.Chmod(dir, mode))
 		var logs testenv.Logs
 		mustListenUnix(t, filepath.Join(dir, "s"), logs.Logger())
@@ -94,7 +95,7 @@ func TestBindSocket_CreatesFileWithMode0600(t *testing.T) {
 	if runtime.GOOS != "linux" {
 		t.Skip("requires Linux")
 	}
-	path := filepath.Join(t.TempDir(), "s")
+	path := servicetest.SocketPath(t)
 	lis, err := bindSocket(path)
 	require.NoError(t, err)
 	defer lis.Close()

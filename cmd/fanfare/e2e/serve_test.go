@@ -32,7 +32,7 @@ func TestServe_SIGTERMUnderLoad(t *testing.T) {
 	t.Parallel()
 	for name, store := range map[string]string{"postgresql": pgtest.NewDatabase(t), "sqlite": "sqlite:" + filepath.Join(t.TempDir(), "db")} {
 		t.Run(name, func(t *testing.T) {
-			flags := []string{"--store", store, "--grpc", "unix://" + filepath.Join(t.TempDir(), "s"), "--drain-delay", "100ms", "--backlog", "1000000"}
+			flags := []string{"--store", store, "--grpc", "unix://" + servicetest.SocketPath(t), "--drain-delay", "100ms", "--backlog", "1000000"}
 			server, address := servicetest.Serve(t, flags...)
 			subscriber := servicetest.Launch(t, command(t, "subscribe c s --server", address))
 			awaitOutput(t, subscriber, "caught up")
@@ -63,7 +63,7 @@ func TestServe_SIGTERMUnderLoad(t *testing.T) {
 func TestServe_SIGKILLUnderLoad(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	address := "unix://" + filepath.Join(dir, "s") // stable across restarts
+	address := "unix://" + servicetest.SocketPath(t) // stable across restarts
 	launch := func() *servicetest.Process {
 		return servicetest.Launch(t, command(t, "serve --http off --backlog 100000000 --data-dir", dir, "--grpc", address))
 	}

@@ -24,6 +24,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -286,7 +287,7 @@ func replaceFile(t *testing.T, path, content string) {
 	require.NoError(t, os.Rename(path+".new", path))
 }
 
-func socketAddress(t *testing.T) string { return "unix://" + filepath.Join(t.TempDir(), "s") }
+func socketAddress(t *testing.T) string { return "unix://" + servicetest.SocketPath(t) }
 
 func listenTCP(t *testing.T) net.Listener {
 	t.Helper()
