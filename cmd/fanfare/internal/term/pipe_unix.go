@@ -38,7 +38,7 @@ func WatchPipe(w io.Writer, onClose func()) (stop func()) {
 	watcher.Go(func() {
 		defer stopReader.Close()
 		_ = conn.Control(func(fd uintptr) {
-			if awaitHangUp(int32(fd), int32(stopReader.Fd())) {
+			if awaitHangUp(unix.Poll, int32(fd), int32(stopReader.Fd())) {
 				onClose()
 			}
 		})
@@ -51,11 +51,13 @@ func WatchPipe(w io.Writer, onClose func()) (stop func()) {
 
 // awaitHangUp blocks until the other end of watchedFD or stopFD is closed. It returns true
 // if the other end of watchedFD was closed and the other end of stopFD is still open.
-func awaitHangUp(watchedFD, stopFD int32) bool {
-	// poll(2) always reports POLLERR and POLLHUP, so no events are requested.
-	fds := []unix.PollFd{{Fd: watchedFD}, {Fd: stopFD}}
+func awaitHangUp(poll func([]unix.PollFd, int) (int, error), watchedFD, stopFD int32) bool {
+	// Linux always reports POLLERR and POLLHUP, but macOS ignores a descriptor that requests no
+	// events. stopFD must therefore request one. On macOS, a closed output is noticed only at the
+	// next write.
+	fds := []unix.PollFd{{Fd: watchedFD}, {Fd: stopFD, Events: unix.POLLIN}}
 	for {
-		_, err := unix.Poll(fds, -1)
+		_, err := poll(fds, -1)
 		if errors.Is(err, unix.EINTR) || errors.Is(err, unix.EAGAIN) {
 			continue
 		}
