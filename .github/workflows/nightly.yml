@@ -49,7 +49,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      # go.mod names the oldest supported Go release, whose standard library lacks later fixes.
+      # The toolchain in go.mod may lack the latest security fixes.
       - uses: actions/setup-go@v6
         with:
           go-version: stable

@@ -22,7 +22,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          # go.mod names the oldest supported version, which lacks later security fixes.
+          # The toolchain in go.mod may lack the latest security fixes.
           go-version: '1.26'
           check-latest: true
           # Other workflows can write to the cache.

@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/http"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"sync"
 	"testing"
@@ -69,7 +70,9 @@ func testTimeoutsCloseSlowClientsButNotStreams(t *testing.T) {
 		"HTTP/2 partial header":   http2Preface + http2Settings + http2PartialHeader,
 	} {
 		conn := dialRaw(t, f.url, data)
-		wg.Go(func() { assert.True(t, closedByServer(conn), name) })
+		wg.Go(func() {
+			assert.True(t, closedByServer(conn), "%s: the connection stayed open; if %s is older than the toolchain in go.mod, upgrade Go", name, runtime.Version())
+		})
 	}
 	largeReadRequest := rawGet("/v1/frames?channel=large")
 	for name, client := range map[string]struct{ initial, repeated string }{
