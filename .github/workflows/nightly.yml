@@ -37,7 +37,7 @@ jobs:
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: make nightly POSTGRES_VERSIONS=${{ matrix.postgres }}
       - if: ${{ !success() }}
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: logs-${{ matrix.postgres }}
           path: bin/nightly

@@ -5,6 +5,8 @@ name: Release
 on:
   push:
     tags: ['v*']
+  # A run on a branch is a rehearsal, and creates no release.
+  workflow_dispatch:
 
 permissions: {}
 
@@ -27,10 +29,13 @@ jobs:
           check-latest: true
           # Other workflows can write to the cache.
           cache: false
-      - run: deploy/dev/version.sh "$GITHUB_REF_NAME"
+      - if: github.ref_type == 'tag'
+        run: deploy/dev/version.sh "$GITHUB_REF_NAME"
       - run: make vulncheck
+      # Without root, buildah needs unprivileged user namespaces.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: make release-check
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: release
           path: bin/release
@@ -39,13 +44,14 @@ jobs:
   # Only this job can write to the repository, and it runs none of the project's code or
   # dependencies.
   draft:
+    if: github.ref_type == 'tag'
     needs: build
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           name: release
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." ./*

@@ -225,7 +225,11 @@ func TestRelease_Image(t *testing.T) {
 			config := image.OCIv1.Config
 			require.Equal(t, "65532:65532", config.User)
 
-			s.run(`ln -s "$(` + buildah + `mount fanfare)" rootfs`)
+			mount := buildah + "mount fanfare"
+			if os.Geteuid() != 0 {
+				mount = "buildah unshare " + mount // mount does not enter a user namespace by itself
+			}
+			s.run(`ln -s "$(` + mount + `)" rootfs`)
 			s.checkLicense("rootfs/usr/share/doc/fanfare/LICENSE")
 			s.checkThirdPartyLicenses("rootfs/usr/share/doc/fanfare")
 			require.True(t, x509.NewCertPool().AppendCertsFromPEM([]byte(s.run("cat rootfs/etc/ssl/certs/ca-certificates.crt"))))
