@@ -1,5 +1,5 @@
 # Builds and checks the artifacts of a tag, and attaches them to a draft release. A maintainer
-# publishes them; see CONTRIBUTING.md.
+# publishes them; see docs/releasing.md.
 name: Release
 
 on:

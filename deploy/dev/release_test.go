@@ -151,7 +151,7 @@ func TestRelease_GoModule(t *testing.T) {
 	s.env = append(s.env, "GOMODCACHE="+s.dir+"/modules", "GOBIN="+s.dir+"/bin", "GOSUMDB=off", "CGO_ENABLED=0", "GOFLAGS=-trimpath -modcacherw",
 		"GOPROXY=file://"+testenv.Root(t)+"/bin/goproxy,file://"+s.run("go env GOMODCACHE")+"/cache/download,"+s.run("go env GOPROXY"))
 	s.run("go install " + module + "/cmd/fanfare@v$VERSION")
-	s.checkLicense("modules/" + module + "@v$VERSION/LICENSE")
+	s.checkLicense(s.run("go list -m -f {{.Dir}} "+module+"@v$VERSION") + "/LICENSE")
 	s.serve("")
 	s.runShellExamples()
 
@@ -175,7 +175,7 @@ func TestRelease_Wheel(t *testing.T) {
 func TestRelease_NPM(t *testing.T) {
 	t.Parallel()
 	s := newSandbox(t)
-	s.run(`npm install --prefix . --no-audit --no-fund "$RELEASE"/fanfare-{client,browser}-"$VERSION".tgz`)
+	s.run(`npm install --prefix . --no-audit --no-fund "$RELEASE"/*-{client,browser}-"$VERSION".tgz`)
 	for _, name := range []string{"client", "browser"} {
 		dir := "node_modules/@fanfare/" + name
 		s.checkLicense(dir + "/LICENSE")
