@@ -121,8 +121,8 @@ $(TOOLS)/haproxy-%/haproxy:
 	printf '#!/bin/sh\nexec "$(@D)/run" "%s" "$(@D)/usr/sbin/haproxy" "$$@"\n' "$$(find '$(@D)' -type f -name 'ld-linux*')" >'$@'
 	chmod +x '$@'
 
-# The release that test-upgrade, test-deploy and apidiff start from: 0.8.0.
-PREVIOUS_RELEASE := b518a4f2
+# The release that test-upgrade, test-deploy and apidiff start from.
+PREVIOUS_RELEASE := a7f7a436
 export FANFARE_TEST_PREVIOUS_SOURCE ?= $(TOOLS)/source-$(PREVIOUS_RELEASE)
 
 $(TOOLS)/source-%/bin/fanfare:
