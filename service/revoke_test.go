@@ -18,6 +18,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func loadedRevocations() *auth.Revocations {
@@ -55,6 +56,23 @@ func TestReadRevocations_FailsUntilFlushed(t *testing.T) {
 		require.Contains(t, describeLoopError(err), backlog.ErrRevocationsInOutbox.Error())
 	}
 	require.Equal(t, []time.Duration{0, revocationFlushDelay}, outbox.minAges)
+}
+
+func TestRevocationReader_LogsCauseOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var logs testenv.Logs
+		reader := RevocationReader{
+			Revocations: loadedRevocations(),
+			Read:        configuredServer(nil, Config{Outbox: &stuckOutbox{}}).readRevocations,
+			Watch:       func(context.Context, func()) {},
+			OnResult:    func(error) {},
+			Logger:      logs.Logger(),
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		require.NoError(t, reader.Run(ctx))
+		require.Len(t, logs.Lines("WARN", backlog.ErrRevocationsInOutbox.Error()), 1)
+	})
 }
 
 func TestRevocation_Session(t *testing.T) {

@@ -396,7 +396,12 @@ func TestRevocation_WithoutSequencer(t *testing.T) {
 	pgtest.Exec(t, locker, "select from fanfare.streams where channel = 'fanfare.revocations' for update")
 	pgtest.Exec(t, conn, "select fanfare.revoke('carol')")
 	start = time.Now()
-	testenv.Eventually(t, "both to log the cause", func() bool { return len(fx.logs.Lines(backlog.ErrRevocationsInOutbox.Error())) >= 2 })
+	testenv.Eventually(t, "reads to fail with the cause", func() bool {
+		_, err := fx.direct.Client.ReadFrames(t.Context(), &fanfarev1.ReadFramesRequest{Channel: backlog.RevocationChannel})
+		return strings.Contains(status.Convert(err).Message(), backlog.ErrRevocationsInOutbox.Error())
+	})
+	// A reader logs only the first of consecutive errors, which on a busy machine can be a timeout.
+	testenv.Eventually(t, "both to log the failure", func() bool { return len(fx.logs.Lines("cannot read revocations")) >= 2 })
 	testenv.Eventually(t, "both to be not ready", func() bool { return !fx.ready(fx.replica.HTTP) && !fx.ready(fx.edge.HTTP) })
 	t.Logf("both failed closed after %s", time.Since(start))
 	pgtest.Exec(t, locker, "rollback")
