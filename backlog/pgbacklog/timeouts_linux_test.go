@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"net/url"
+	"os"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -34,9 +35,14 @@ func TestServerKeepalives_ApplyToEveryPool(t *testing.T) {
 
 func TestServerKeepalives_AllowUnixSockets(t *testing.T) {
 	t.Parallel()
-	u, err := url.Parse(pgtest.Start(t, "unix_socket_directories=/tmp").URL("postgres"))
+	// PostgreSQL may run as a different OS user, which could not write to a t.TempDir.
+	dir, err := os.MkdirTemp("", "fanfare-")
 	require.NoError(t, err)
-	s := startStore(t, migrateDefaultSchema(t, "host=/tmp user=postgres port="+u.Port()))
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	require.NoError(t, os.Chmod(dir, os.ModeSticky|0o777))
+	u, err := url.Parse(pgtest.Start(t, "unix_socket_directories="+dir).URL("postgres"))
+	require.NoError(t, err)
+	s := startStore(t, migrateDefaultSchema(t, "host='"+dir+"' user=postgres port="+u.Port()))
 	mustPublish(t, s, publication("s", "x"))
 	require.NoError(t, s.janitor.sweep(t.Context()))
 }
