@@ -41,7 +41,7 @@ type Config struct {
 	// used, so Authorize should have no side effects.
 	//
 	// Authorize is called concurrently, should honor the request's context, and must not
-	// retain the slice. If Authorize is nil, all pages can read responses.
+	// retain the slice. If Authorize is nil, all requests are allowed.
 	Authorize func(r *http.Request, streams []clientlib.Stream) (Grant, error)
 	// Parameters lists extra query parameters that Authorize reads. The parameters that
 	// a [Signer] adds are always allowed. Unknown parameters are rejected with 400.
@@ -50,7 +50,7 @@ type Config struct {
 	// such as "https://app.example.com". The pattern "https://*.example.com" matches all
 	// subdomains; its domain must have at least two labels. The entry "*" allows every
 	// origin but disables credentials, even for origins listed explicitly. No other
-	// wildcards are valid. If the list is empty, only same-origin requests are allowed.
+	// wildcards are valid. If the list is empty, only same-origin pages can read responses.
 	AllowedOrigins []string
 	// Heartbeat is the idle time after which a keepalive comment is sent. Clients that set
 	// the query parameter heartbeat=event receive heartbeat events at this interval.
