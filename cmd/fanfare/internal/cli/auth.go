@@ -11,7 +11,6 @@ import (
 	"net/netip"
 	"net/url"
 	"os"
-	"path/filepath"
 	"regexp"
 	"strings"
 	"sync"
@@ -135,8 +134,8 @@ func (p *program) envSecret(cmd *cobra.Command, hasOtherKey bool) string {
 // setting, because anyone could guess them and sign tokens.
 func parseEnvSecret(secret string) (auth.Key, error) {
 	switch {
-	case namesKeyFile(secret):
-		return auth.Key{}, usagef("%s takes the secret itself, but names a file; use %s for a path", secretVariable, envVarName("jwt-secret-file"))
+	case refersToKey(secret):
+		return auth.Key{}, usagef("%s takes the secret itself, but holds a path, a URL or a shell expression; use %s for a path", secretVariable, envVarName("jwt-secret-file"))
 	case strings.Contains(secret, "-----BEGIN "): // ParseSecret recognizes PEM only with its line breaks
 		return auth.Key{}, usagef("%s takes an HMAC secret, but holds PEM data; use --jwt-public-key-file for a public key", secretVariable)
 	}
@@ -147,20 +146,30 @@ func parseEnvSecret(secret string) (auth.Key, error) {
 	return key, nil
 }
 
-// namesKeyFile reports whether a line of value is [KID=]PATH, with a path that exists or lies in a
-// directory that this user cannot read.
-func namesKeyFile(value string) bool {
+// referencePattern matches a URL, and shell syntax that an environment file has left unexpanded.
+var referencePattern = regexp.MustCompile(`^([a-z]+://|~/|\$[A-Z_]{3,}/|\$\(.*\)$|\$\{.*\})`)
+
+// refersToKey reports whether a line of value says where a key is, with or without "KID=".
+func refersToKey(value string) bool {
 	for line := range strings.Lines(value) {
-		line = strings.TrimSpace(line)
+		line = strings.Trim(line, "\"' \t\r\n") // "docker run --env-file" keeps quotes
 		_, afterID := splitKeyFile(line)
-		for _, path := range []string{line, afterID} {
-			// In an unreadable working directory, every relative path gives a permission error.
-			if _, err := os.Lstat(path); err == nil || filepath.IsAbs(path) && errors.Is(err, os.ErrPermission) {
-				return true
-			}
+		if isLocalPath(line) || isLocalPath(afterID) || referencePattern.MatchString(afterID) {
+			return true
 		}
 	}
 	return false
+}
+
+// topDirectoryPattern matches the start of an absolute path, such as "/run/".
+var topDirectoryPattern = regexp.MustCompile(`^/[^/]+/`)
+
+// isLocalPath reports whether path exists. For an absolute path, the first directory is enough,
+// because the file may be unreadable or not mounted. Fewer than one in ten million random Base64
+// secrets start like that.
+func isLocalPath(path string) bool {
+	_, err := os.Lstat(cmp.Or(topDirectoryPattern.FindString(path), path))
+	return err == nil
 }
 
 func (o *authOptions) loadRules() error {

@@ -97,7 +97,13 @@ func TestSecretVariable_RefusesGuessableValues(t *testing.T) {
 		"id=" + path:            "FANFARE_JWT_SECRET_FILE",
 		path + " \r\n":          "FANFARE_JWT_SECRET_FILE",
 		"a=/nowhere\nb=" + path: "FANFARE_JWT_SECRET_FILE",
-		"hunter2":               "too short",
+		`"` + path + `"`:        "FANFARE_JWT_SECRET_FILE",
+		path + ".missing":       "FANFARE_JWT_SECRET_FILE",
+		"id=auth_test.go":       "FANFARE_JWT_SECRET_FILE",
+		"~/.config/fanfare/production-jwt-secret":                       "FANFARE_JWT_SECRET_FILE",
+		"https://id.example.com/.well-known/jwks.json":                  "URL",
+		"$(head -c 32 /dev/urandom | base64)":                           "shell expression",
+		"hunter2":                                                       "too short",
 		`-----BEGIN PUBLIC KEY-----\nhunter2\n-----END PUBLIC KEY-----`: "PEM",
 	} {
 		sh := newShell(t).withEnv("FANFARE_JWT_SECRET="+value, "FANFARE_STORE=sqlite::memory:")
@@ -105,5 +111,12 @@ func TestSecretVariable_RefusesGuessableValues(t *testing.T) {
 			sh.run(command).expectError(exitUsage, want)
 			require.NotContains(t, sh.withEnv("FANFARE_LOG_FORMAT=json").run(command).expect(exitUsage, want).stderr, "hunter2")
 		}
+	}
+}
+
+func TestSecretVariable_AcceptsRandomSecrets(t *testing.T) {
+	t.Parallel()
+	for _, secret := range []string{"/" + testSecret, "//" + testSecret, "/x7Q/" + testSecret, testSecret + "==", "$(" + testSecret, testSecret + "\n"} {
+		newShell(t).withEnv("FANFARE_JWT_SECRET=" + secret).mustRun("token")
 	}
 }

@@ -31,8 +31,11 @@ func checkSecretPath(flag, value, path string) error {
 	if err == nil || len(value) < minSecretBytes {
 		return nil
 	}
-	return fmt.Errorf("--%s: %w (the value is not shown, because it may be a secret); this flag and %s take a path, not the file's contents",
-		flag, errors.Unwrap(err), envVarName(flag))
+	remedy := fmt.Sprintf("this flag and %s take a path, not the file's contents", envVarName(flag))
+	if flag == "jwt-secret-file" || flag == tokenFileFlag {
+		remedy += ", which belong in " + envVarName(strings.TrimSuffix(flag, "-file"))
+	}
+	return fmt.Errorf("--%s: %w (the value is not shown, because it may be a secret); %s", flag, errors.Unwrap(err), remedy)
 }
 
 var connectionStringPattern = regexp.MustCompile(`(?i)` +

@@ -54,7 +54,7 @@ func TestSecrets_MisplacedInSetting(t *testing.T) {
 		{edgeOnFreePort + " --tls-client-cert-file " + files.Cert, "tls-client-key-file", keyTexts, "--tls-client-key-file"},
 		{edgeOnFreePort, "token-file", keyTexts, "FANFARE_TOKEN_FILE take a path"},
 		{"streams --tls-client-cert-file " + files.Cert, "tls-client-key-file", keyTexts, "--tls-client-key-file"},
-		{"streams", "token-file", keyTexts, "--token-file"},
+		{"streams", "token-file", keyTexts, "belong in FANFARE_TOKEN;"},
 		{"streams", "token", []string{privateKeyText}, "FANFARE_TOKEN"},
 		{"token", "jwt-secret-file", keyTexts, "--jwt-secret-file"},
 
@@ -63,7 +63,7 @@ func TestSecrets_MisplacedInSetting(t *testing.T) {
 		{"streams", "server", []string{"u:hunter2@h:5432/db"}, "--server"},
 		{serve, "http", connectionStrings, "--http"},
 		{serve, "replicas", connectionStrings, "must be an integer"},
-		{serveOnFreePorts, "data-dir", connectionStrings, "--data-dir"},
+		{"serve --replicas 2", "data-dir", connectionStrings, "--data-dir"}, // always fails before it creates the directory
 		{serveOnFreePorts, "store", connectionStrings, "--store|database"},
 		{serveOnFreePorts + " --store postgres://127.0.0.1:1/db", "listen-store", connectionStrings, "--listen-store|database"},
 		{"migrate --print", "schema", connectionStrings, "--schema"},
