@@ -99,7 +99,7 @@ def frame_error(number, error):
     reason = names.get(error.reason, "UNSPECIFIED")
     message = f"frame {number} failed with {reason}: {error.message}"
     if reason == "EXPECTATION_FAILED" and error.position.sequence < number - 1:
-        message += "; the stream was closed or a failover lost frames; after a failover, run this command again"
+        message += "; if a failover lost frames, run this command again; if the stream was closed, use a new scope"
     elif reason in ("EXPECTATION_FAILED", "KEY_CONFLICT", "STREAM_SEALED"):
         message += "; the stream has another writer, or had a run with other arguments; use a new scope"
     delay = error.retry_in.ToTimedelta().total_seconds() if error.HasField("retry_in") else None
