@@ -119,7 +119,7 @@ func TestThirdPartyClients_Htmx2SwitchesStreams(t *testing.T) {
 func TestThirdPartyClients_BackForwardCache(t *testing.T) {
 	htmx2 := thirdPartyClient{scripts: []string{"htmx2/dist/htmx.js", "htmx-ext-sse/sse.js"}}
 	for name, client := range map[string]thirdPartyClient{"EventSource": {}, "htmx 2": htmx2} {
-		snippet := regexp.MustCompile("(?s)\n## " + name + "\n.*?```\\w+\n(.*?)```").FindStringSubmatch(readClientsGuide(t))[1]
+		snippet := firstSnippet(t, name)
 		for query, replayed := range map[string]string{"": "old", "?from=live": ""} {
 			t.Run(name+query, func(t *testing.T) {
 				t.Parallel()
@@ -127,6 +127,25 @@ func TestThirdPartyClients_BackForwardCache(t *testing.T) {
 			})
 		}
 	}
+}
+
+// Unlike a sealed stream, a closed stream can reopen.
+func TestThirdPartyClients_EventSourceReopensClosedStream(t *testing.T) {
+	f := newFixture(t, nil)
+	f.publish("before")
+	snippet := strings.Replace(firstSnippet(t, "EventSource"), newsPath, lobbyURL, 1)
+	page := thirdPartyClient{}.open(t, f, snippet+`source.addEventListener("fanfare.closed", () => (location = "/"));`)
+	page.Wait("the first frame", `news.textContent`)
+	closeStream(t, f)
+	page.Wait("the other page", "window.ready")
+	f.publish("after")
+	page.Back()
+	page.Wait("the reopened stream", `news.textContent === "before\nafter\n"`, "news.textContent")
+}
+
+// firstSnippet returns the first code block in a section of the guide.
+func firstSnippet(t *testing.T, section string) string {
+	return regexp.MustCompile("(?s)\n## " + section + "\n.*?```\\w+\n(.*?)```").FindStringSubmatch(readClientsGuide(t))[1]
 }
 
 func (c thirdPartyClient) checkBackForwardCache(t *testing.T, snippet, replayed string) {

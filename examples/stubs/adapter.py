@@ -176,7 +176,8 @@ class Adapter:
 
 
 def parse_request(request):
-    start, last_id = request.query.get("from", "oldest"), request.headers.get("Last-Event-ID")
+    start = request.query.get("from", "oldest")
+    last_id = request.headers.get("Last-Event-ID") or request.query.get("lastEventId")
     if start not in ("oldest", "live"):
         raise web.HTTPBadRequest(text="from must be oldest or live")
     if last_id and not re.fullmatch("[0-9]+-[0-9]+", last_id):

@@ -156,6 +156,7 @@ func TestAdapter_RefusesRequestsThatCannotWork(t *testing.T) {
 		{"channel=orders&scope=%00", "", http.StatusBadRequest},
 		{"channel=orders&scope=\xff", "", http.StatusBadRequest},
 		{"channel=orders&from=now", "", http.StatusBadRequest},
+		{"channel=orders&lastEventId=nonsense", "", http.StatusBadRequest},
 		{"channel=orders", "nonsense", http.StatusBadRequest},
 		{"channel=orders", "1-\xff", http.StatusBadRequest},
 		{"channel=orders", "1-99999999999999999999", http.StatusBadRequest},

@@ -190,3 +190,21 @@ func TestOwnBackendGuide_RelayEventIDs(t *testing.T) {
 		})
 	}
 }
+
+// A page that reopens its EventSource after Back cannot set the Last-Event-ID header.
+func TestOwnBackendGuide_ResumesFromParameter(t *testing.T) {
+	for _, file := range []string{"pass_through.py", "pass_through.ts", "relay.py", "relay.ts"} {
+		t.Run(file, func(t *testing.T) {
+			b := newOwnBackend(t, file)
+			servicetest.Serve(t, "--store", "sqlite::memory:", "--grpc", b.grpcAddr, "--http", b.httpAddr, "--jwt-secret-file", filepath.Join(b.dir, "secret"))
+			b.start()
+			b.publish(1, 3, "--seal > positions")
+			request := `curl -s "` + b.origin + `/orders/7/events?user=0&lastEventId=$(sed -n 1p positions)"`
+			for header, want := range map[string][]string{"": {"data: 2", "data: 3"}, ` -H "Last-Event-ID: $(sed -n 2p positions)"`: {"data: 3"}} {
+				curl := servicetest.Launch(t, b.command(request+header+" | grep '^data: [0-9]'"))
+				require.NoError(t, curl.AwaitExit(t.Context()))
+				require.Equal(t, want, curl.Stdout.Lines())
+			}
+		})
+	}
+}
