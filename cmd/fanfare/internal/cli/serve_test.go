@@ -106,6 +106,8 @@ func TestMigrate_SQLitePaths(t *testing.T) {
 func TestServe_SQLiteErrors(t *testing.T) {
 	t.Parallel()
 	sh, dir, file := newShell(t), t.TempDir(), tempFile(t, "")
+	dir, err := filepath.EvalSymlinks(dir) // errors name the real path
+	require.NoError(t, err)
 	firstServer := sh.serve("--data-dir", dir)
 	lockedFile := filepath.Join(dir, dataFile)
 	// The error must name the locked data file, even though the gRPC port is also in use.
