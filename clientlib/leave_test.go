@@ -256,10 +256,11 @@ func TestLeave_NeverLeavesTheOnlyAddress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := &fakeServer{health: &countingHealth{Server: health.NewServer()}}
 		healthOf(server).setStable(grpc_health_v1.HealthCheckResponse_SERVING)
-		subscribe(t, server.client(t), "s", clientlib.Oldest())
+		subscribe(t, server.client(t, clientlib.WithIdleTimeout(time.Hour)), "s", clientlib.Oldest())
 		call := server.acceptSubscribe()
 		call.sendStatus(false)
 		time.Sleep(time.Minute)
+		synctest.Wait()
 		require.NoError(t, call.ctx.Err())
 		require.Zero(t, healthOf(server).checks.Load())
 	})
