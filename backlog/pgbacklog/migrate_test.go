@@ -32,15 +32,16 @@ func TestReleasedSchemasAreUnchanged(t *testing.T) {
 		migrations = append(migrations, embeddedSchema.migrations[version])
 	}
 	backlogtest.CheckReleasedSchemas(t, map[string]backlogtest.SchemaPin{
-		"0.1.0": {Version: 1, Migrations: "ceae774abfd9e613", Checksum: releasedChecksums[1]},
-		"0.2.0": {Version: 2, Migrations: "1b13844052dd005f", Checksum: releasedChecksums[2]},
-		"0.3.0": {Version: 3, Migrations: "b00611ce87262d8a", Checksum: releasedChecksums[3]},
-		"0.4.0": {Version: 4, Migrations: "734edced0ad24ada", Checksum: releasedChecksums[4]},
-		"0.5.0": {Version: 5, Migrations: "e6b54df19a231aa8", Checksum: releasedChecksums[5]},
-		"0.6.0": {Version: 5, Migrations: "e6b54df19a231aa8", Checksum: releasedChecksums[5]},
-		"0.7.0": {Version: 6, Migrations: "607ce3dfeab3303e", Checksum: releasedChecksums[6]},
-		"0.8.0": {Version: 7, Migrations: "d6d1a9df2772c49c", Checksum: releasedChecksums[7]},
-		"0.9.0": {Version: 8, Migrations: "8e00f47f11b47237", Checksum: releasedChecksums[8]},
+		"0.1.0":  {Version: 1, Migrations: "ceae774abfd9e613", Checksum: releasedChecksums[1]},
+		"0.2.0":  {Version: 2, Migrations: "1b13844052dd005f", Checksum: releasedChecksums[2]},
+		"0.3.0":  {Version: 3, Migrations: "b00611ce87262d8a", Checksum: releasedChecksums[3]},
+		"0.4.0":  {Version: 4, Migrations: "734edced0ad24ada", Checksum: releasedChecksums[4]},
+		"0.5.0":  {Version: 5, Migrations: "e6b54df19a231aa8", Checksum: releasedChecksums[5]},
+		"0.6.0":  {Version: 5, Migrations: "e6b54df19a231aa8", Checksum: releasedChecksums[5]},
+		"0.7.0":  {Version: 6, Migrations: "607ce3dfeab3303e", Checksum: releasedChecksums[6]},
+		"0.8.0":  {Version: 7, Migrations: "d6d1a9df2772c49c", Checksum: releasedChecksums[7]},
+		"0.9.0":  {Version: 8, Migrations: "8e00f47f11b47237", Checksum: releasedChecksums[8]},
+		"0.10.0": {Version: 8, Migrations: "8e00f47f11b47237", Checksum: releasedChecksums[8]},
 	}, migrations, embeddedSchema.checksum)
 }
 

@@ -273,15 +273,16 @@ func TestOpen_NewerSchema(t *testing.T) {
 func TestReleasedSchemasAreUnchanged(t *testing.T) {
 	t.Parallel()
 	backlogtest.CheckReleasedSchemas(t, map[string]backlogtest.SchemaPin{
-		"0.1.0": {Version: 1, Migrations: "f557c241f6ec31da", Checksum: fmt.Sprint(releasedChecksums[1])},
-		"0.2.0": {Version: 2, Migrations: "499d56a8b0db6c3a", Checksum: fmt.Sprint(releasedChecksums[2])},
-		"0.3.0": {Version: 2, Migrations: "499d56a8b0db6c3a", Checksum: fmt.Sprint(releasedChecksums[2])},
-		"0.4.0": {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
-		"0.5.0": {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
-		"0.6.0": {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
-		"0.7.0": {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
-		"0.8.0": {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
-		"0.9.0": {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
+		"0.1.0":  {Version: 1, Migrations: "f557c241f6ec31da", Checksum: fmt.Sprint(releasedChecksums[1])},
+		"0.2.0":  {Version: 2, Migrations: "499d56a8b0db6c3a", Checksum: fmt.Sprint(releasedChecksums[2])},
+		"0.3.0":  {Version: 2, Migrations: "499d56a8b0db6c3a", Checksum: fmt.Sprint(releasedChecksums[2])},
+		"0.4.0":  {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
+		"0.5.0":  {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
+		"0.6.0":  {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
+		"0.7.0":  {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
+		"0.8.0":  {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
+		"0.9.0":  {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
+		"0.10.0": {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
 	}, migrations, fmt.Sprint(schemaChecksum))
 }
 
