@@ -220,7 +220,7 @@ func TestWork_Lease(t *testing.T) {
 	runWorkerTest(t, "expires before the completion is confirmed", func(_ *testing.T, f *workerFixture) {
 		f.finishHandler(nil)
 		request := f.expect("complete", 1)
-		time.Sleep(2 * fakeLease)
+		time.Sleep(fakeLease + time.Second) // less than the idle timeout
 		f.rejectAsNotOpen(request, fanfarev1.TaskState_TASK_STATE_COMPLETED)
 		f.requireLostLease("unreachable")
 	})
