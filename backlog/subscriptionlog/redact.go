@@ -15,14 +15,16 @@ var credential = regexp.MustCompile(`([\w-]*(\.[\w-]{15,})+\.|signature[=%])[\w-
 var (
 	// A password may contain an unescaped "@" or "/". It may instead contain spaces, unless it could be
 	// a port that is followed by other text.
-	urlPassword = regexp.MustCompile(`(://[^\s:/]*:)(?:\S*|[^\d\s/][^/@]*)@`)
+	urlPassword = regexp.MustCompile(`(\w*://[^\s:/]*:)(?:\S*|[^\d\s/][^/@]*)@`)
 	// A value ends at its closing quote, at a semicolon in .NET and ODBC, and at a space in libpq.
 	keywordPassword = regexp.MustCompile(`(?i)(; ?(?:password|pwd)\s*=\s*)(?:` + quotedValue + `|(?:\\.|[^;"])+)` +
 		`|((?:password|\bpwd)\s*=\s*)(?:` + quotedValue + `|(?:\\+.|[^\s"])+)`)
 	privateKey = regexp.MustCompile(`(PRIVATE KEY-----)[\w\s+/=\\]{32,}`)
 )
 
-const quotedValue = `'(?:\\+.|''|[^'])*'|\\?"[^"]*"|\{[^}]*\}`
+// quotedValue extends to the end of the text if it is not closed. Otherwise each match would scan
+// that far in vain, and text from a hostile client would take quadratic time.
+const quotedValue = `'(?:\\+.|''|[^'])*'?|\\?"[^"]*"?|\{[^}]*\}?`
 
 // Redacting returns a logger that writes to logger, and applies [Redact] to each message, string
 // and error.
@@ -78,17 +80,25 @@ func redact(attr slog.Attr) slog.Attr {
 // Redact replaces each JWT, signature parameter, PEM private key and password of a connection string
 // with "[redacted]". It keeps a bare key or signature, which cannot be told from a name.
 func Redact(text string) string {
-	text = urlPassword.ReplaceAllStringFunc(text, func(match string) string {
-		if match == "://USER:PASSWORD@" { // errors use this placeholder to show the syntax
-			return match
-		}
-		return urlPassword.ReplaceAllString(match, "$1[redacted]@")
-	})
 	if strings.Contains(text, "=") {
 		text = keywordPassword.ReplaceAllString(text, "$1$2[redacted]")
 	}
+	if strings.Contains(text, "://") {
+		text = urlPassword.ReplaceAllStringFunc(text, redactURL)
+	}
 	text = privateKey.ReplaceAllString(text, "$1[redacted]")
 	return credential.ReplaceAllLiteralString(text, "[redacted]")
+}
+
+// urlWithoutPassword matches the placeholder with which errors show the syntax, and a web address
+// with a port, whose "@" is part of the path.
+var urlWithoutPassword = regexp.MustCompile(`^postgres://USER:PASSWORD@$|^https?://[^:]*:\d+/`)
+
+func redactURL(url string) string {
+	if urlWithoutPassword.MatchString(url) {
+		return url
+	}
+	return urlPassword.ReplaceAllString(url, "$1[redacted]@")
 }
 
 // IsCredential reports whether text looks like a JWT or a signed URL. It verifies nothing.

@@ -36,18 +36,24 @@ func TestRedact_RemovesCredentials(t *testing.T) {
 
 func TestRedact_RemovesPasswords(t *testing.T) {
 	for format, passwords := range map[string][]string{
-		"postgres://u:%s@h:5432/db":          {"p", "1/b@c", `a"b`, "a b"},
-		"postgresql+psycopg://u@x:%s@h/db":   {"p"},
-		"jdbc:postgresql://h/db?password=%s": {"p"},
-		"host=h password = %s user=u":        {"p", "a;b", "'a b'", `'a\' b'`, `a\ b`},
-		"Host=h;Password=%s;Database=db":     {"p", "a b", `"a;b"`, "'a''b'"},
-		"Server=h;PWD=%s":                    {"p", "{a;b}"},
+		"postgres://u:%s@h:5432/db":            {"p", "1/b@c", `a"b`, "a b"},
+		"postgresql+psycopg://u@x:%s@h/db":     {"p"},
+		"jdbc:postgresql://h:1/db?password=%s": {"p", "a@b"},
+		"host=h password = %s user=u":          {"p", "a;b", "'a b'", `'a\' b'`, `a\ b`},
+		"Host=h;Password=%s;Database=db":       {"p", "a b", `"a;b"`, "'a''b'"},
+		"Server=h;PWD=%s":                      {"p", "{a;b}"},
 	} {
 		for _, password := range passwords {
 			text, want := fmt.Sprintf(format, password), fmt.Sprintf(format, "[redacted]")
 			assert.Equal(t, want, Redact(text))
 			assert.Equal(t, strconv.Quote(want), Redact(strconv.Quote(text)))
 		}
+	}
+}
+
+func TestRedact_UnclosedPasswordExtendsToEnd(t *testing.T) {
+	for _, start := range []string{"pwd={", "pwd='"} {
+		assert.Equal(t, "pwd=[redacted]", Redact(start+strings.Repeat("pwd={ ", 100)))
 	}
 }
 
@@ -64,6 +70,7 @@ func TestRedact_KeepsNames(t *testing.T) {
 		slog.String("subject", "service:ann@example.com"),
 		slog.String("error", "https://id.example.com:8443 rejected ann@example.com"),
 		slog.String("error", `password authentication failed for user "app"`),
+		slog.String("scope", "https://app.example.com:8443/users/ann@example.com"),
 		slog.Int("count", 1),
 		slog.Any("error", errors.ErrUnsupported),
 	} {
