@@ -135,7 +135,7 @@ func (p *program) envSecret(cmd *cobra.Command, hasOtherKey bool) string {
 func parseEnvSecret(secret string) (auth.Key, error) {
 	switch {
 	case refersToKey(secret):
-		return auth.Key{}, usagef("%s takes the secret itself, but holds a path, a URL or a shell expression; use %s for a path", secretVariable, envVarName("jwt-secret-file"))
+		return auth.Key{}, usagef("%s takes the secret itself, but holds a path, a URL or an unexpanded expression; use %s for a path, or generate a secret with openssl rand -hex 32", secretVariable, envVarName("jwt-secret-file"))
 	case strings.Contains(secret, "-----BEGIN "): // ParseSecret recognizes PEM only with its line breaks
 		return auth.Key{}, usagef("%s takes an HMAC secret, but holds PEM data; use --jwt-public-key-file for a public key", secretVariable)
 	}
@@ -146,8 +146,9 @@ func parseEnvSecret(secret string) (auth.Key, error) {
 	return key, nil
 }
 
-// referencePattern matches a URL, and shell syntax that an environment file has left unexpanded.
-var referencePattern = regexp.MustCompile(`^([a-z]+://|~/|\$[A-Z_]{3,}/|\$\(.*\)$|\$\{.*\})`)
+// referencePattern matches common ways to refer to a secret: a URL, an ARN, a relative path, and
+// shell or template syntax that was not expanded. No pattern can catch every guessable value.
+var referencePattern = regexp.MustCompile(`^([a-z0-9]+://|arn:|(~|\.\.?)/|\$[A-Z_]{3}[A-Z0-9_]*(/|$)|\$\(.*\)$|\$\{.*\}|\{.*\}$|` + "`.*`$)")
 
 // refersToKey reports whether a line of value says where a key is, with or without "KID=".
 func refersToKey(value string) bool {
