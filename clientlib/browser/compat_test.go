@@ -110,7 +110,7 @@ func TestThirdPartyClients_Htmx2SwitchesStreams(t *testing.T) {
 
 			page.Wait("the second stream", `news.textContent.includes("weather")`)
 			saved := browsertest.Eval[string](page, `news.getAttribute("sse-connect")`)
-			require.Equal(t, f.url+"/v1/events/news/weather?after="+position.String(), saved)
+			require.Equal(t, f.url+"/v1/events/news/weather?lastEventId="+position.String(), saved)
 		})
 	}
 }

@@ -47,6 +47,11 @@ func Check(t *testing.T, url, scope, grpcAddr, token string) {
 	page.expect("event=message data= data= data=id: 1-9 id=" + first)
 	second := publish(" é\r\nb\n", &fanfarev1.FrameInput{EventType: "paid"})
 	third := publish("\xff", &fanfarev1.FrameInput{})
+	separator := "?"
+	if strings.Contains(url, "?") {
+		separator = "&"
+	}
+	open(t, url+separator+"lastEventId="+second, "").expect(subscribed + second)
 	page = open(t, url, first)
 	page.expect(subscribed+first, "event=paid data= é data=b data= id="+second,
 		"event=fanfare.frame data=map[event_type: payload_base64:/w==] id="+third, caughtUp)

@@ -20,6 +20,7 @@ import org.springframework.http.MediaType;
 import org.springframework.web.bind.annotation.GetMapping;
 import org.springframework.web.bind.annotation.PathVariable;
 import org.springframework.web.bind.annotation.RequestHeader;
+import org.springframework.web.bind.annotation.RequestParam;
 import org.springframework.web.bind.annotation.RestController;
 import org.springframework.web.server.ResponseStatusException;
 import org.springframework.web.servlet.mvc.method.annotation.SseEmitter;
@@ -41,8 +42,10 @@ class EventController {
   }
 
   @GetMapping(path = "/orders/{id}/events", produces = MediaType.TEXT_EVENT_STREAM_VALUE)
-  SseEmitter events(@PathVariable long id, @RequestHeader(name = "Last-Event-ID", defaultValue = "") String token)
-      throws IOException {
+  SseEmitter events(@PathVariable long id, @RequestHeader(name = "Last-Event-ID", defaultValue = "") String header,
+      @RequestParam(defaultValue = "") String lastEventId) throws IOException {
+    // A page that reopens its EventSource after Back cannot set the header.
+    var token = header.isEmpty() ? lastEventId : header;
     // The relay's token can read every order. Check the user's access to this one here.
     if (!token.isEmpty() && !isPosition(token)) {
       // After a 200, EventSource would retry forever.
