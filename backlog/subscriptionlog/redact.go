@@ -24,7 +24,7 @@ var (
 
 // quotedValue extends to the end of the text if it is not closed. Otherwise each match would scan
 // that far in vain, and text from a hostile client would take quadratic time.
-const quotedValue = `'(?:\\+.|''|[^'])*'?|\\?"[^"]*"?|\{[^}]*\}?`
+const quotedValue = `'(?:\\+.|''|[^'])*'?|\\?"[^"]*"?|\{(?:\}\}|[^}])*\}?`
 
 // Redacting returns a logger that writes to logger, and applies [Redact] to each message, string
 // and error.
@@ -92,7 +92,7 @@ func Redact(text string) string {
 
 // urlWithoutPassword matches the placeholder with which errors show the syntax, and a web address
 // with a port, whose "@" is part of the path.
-var urlWithoutPassword = regexp.MustCompile(`^postgres://USER:PASSWORD@$|^https?://[^:]*:\d+/`)
+var urlWithoutPassword = regexp.MustCompile(`^postgres://USER:PASSWORD@$|^https?://[^:]*:\d+/[^:]*$`)
 
 func redactURL(url string) string {
 	if urlWithoutPassword.MatchString(url) {

@@ -41,7 +41,7 @@ func TestRedact_RemovesPasswords(t *testing.T) {
 		"jdbc:postgresql://h:1/db?password=%s": {"p", "a@b"},
 		"host=h password = %s user=u":          {"p", "a;b", "'a b'", `'a\' b'`, `a\ b`},
 		"Host=h;Password=%s;Database=db":       {"p", "a b", `"a;b"`, "'a''b'"},
-		"Server=h;PWD=%s":                      {"p", "{a;b}"},
+		"Server=h;PWD=%s":                      {"p", "{a;b}", "{a}}b}"},
 	} {
 		for _, password := range passwords {
 			text, want := fmt.Sprintf(format, password), fmt.Sprintf(format, "[redacted]")
@@ -49,6 +49,10 @@ func TestRedact_RemovesPasswords(t *testing.T) {
 			assert.Equal(t, strconv.Quote(want), Redact(strconv.Quote(text)))
 		}
 	}
+}
+
+func TestRedact_RemovesPasswordAfterWebAddress(t *testing.T) {
+	assert.NotContains(t, Redact("http://h:7480/,postgres://u:hunter2@h/db"), "hunter2")
 }
 
 func TestRedact_UnclosedPasswordExtendsToEnd(t *testing.T) {

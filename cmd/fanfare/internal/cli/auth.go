@@ -146,9 +146,9 @@ func parseEnvSecret(secret string) (auth.Key, error) {
 	return key, nil
 }
 
-// referencePattern matches common ways to refer to a secret: a URL, an ARN, a relative path, and
-// shell or template syntax that was not expanded. No pattern can catch every guessable value.
-var referencePattern = regexp.MustCompile(`^([a-z0-9]+://|arn:|(~|\.\.?)/|\$[A-Z_]{3}[A-Z0-9_]*(/|$)|\$\(.*\)$|\$\{.*\}|\{.*\}$|` + "`.*`$)")
+// referencePattern matches common ways to refer to a secret: a URL, a reference of AWS or Azure, a
+// relative path, and unexpanded shell or template syntax. No pattern can catch every guessable value.
+var referencePattern = regexp.MustCompile(`^([a-z0-9]+://|arn:|@Microsoft\.|(~|\.\.?)/|\$[A-Z_]{3}[A-Z0-9_]*(/|$)|\$\(.*\)$|\$\{.*\}|\{.*\}$|` + "`.*`$)")
 
 // refersToKey reports whether a line of value says where a key is, with or without "KID=".
 func refersToKey(value string) bool {
