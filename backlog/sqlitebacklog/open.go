@@ -160,7 +160,13 @@ func (s *Store) buildDSN(parameters map[string]string, pragmas ...string) string
 	for name, value := range parameters {
 		query.Set(name, value)
 	}
-	return (&url.URL{Scheme: "file", Path: s.path}).String() + "?" + query.Encode()
+	return fileURI(s.path) + "?" + query.Encode()
+}
+
+// fileURI returns the URI of an absolute path. A Windows drive letter must follow a slash, or SQLite
+// would take it for a host (https://sqlite.org/uri.html#the_uri_path).
+func fileURI(path string) string {
+	return (&url.URL{Scheme: "file", Path: "/" + strings.TrimPrefix(filepath.ToSlash(path), "/")}).String()
 }
 
 // openDatabase checks, connects and prepares the database.

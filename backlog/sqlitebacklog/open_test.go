@@ -573,3 +573,8 @@ func TestOpen_PathTooLong(t *testing.T) {
 	}
 	publish(t, openRunning(t, Config{Path: longestPath}), "a", "x")
 }
+
+func TestFileURI(t *testing.T) {
+	require.Equal(t, "file:///data/a%20b%3F.db", fileURI("/data/a b?.db"))
+	require.Equal(t, "file:///C:/data/a.db", fileURI(filepath.FromSlash("C:/data/a.db")))
+}
