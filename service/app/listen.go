@@ -60,7 +60,7 @@ func listen(ctx context.Context, flagName, address string, logger *slog.Logger) 
 	} else {
 		lis, err = new(net.ListenConfig).Listen(ctx, "tcp", address)
 	}
-	if errors.Is(err, syscall.EADDRINUSE) {
+	if errors.Is(err, errAddressInUse) {
 		err = syscall.EADDRINUSE // unwrap, because ListenError already includes the address
 	}
 	if err != nil {
@@ -219,7 +219,7 @@ func removeStaleSocket(path string) error {
 		conn.Close()
 		return syscall.EADDRINUSE
 	}
-	if !errors.Is(err, syscall.ECONNREFUSED) {
+	if !errors.Is(err, errConnectionRefused) {
 		return fmt.Errorf("probe existing socket: %w", err)
 	}
 	return os.Remove(path)

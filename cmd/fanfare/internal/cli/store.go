@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -131,7 +132,7 @@ func dataDir(flagValue string, env map[string]string) (string, error) {
 	if base := env["XDG_DATA_HOME"]; filepath.IsAbs(base) {
 		return filepath.Join(base, "fanfare"), nil
 	}
-	if home := env["HOME"]; filepath.IsAbs(home) {
+	if home := cmp.Or(env["HOME"], env["USERPROFILE"]); filepath.IsAbs(home) { // Windows sets only the latter
 		return filepath.Join(home, ".local", "share", "fanfare"), nil
 	}
 	problem := "is not set"
