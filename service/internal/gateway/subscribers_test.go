@@ -24,7 +24,8 @@ func TestSubscribers_CountsEachBrowser(t *testing.T) {
 	}
 	fifth := roundTrip(t, http.DefaultClient, f.url+"/v1/events/c/s", "")
 	require.NoError(t, readUntil(fifth.Body, "fanfare.subscribed"))
-	require.Equal(t, [2]any{5.0, 7.0}, counts())
+	// The handler checks the stream's head with a temporary subscription, which counts until it has ended.
+	testenv.Eventually(t, "one count for each browser", func() bool { return counts() == [2]any{5.0, 7.0} })
 	require.NoError(t, fifth.Body.Close())
 	testenv.Eventually(t, "the counts drop", func() bool { return counts() == [2]any{4.0, 6.0} })
 }
