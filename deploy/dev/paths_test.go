@@ -18,7 +18,8 @@ import (
 func dryRun(t *testing.T, dirName string, args ...string) (string, error) {
 	t.Helper()
 	dir := filepath.Join(t.TempDir(), dirName)
-	require.NoError(t, os.CopyFS(filepath.Join(dir, "deploy/dev/packages"), os.DirFS("packages")))
+	const packages = "deploy/dev/packages"
+	require.NoError(t, os.CopyFS(filepath.Join(dir, packages), os.DirFS(filepath.Join(testenv.Root(t), packages))))
 	for _, name := range []string{"Makefile", "deploy/dev/tools.mk"} {
 		text, err := os.ReadFile(filepath.Join(testenv.Root(t), name))
 		require.NoError(t, err)
