@@ -8,6 +8,7 @@ import (
 	"io"
 	"iter"
 	"net/http"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -78,9 +79,23 @@ func (sub *scriptedSubscriber) connect(ctx context.Context) {
 	sub.next, sub.stop = iter.Pull(func(yield func(struct{}) bool) {
 		ctx, cancel := context.WithTimeout(ctx, testenv.Timeout)
 		defer cancel()
-		sub.err = sub.transport.follow(ctx, sub, func() bool { return yield(struct{}{}) })
+		caughtUp := func() bool { return yield(struct{}{}) }
+		sub.err = sub.transport.follow(ctx, sub, caughtUp)
+		if sub.isExpectedEviction() {
+			// Report the loss and resume, as the SSE handler does.
+			sub.record(observation{kind: sawEphemeralGap})
+			sub.err = sub.transport.follow(ctx, sub, caughtUp)
+		}
 	})
 	sub.next()
+}
+
+// isExpectedEviction reports whether the subscription ended as streamHistory.mayBeEvicted allows.
+func (sub *scriptedSubscriber) isExpectedEviction() bool {
+	info, _ := statusDetails(sub.err)
+	lastClose := strings.LastIndex(sub.stream.steps, "C")
+	return info.GetReason() == "SLOW_SUBSCRIBER" && slices.Contains(sub.observations, observation{kind: sawGap}) &&
+		lastClose >= 0 && sub.stream.mayBeEvicted(lastClose)
 }
 
 func (sub *scriptedSubscriber) disconnect() {

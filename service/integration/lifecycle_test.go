@@ -39,6 +39,7 @@ func TestLifecycle_Regressions(t *testing.T) {
 		"expired stream recreated by an ephemeral frame": "P+XE+",
 		"closed stream reopened while away":              "PC+<P>",
 		"gap skips an epoch with an ephemeral frame":     "PC+{XECE}",
+		"gap leads to an epoch that is replaced at once": "P+{XEC}",
 	} {
 		t.Run(name, func(t *testing.T) {
 			parallel(t)
@@ -119,6 +120,15 @@ type streamHistory struct {
 
 // epochStart returns the index of the first step in the epoch that step i belongs to.
 func (h *streamHistory) epochStart(i int) int { return strings.LastIndexAny(h.steps[:i], "CX") + 1 }
+
+// mayBeEvicted reports whether step i closes an epoch whose ephemeral frames the hub may evict. If
+// a delayed read finds both an expiry and this close, a gap leads subscribers to the closed epoch.
+// The hub frees that epoch if the stream reopens before they arrive. They then get SLOW_SUBSCRIBER.
+func (h *streamHistory) mayBeEvicted(i int) bool {
+	start := h.epochStart(i)
+	return h.steps[i] == 'C' && strings.Contains(h.faults[i], "{") &&
+		strings.HasSuffix(h.steps[:start], "X") && strings.Contains(h.steps[start:i], "E")
+}
 
 // Kinds of observation, in addition to the steps P, E, C and S.
 const (
@@ -287,7 +297,8 @@ func (c *lifecycleOracle) advanceTo(received int) error {
 // justifiesGap reports whether step i is an expiry, or a close that the subscriber or the
 // listener missed. The scripts contain no other cause of a gap, such as trimming or a restore.
 func (c *lifecycleOracle) justifiesGap(i int) bool {
-	return c.steps[i] == 'X' || c.steps[i] == 'C' && (i < c.subscription.index || strings.Contains(c.faults[i], "[") || c.mayExpireUnread(i))
+	missed := i < c.subscription.index || strings.Contains(c.faults[i], "[") || c.mayExpireUnread(i) || c.mayBeEvicted(i)
+	return c.steps[i] == 'X' || c.steps[i] == 'C' && missed
 }
 
 // mayExpireUnread reports whether step i happened during a fault, and the stream expired later.
@@ -329,8 +340,9 @@ func (c *lifecycleOracle) expiredUnobserved(i int) bool {
 
 func TestLifecycleOracle(t *testing.T) {
 	tests := []struct {
-		steps, observed string // a digit is the index of a received step
-		want            error
+		steps    string // a lowercase step happens while reads are delayed
+		observed string // a digit is the index of a received step
+		want     error
 	}{
 		{"PEPC", "0123", nil},
 		{"PPXPS", "0G34", nil},
@@ -349,12 +361,24 @@ func TestLifecycleOracle(t *testing.T) {
 		{"PXECPS", "0gG45", nil},
 		{"PXPES", "0gG24", errLoss},
 		{"PXECPS", "0G4g5", errLoss},
+		{"PxecPS", "0gGgG45", nil},
+		{"PxecPS", "0GG45", errLoss},
+		{"PxecPS", "0gGgG5", errLoss},
+		{"PxecPS", "0gGgGG45", errFalseGap},
+		{"PXECPS", "0gGgG45", errFalseGap},
+		{"PxpcPS", "0GG45", errFalseGap},
+		{"PecPS", "0gG34", errFalseGap},
 	}
 	for _, tt := range tests {
-		h := streamHistory{tt.steps, make([]backlog.Position, len(tt.steps)), make([]string, len(tt.steps))}
+		h := streamHistory{strings.ToUpper(tt.steps), make([]backlog.Position, len(tt.steps)), make([]string, len(tt.steps))}
+		for i := range h.faults {
+			if tt.steps[i] != h.steps[i] {
+				h.faults[i] = "{"
+			}
+		}
 		observations := makeSlice(len(tt.observed), func(i int) observation {
 			if index := int(tt.observed[i] - '0'); index < len(tt.steps) {
-				return observation{kind: tt.steps[index], index: index}
+				return observation{kind: h.steps[index], index: index}
 			}
 			return observation{kind: tt.observed[i]}
 		})
