@@ -144,6 +144,20 @@ func TestResume_AfterClockStep(t *testing.T) {
 	}
 }
 
+// The sequencer records late commits on whole seconds, so a step can move one row to another's key.
+func TestStepClock_OverlappingLateCommits(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), noJanitor)
+	conn := fx.dialSQL()
+	pgtest.Exec(t, conn, "insert into fanfare.late_commits select 'test', '', to_timestamp(i + 1), to_timestamp(i) from generate_series(1, 3) i")
+	fx.db.StepClock(t, -time.Second)
+
+	var started []int
+	err := conn.QueryRow(t.Context(), "select array_agg(extract(epoch from started)::int order by started) from fanfare.late_commits").Scan(&started)
+	require.NoError(t, err)
+	require.Equal(t, []int{2, 3, 4}, started)
+}
+
 func TestResume_OnRestoredSQLiteBackup(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, sqlite(t))

@@ -211,7 +211,11 @@ func (db Database) TryStepClock(ctx context.Context, d time.Duration) error {
 				return err
 			}
 			const step = "$1::bigint * interval '1 microsecond'"
-			const shiftLateCommits = "update late_commits set started = started - " + step + ", committed = committed - " + step
+			// These timestamps are part of the primary key, which an update checks after each row.
+			// The sort makes the delete finish before the first insert.
+			const shiftLateCommits = `with deleted as (delete from late_commits returning *)
+				insert into late_commits (channel, scope, committed, started)
+				select channel, scope, committed - ` + step + ", started - " + step + " from deleted order by started"
 			for _, shift := range append(clockShiftStatements("%s - "+step), shiftLateCommits) {
 				if _, err := tx.Exec(ctx, shift, d.Microseconds()); err != nil {
 					return err
@@ -371,14 +375,16 @@ func (db Database) setSynchronousStandbys(ctx context.Context, names string) err
 func (db Database) Retry(ctx context.Context, description string, fn func(context.Context, *pgx.Conn) error) error {
 	ctx, cancel := context.WithTimeout(ctx, testenv.Timeout)
 	defer cancel()
+	var previous error // the last attempt often reports only the timeout
 	for {
 		err := db.withConn(ctx, fn)
 		if err == nil {
 			return nil
 		}
 		if wait.Sleep(ctx, 20*time.Millisecond); ctx.Err() != nil {
-			return fmt.Errorf("%s: %w", description, err)
+			return fmt.Errorf("%s: %w", description, errors.Join(previous, err))
 		}
+		previous = err
 	}
 }
 
