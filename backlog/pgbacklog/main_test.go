@@ -347,3 +347,16 @@ func runConcurrently(n int, call func(i int) error) (done chan error) {
 	}
 	return done
 }
+
+// createCaseInsensitiveCollation creates a nondeterministic collation, which requires ICU.
+// conda-forge builds PostgreSQL 15 and 16 without ICU, so t is skipped there. On later versions,
+// a missing ICU fails t.
+func createCaseInsensitiveCollation(t *testing.T, conn *pgx.Conn, name string) {
+	t.Helper()
+	_, err := conn.Exec(t.Context(), "create collation "+name+" (provider = icu, locale = 'und-u-ks-level2', deterministic = false)")
+	const featureNotSupported = "0A000"
+	if hasCode(err, featureNotSupported) && pgtest.Query[bool](t, conn, "select current_setting('server_version_num')::int < 170000") {
+		t.Skip("this PostgreSQL was built without ICU, so it has no nondeterministic collations")
+	}
+	require.NoError(t, err)
+}

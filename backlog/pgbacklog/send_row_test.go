@@ -50,6 +50,9 @@ func TestSendRow_Frames(t *testing.T) {
 		name, table, arguments, sql string
 		want                        []string
 	}
+	// lz4 is faster, but it is a build option.
+	compression := pgtest.Query[string](t, conn, `select case when 'lz4' = any (enumvals) then 'lz4' else 'pglz' end
+		from pg_settings where name = 'default_toast_compression'`)
 	cases := []testCase{
 		{"whole table", plainTable, "c", "insert into t values (1, 'a'); update t set s = null; delete from t", []string{
 			"[] insert null {s: a, id: 1} {table: t}", "[] update {s: a, id: 1} {s: null, id: 1} {table: t}", "[] delete {s: null, id: 1} null {table: t}"}},
@@ -68,7 +71,7 @@ func TestSendRow_Frames(t *testing.T) {
 			"[a] insert null {id: 1} {table: t, truncated: true}", "[a] update {id: 1} {id: 1} {table: t, truncated: true}", "[a] delete {id: 1} null {table: t, truncated: true}"}},
 		{"jsonb rejects a value in the column list", tableWithJSON, "c, '', id, 'J'", `insert into t values (1, 'a', '"\ud800"')`, []string{"[] insert null {id: 1} {table: t, truncated: true}"}},
 		{"jsonb rejects the scope column, which is not sent", tableWithJSON, "c, 'J', id, s", `insert into t values (1, 'a', '1e999999')`, []string{"fanfare: scope contains a control character"}},
-		{"value over the size limit of jsonb", "(id int primary key, b bytea compression lz4)", "c", "insert into t values (1, repeat(repeat('x', 1 << 13), 1 << 14)::bytea)", []string{
+		{"value over the size limit of jsonb", "(id int primary key, b bytea compression " + compression + ")", "c", "insert into t values (1, repeat(repeat('x', 1 << 13), 1 << 14)::bytea)", []string{
 			"[] insert null {id: 1} {table: t, truncated: true}"}},
 		{"large value in the primary key", "(id int, j jsonb, primary key (id, j))", "c", "insert into t values (1, " + largeNumbers(130) + ")", []string{
 			"[] insert null {id: 1} {table: t, truncated: true}"}},

@@ -219,8 +219,7 @@ func TestSQLPublish_RepeatableRead(t *testing.T) {
 func TestSQL_AcceptsAnyCollation(t *testing.T) {
 	t.Parallel()
 	conn := pgtest.Dial(t, newMigratedDatabase(t))
-	pgtest.Exec(t, conn, `create collation case_insensitive (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
-		set search_path = fanfare, public`)
+	pgtest.Exec(t, conn, "set search_path = fanfare, public")
 	// s is a column with the collation under test. Each call is repeated, to reach the code for
 	// existing streams and duplicate keys.
 	calls := []string{
@@ -243,7 +242,7 @@ func TestSQL_AcceptsAnyCollation(t *testing.T) {
 	require.ElementsMatch(t, names, pgtest.Query[[]string](t, conn, `select array_agg(proname) from pg_proc
 		where pronamespace = 'fanfare'::regnamespace and proname !~ '^(_|send_row_)' and oidvectortypes(proargtypes) ~ 'text'`), "every public function must be covered")
 
-	for _, collation := range []string{`"en-x-icu"`, `"POSIX"`, "case_insensitive"} {
+	callAll := func(t *testing.T, collation string) {
 		pgtest.Exec(t, conn, "begin; create table public.u (name text primary key); create table public.t (s text collate "+collation+");"+sendRowTrigger("c, s")+"insert into t values ('Name')")
 		for _, call := range calls {
 			from := "generate_series(1, 2)"
@@ -254,6 +253,12 @@ func TestSQL_AcceptsAnyCollation(t *testing.T) {
 		}
 		pgtest.Exec(t, conn, "rollback")
 	}
+	callAll(t, `"POSIX"`)
+	t.Run("ICU", func(t *testing.T) {
+		createCaseInsensitiveCollation(t, conn, "public.case_insensitive")
+		callAll(t, "case_insensitive")
+		callAll(t, `"en-x-icu"`)
+	})
 }
 
 func TestSQL_RejectsReservedNames(t *testing.T) {
@@ -500,8 +505,6 @@ func TestSQL_RestrictRoleToChannels(t *testing.T) {
 		`select billing_api.publish(null, '', 'x')`,
 		`create function own.starts_with(text, text) returns boolean return true;
 		 set search_path = own, pg_catalog; select billing_api.publish('orders', '', 'x')`,
-		`create collation own.nocase (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
-		 select billing_api.publish('INVOICES' collate own.nocase, '', 'x')`,
 		`select fanfare.publish('orders', '', 'x')`,
 		`select fanfare.send('orders', '', 'x')`,
 		`select fanfare.enqueue('orders', 'emails', 'x')`,
@@ -510,6 +513,11 @@ func TestSQL_RestrictRoleToChannels(t *testing.T) {
 		_, err := appConn.Exec(t.Context(), sql)
 		requireCode(t, err, codeInsufficientPrivilege)
 	}
+	t.Run("ICU", func(t *testing.T) {
+		createCaseInsensitiveCollation(t, appConn, "own.nocase")
+		_, err := appConn.Exec(t.Context(), `select billing_api.publish('INVOICES' collate own.nocase, '', 'x')`)
+		requireCode(t, err, codeInsufficientPrivilege)
+	})
 	require.Equal(t, []string{"billing/eu", "invoices"}, query[[]string](t, url, `select array_agg(channel order by channel) from fanfare.streams`))
 	require.Equal(t, []string{"invoices"}, query[[]string](t, url, `select array_agg(channel) from fanfare.tasks`))
 }

@@ -146,9 +146,9 @@ func TestStreamTable_Frames(t *testing.T) {
 		{"scope column dropped with CASCADE", plain, signals, "select fanfare.publish('t', 'b', ''); alter table t drop s cascade; delete from t where id = 1; truncate t", []string{"[b]"}},
 		{"retyped scope column", plain, signals,
 			"select fanfare.unstream_table('t'); alter table t alter s type varchar(9); select fanfare.stream_table('t', scope => '{s}'); delete from t", []string{"[a]", "[b]"}},
-		{"scope columns with different collations", `create table t (a text collate "POSIX", b text collate "en-x-icu");`, "scope => '{a,b}'",
+		{"scope columns with different collations", `create table t (a text collate "POSIX", b text collate ucs_basic);`, "scope => '{a,b}'",
 			"insert into t values ('a', 'b')", []string{"[a/b]"}},
-		{"scope column with a collation", `create table t (s text collate "en-x-icu"); insert into t values ('a');`, signals, "truncate t", []string{"[a]"}},
+		{"scope column with a collation", `create table t (s text collate ucs_basic); insert into t values ('a');`, signals, "truncate t", []string{"[a]"}},
 	}
 	if pgtest.Query[bool](t, conn, "select current_setting('server_version_num')::int >= 180000") {
 		cases = append(cases, testCase{"virtual scope", "create table t (id int, v int generated always as (id / 10) virtual); insert into t values (30), (40);",
@@ -227,9 +227,8 @@ func TestStreamTable_RejectsInvalidArguments(t *testing.T) {
 	t.Parallel()
 	conn := pgtest.Dial(t, newMigratedDatabase(t))
 	pgtest.Exec(t, conn, `set search_path = public, fanfare;
-		create collation folded (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
-		create domain amount as numeric; create domain folded_text as text collate folded;
-		create table t (id int primary key, n numeric, a amount, at timestamptz, c char(3), f text collate folded, d folded_text);
+		create domain amount as numeric;
+		create table t (id int primary key, n numeric, a amount, at timestamptz, c char(3));
 		create table u (id int primary key); create table keyless (id int); create view v as select 1 as id; create temp table temporary ();
 		create table parent (); create table child () inherits (parent);
 		create table root (id int) partition by list (id); create table part partition of root default`)
@@ -262,7 +261,7 @@ func TestStreamTable_RejectsInvalidArguments(t *testing.T) {
 		"stream_table('t', 't', '{id}', '{}'); alter table t rename id to x; select snapshot('t', '')": `column "id"`,
 		"stream_table('u', 'c', columns => '{}');" + sendRowTrigger("c") + "select snapshot('c', '')":  "several row triggers",
 	}
-	for _, column := range []string{"n", "a", "at", "c", "f", "d"} {
+	for _, column := range []string{"n", "a", "at", "c"} {
 		tests["stream_table('t', scope => '{id,"+column+"}')"] = `scope column "` + column + `" has type`
 	}
 	for sql, want := range tests {
@@ -270,6 +269,18 @@ func TestStreamTable_RejectsInvalidArguments(t *testing.T) {
 		assert.ErrorContains(t, err, want, sql)
 		assert.True(t, hasCode(err, "22023") || hasCode(err, "42703"), "%s: %v", sql, err)
 		pgtest.Exec(t, conn, "rollback")
+	}
+}
+
+func TestStreamTable_RejectsNondeterministicScope(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	createCaseInsensitiveCollation(t, conn, "folded")
+	pgtest.Exec(t, conn, "create domain folded_text as text collate folded; create table t (id int primary key, f text collate folded, d folded_text)")
+	for _, column := range []string{"f", "d"} {
+		_, err := conn.Exec(t.Context(), "select fanfare.stream_table('t', scope => '{id,"+column+"}')")
+		requireCode(t, err, "22023") // invalid_parameter_value
+		require.ErrorContains(t, err, `scope column "`+column+`" has type`)
 	}
 }
 
