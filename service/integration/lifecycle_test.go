@@ -126,8 +126,8 @@ func (h *streamHistory) epochStart(i int) int { return strings.LastIndexAny(h.st
 // The hub frees that epoch if the stream reopens before they arrive. They then get SLOW_SUBSCRIBER.
 func (h *streamHistory) mayBeEvicted(i int) bool {
 	start := h.epochStart(i)
-	return h.steps[i] == 'C' && strings.Contains(h.faults[i], "{") &&
-		strings.HasSuffix(h.steps[:start], "X") && strings.Contains(h.steps[start:i], "E")
+	followsUnreadExpiry := start > 0 && h.steps[start-1] == 'X' && h.faults[start-1] != ""
+	return followsUnreadExpiry && h.steps[i] == 'C' && strings.Contains(h.faults[i], "{") && strings.Contains(h.steps[start:i], "E")
 }
 
 // Kinds of observation, in addition to the steps P, E, C and S.
@@ -297,7 +297,8 @@ func (c *lifecycleOracle) advanceTo(received int) error {
 // justifiesGap reports whether step i is an expiry, or a close that the subscriber or the
 // listener missed. The scripts contain no other cause of a gap, such as trimming or a restore.
 func (c *lifecycleOracle) justifiesGap(i int) bool {
-	missed := i < c.subscription.index || strings.Contains(c.faults[i], "[") || c.mayExpireUnread(i) || c.mayBeEvicted(i)
+	evicted := c.mayBeEvicted(i) && c.nextEphemeral <= c.epochStart(i) // none of those frames arrived
+	missed := i < c.subscription.index || strings.Contains(c.faults[i], "[") || c.mayExpireUnread(i) || evicted
 	return c.steps[i] == 'X' || c.steps[i] == 'C' && missed
 }
 
@@ -366,6 +367,9 @@ func TestLifecycleOracle(t *testing.T) {
 		{"PxecPS", "0gGgG5", errLoss},
 		{"PxecPS", "0gGgGG45", errFalseGap},
 		{"PXECPS", "0gGgG45", errFalseGap},
+		{"PXecPS", "0GgG45", errFalseGap},
+		{"PXEcPS", "0gGgG45", errFalseGap},
+		{"PxecPS", "0G2G45", errFalseGap},
 		{"PxpcPS", "0GG45", errFalseGap},
 		{"PecPS", "0gG34", errFalseGap},
 	}
