@@ -431,3 +431,21 @@ func TestBatchSize_AdaptsToFrameSize(t *testing.T) {
 	}
 	require.Equal(t, backlog.MaxLoadRequests, size.streams)
 }
+
+// A load extends the window backward. Meanwhile, its newest frame is announced and then evicted.
+func TestLoad_WindowIsEvictedDuringRead(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 2)
+		fx.subscribe(ordersStream, Live())
+		fx.publishDurables(ordersStream, 2, 5)
+		fx.bus.pause()
+		fx.publishDurables(ordersStream, 7, 1)
+		fx.store.afterRead = func(string) {
+			fx.store.afterRead = nil
+			fx.bus.resume()
+			fx.hub.lookupStream(ordersStream).evictAllFrames()
+		}
+		expectPayloads(t, fx.subscribe(ordersStream, Last(20)).readDurables(8), durablePayloads(0, 8))
+		expectPayloads(t, fx.subscribe(ordersStream, Last(1)).readDurables(1), durablePayloads(7, 1))
+	})
+}

@@ -342,7 +342,7 @@ func (s *stream) refreshDueLocked() bool {
 // loss.
 type readSnapshot struct {
 	tail        *tail
-	base, head  backlog.Position
+	head        backlog.Position
 	lastHeldID  uint64 // ID of the newest held announcement
 	ephemeralID uint64 // ID of the tail's newest ephemeral item
 	outages     uint64 // Hub.outages
@@ -352,7 +352,6 @@ type readSnapshot struct {
 func (s *stream) snapshotLocked() readSnapshot {
 	snap := readSnapshot{tail: s.current, lastHeldID: s.held.lastID, outages: s.hub.outages.Load()}
 	if t := s.current; t != nil {
-		snap.base = t.base
 		snap.head = t.head
 		snap.ephemeralID = t.ephemerals.lastID
 		snap.sealed = t.state == tailSealed
@@ -360,9 +359,8 @@ func (s *stream) snapshotLocked() readSnapshot {
 	return snap
 }
 
-// applyLoadLocked updates the stream from a load. newEntries holds the loaded frames
-// that the tail did not have when snap was taken. Since then, only announcements may have
-// changed the stream, and its current tail must be the same.
+// applyLoadLocked updates the stream from a load. newEntries holds the loaded frames. Since snap
+// was taken, the window may have moved, but the stream's current tail must be the same.
 func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEntries []*entry, hooks *wakeHooks) {
 	t := s.current
 	if t == nil {
@@ -462,9 +460,9 @@ func (s *stream) advanceWaitingTailLocked(t *tail, l backlog.Loaded, newEntries 
 		t.streamEpoch, t.head = l.NextEpoch.StreamEpoch, l.NextEpoch.Floor
 		t.base = t.head
 		s.transitionLocked(t, tailActive, hooks)
-		s.retireTailLocked(t, l, hooks)
+		s.retireTailLocked(t, l, newEntries, hooks)
 	default:
-		s.replaceTailLocked(t, GapEpochChanged, l, hooks)
+		s.replaceTailLocked(t, GapEpochChanged, l, newEntries, hooks)
 		s.transitionLocked(t, tailDiverged, hooks)
 	}
 }
@@ -487,11 +485,11 @@ func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*ent
 func (s *stream) advanceTailLocked(t *tail, snap readSnapshot, l backlog.Loaded, newEntries []*entry, hooks *wakeHooks) {
 	state := l.State
 	if !state.Exists || state.StreamEpoch != t.streamEpoch {
-		s.retireTailLocked(t, l, hooks)
+		s.retireTailLocked(t, l, newEntries, hooks)
 		return
 	}
 	if reason, ok := checkDivergence(snap.head, l); ok {
-		s.replaceTailLocked(t, reason, l, hooks)
+		s.replaceTailLocked(t, reason, l, newEntries, hooks)
 		s.transitionLocked(t, tailDiverged, hooks)
 		return
 	}
@@ -526,11 +524,10 @@ func checkDivergence(head backlog.Position, l backlog.Loaded) (GapReason, bool) 
 }
 
 // replaceTailLocked creates the successor of t from a load.
-func (s *stream) replaceTailLocked(t *tail, reason GapReason, l backlog.Loaded, hooks *wakeHooks) {
+func (s *stream) replaceTailLocked(t *tail, reason GapReason, l backlog.Loaded, newEntries []*entry, hooks *wakeHooks) {
 	s.releaseClosedTailLocked()
 	s.formerTails = append(s.formerTails, t)
-	// Encode all loaded frames, since none of t's entries can be reused.
-	s.createTailsLocked(l, s.hub.newEntries(l.Frames), hooks)
+	s.createTailsLocked(l, newEntries, hooks)
 	t.reason, t.next = reason, s.current
 	if s.closedTail != nil {
 		t.next = s.closedTail
@@ -539,9 +536,9 @@ func (s *stream) replaceTailLocked(t *tail, reason GapReason, l backlog.Loaded, 
 
 // retireTailLocked replaces a tail whose stream epoch is no longer the current one in load l.
 // The tail then drains: its remaining frames are read from the store and delivered.
-func (s *stream) retireTailLocked(t *tail, l backlog.Loaded, hooks *wakeHooks) {
+func (s *stream) retireTailLocked(t *tail, l backlog.Loaded, newEntries []*entry, hooks *wakeHooks) {
 	hasReaders := s.hasReadersLocked(t)
-	s.replaceTailLocked(t, GapEpochChanged, l, hooks)
+	s.replaceTailLocked(t, GapEpochChanged, l, newEntries, hooks)
 	switch {
 	case !hasReaders:
 		s.transitionLocked(t, tailDiverged, hooks)
