@@ -566,11 +566,11 @@ func (h *Hub) prefetchLocked(p *page, lastPos backlog.Position) {
 		if p.stream.findRecentPageLocked(t, lastPos) != nil || !h.pages.hasCapacity(h.cfg.PageBytes) {
 			return
 		}
-		next = &page{stream: p.stream, tail: t, after: lastPos}
+		next = p.stream.addPageLocked(t, lastPos)
 		if !h.pageQueue.pushPrefetch(next) {
+			next.unlinkLocked()
 			return
 		}
-		t.pages[lastPos.Sequence] = next
 	}
 	p.next = next
 	next.prefetchRefs++

@@ -329,6 +329,24 @@ func TestPark_LargeReadIsNotRepeated(t *testing.T) {
 	})
 }
 
+func TestPark_WindowMovesPastLargeRead(t *testing.T) {
+	withHub(t, Config{TailFrames: 4}, func(t *testing.T, fx *fixture) {
+		fx.publishEphemerals(ordersStream, 0, 1)
+		s := fx.subscribe(ordersStream, Live())
+		s.expectCaughtUp()
+		fx.bus.pause()
+		for i := range 4 {
+			fx.bus.publishByReference(ordersStream, fmt.Sprint(i))
+		}
+		fx.bus.requestRefresh()
+		synctest.Wait()
+		fx.bus.resume()
+		fx.publishDurables(ordersStream, 4, 8)
+		s.readOneByOne(12)
+		expectPayloads(t, s.durable, durablePayloads(0, 12))
+	})
+}
+
 func TestPark_EveryLoadedFrameOfNewStreamIsUnannounced(t *testing.T) {
 	withHub(t, Config{TailBytes: 16 << 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(ordersStream, Live())
