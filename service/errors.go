@@ -421,8 +421,8 @@ func writeTimeoutError(timeout time.Duration, lastSent backlog.Position) *rpcErr
 // droppedFramesError returns the status for a subscriber that missed ephemeral frames.
 // lastSent is the subscription's position.
 func droppedFramesError(lastSent backlog.Position) *rpcError {
-	return slowSubscriberError("ephemeral frames dropped: a slow subscriber or a burst of frames overflowed the stream's buffer "+
-		"(4,096 frames or 4 MiB by default); resume from the last position", lastSent)
+	return slowSubscriberError("ephemeral frames dropped: they left the server's memory before they were sent, because of a slow subscriber, "+
+		"a burst (by default, over 4,096 frames or 4 MiB) or a full cache; resume from the last position", lastSent)
 }
 
 func slowSubscriberError(message string, lastSent backlog.Position) *rpcError {

@@ -629,3 +629,18 @@ func TestEphemeral_GapPrecedesFrameAnnouncedBeforeRefresh(t *testing.T) {
 		require.Empty(t, s.durable)
 	})
 }
+
+// The subscriber jumps over the tail in which a polling hub queued its only Gap.
+func TestEphemeral_PollingGapSurvivesSkippedTail(t *testing.T) {
+	withHub(t, Config{PollOnly: true, TailFrames: 1}, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 3)
+		s := fx.subscribe(ordersStream, Oldest())
+		for _, publish := range []func(backlog.StreamName, string) backlog.Announcement{fx.store.publish, fx.store.publishEphemeral} {
+			fx.store.remove(ordersStream)
+			publish(ordersStream, "x")
+			fx.hub.refreshAll()
+			synctest.Wait()
+		}
+		s.expectGap(GapEphemeralMaybeMissed)
+	})
+}

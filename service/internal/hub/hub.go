@@ -71,7 +71,8 @@ type Config struct {
 	// subscription closes. Only the 10,000 most recently used such streams stay. Default: 10s.
 	Linger time.Duration
 	// ResyncInterval is how often each resident stream is compared with the store. It
-	// bounds the delay caused by a lost announcement. Default: 30s.
+	// bounds the delay caused by a lost announcement. With more than BatchStreams streams, whose
+	// order varies, that delay can approach two intervals. Default: 30s.
 	ResyncInterval time.Duration
 	// ListenTimeout is how long new subscriptions wait for a listen session, counted from the
 	// end of the previous one. After that they fail at once, so that their clients can try
@@ -432,7 +433,7 @@ func (h *Hub) removeExpired(now time.Time) (expired []*stream, nextDelay time.Du
 // addTailBytes adjusts the total size of tails and wakes the sweeper if it exceeds the
 // limit.
 func (h *Hub) addTailBytes(delta int) {
-	if h.tailBytes.Add(int64(delta)) > h.cfg.MaxTailBytes {
+	if h.tailBytes.Add(int64(delta)) > h.cfg.MaxTailBytes && delta > 0 {
 		wait.Signal(h.overLimitSignal)
 	}
 }

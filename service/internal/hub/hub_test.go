@@ -279,7 +279,7 @@ func BenchmarkFanOutEphemeral(b *testing.B) { benchmarkFanOut(b, (*fakeStore).pu
 
 func benchmarkFanOut(b *testing.B, publish func(*fakeStore, backlog.StreamName, string) backlog.Announcement) {
 	const subscribers = 1000
-	fx := newFixture(b, Config{})
+	fx := newFixture(b, Config{maxDirectWakes: subscribers}) // the loop below does not wait for turns
 	fx.bus.publish(ordersStream, "first")
 	subs := make([]*Subscription, subscribers)
 	woken := make([]atomic.Bool, subscribers)

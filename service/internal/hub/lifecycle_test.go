@@ -409,13 +409,6 @@ func (r *scriptRun) check(c *scriptClient, err error) {
 	if err == nil {
 		return
 	}
-	var report strings.Builder
-	for i, e := range r.history.events {
-		fmt.Fprintf(&report, "\n  event %d: %c %s, lost %t", i, e.kind, e.token, e.lost)
-	}
-	for _, d := range c.received {
-		fmt.Fprintf(&report, "\n  received %s %T%+[2]v, token %s", d.Frames, d.Notice, d.Resume)
-	}
 	r.t.Fatalf("script %s, window %d, direct wakes %d, start %+v, acknowledged at event %d: %v%s",
-		r.script, r.hub.cfg.TailFrames, r.hub.cfg.maxDirectWakes, c.start, c.acknowledgedAt, err, &report)
+		r.script, r.hub.cfg.TailFrames, r.hub.cfg.maxDirectWakes, c.start, c.acknowledgedAt, err, c.report())
 }

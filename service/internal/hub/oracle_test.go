@@ -10,10 +10,13 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// history applies a script's changes to ordersStream, and records them for the oracles.
+// history applies a script's changes to a stream, and records them for the oracles.
 type history struct {
 	store  *fakeStore
+	name   backlog.StreamName
 	events []event
+	// padding precedes each payload. It is empty or ends with a space.
+	padding string
 	// backups has the state before each commit that a failover can still lose.
 	backups []backup
 	// hadOutage is true once announcements have been lost or overdue.
@@ -37,19 +40,20 @@ type event struct {
 	// readable is true if the replica was healthy at the commit or a later one.
 	readable      bool
 	lost, trimmed bool
-	expiredAt     int // the index of the event that expired the stream, or 0
+	deleted       bool // the row was deleted by hand
+	expiredAt     int  // the index of the event that expired the stream, or 0
 }
 
 func (e event) hasToken() bool { return e.kind != 'E' && e.kind != 'F' }
 
 func newHistory(store *fakeStore) *history {
-	return &history{store: store, events: []event{{kind: 'X'}}} // an absent stream is like an expired one
+	return &history{store: store, name: ordersStream, events: []event{{kind: 'X'}}} // an absent stream is like an expired one
 }
 
 func (h *history) state() backlog.StreamState {
 	h.store.mu.Lock()
 	defer h.store.mu.Unlock()
-	return h.store.stateLocked(ordersStream)
+	return h.store.stateLocked(h.name)
 }
 
 // allows reports whether a change would have an effect.
@@ -60,7 +64,7 @@ func (h *history) allows(change rune) bool {
 	case 'X':
 		return state.Exists
 	case 'T':
-		return state.Floor < state.Head.Sequence || state.Exists && len(h.store.streams[ordersStream].pastEpochs) > 0
+		return state.Floor < state.Head.Sequence || state.Exists && len(h.store.streams[h.name].pastEpochs) > 0
 	case 'F':
 		return len(h.backups) > 0
 	default:
@@ -83,7 +87,7 @@ func (h *history) apply(change rune) []backlog.Announcement {
 }
 
 func (h *history) commit(change rune) (a backlog.Announcement) {
-	h.backups = append(h.backups, backup{h.store.backUp(ordersStream), len(h.events)})
+	h.backups = append(h.backups, backup{h.store.backUp(h.name), len(h.events)})
 	// A stream that has had only ephemeral frames stays at 0-0, so it does not count as opened.
 	opens := h.state().Closed || change != 'E' && h.events[h.newest("XO")].kind == 'X'
 	index := len(h.events)
@@ -92,13 +96,13 @@ func (h *history) commit(change rune) (a backlog.Announcement) {
 	}
 	switch change {
 	case 'P':
-		a = h.store.publish(ordersStream, strconv.Itoa(index))
+		a = h.store.publish(h.name, h.padding+strconv.Itoa(index))
 	case 'E':
-		a = h.store.publishEphemeral(ordersStream, strconv.Itoa(index))
+		a = h.store.publishEphemeral(h.name, h.padding+strconv.Itoa(index))
 	case 'S':
-		a = h.store.seal(ordersStream)
+		a = h.store.seal(h.name)
 	case 'C':
-		a, _ = h.store.close(ordersStream)
+		a, _ = h.store.close(h.name)
 	}
 	if opens {
 		h.events = append(h.events, event{kind: 'O', streamEpoch: a.StreamEpoch, token: h.state().Base})
@@ -112,7 +116,7 @@ func (h *history) commit(change rune) (a backlog.Announcement) {
 }
 
 func (h *history) expire() {
-	h.store.remove(ordersStream)
+	h.store.remove(h.name)
 	for i := h.newest("X") + 1; i < len(h.events); i++ {
 		h.events[i].expiredAt = len(h.events)
 	}
@@ -120,8 +124,8 @@ func (h *history) expire() {
 }
 
 func (h *history) trim() {
-	h.store.trim(ordersStream, 0)
-	h.store.removePastEpochs(ordersStream)
+	h.store.trim(h.name, 0)
+	h.store.removePastEpochs(h.name)
 	for i, e := range h.events {
 		h.events[i].trimmed = e.kind == 'P' || e.streamEpoch != h.state().StreamEpoch
 	}
@@ -131,7 +135,7 @@ func (h *history) trim() {
 func (h *history) failOver() {
 	last := h.backups[len(h.backups)-1]
 	h.backups = h.backups[:len(h.backups)-1]
-	h.store.restore(ordersStream, last.stream)
+	h.store.restore(h.name, last.stream)
 	for i := last.events; i < len(h.events); i++ {
 		h.events[i].lost = true
 	}
@@ -190,7 +194,7 @@ func (o *oracle) allowCurrentStart() {
 		o.cursors = o.eventsWithToken(o.start.position, "XOPC")
 		return
 	}
-	replay := o.start.countOrSequence
+	replay := o.start.count
 	if o.start.kind == startOldest {
 		replay = backlog.MaxPositionValue
 	}
@@ -277,7 +281,7 @@ func (o *oracle) acceptFrame(frame string, token backlog.Position) error {
 	isDue := func(from int) bool { return o.isNext(from, index) }
 	// After a trim, expiry or failover, the frame can precede the Gap for its predecessor. If a
 	// failover has lost the predecessor, the frame can follow the one that reuses its sequence.
-	unordered := o.hasLostData(o.cursors[0]) || o.events[index].lost && o.events[index].token.Sequence == token.Sequence
+	unordered := o.hasLostData(o.cursors[0]) || o.events[index].lost && o.events[index].token.Sequence >= token.Sequence
 	if index <= o.lastEphemeral || index > o.excusedUpTo && !slices.ContainsFunc(o.cursors, isDue) && !unordered {
 		return errors.New("ephemeral frame is repeated or out of order")
 	}
@@ -365,7 +369,7 @@ func (o *oracle) isException(cursor, e event) bool {
 
 // hasLostData reports whether expiry, trimming or a failover affects a subscriber at event i.
 func (o *oracle) hasLostData(i int) bool {
-	return o.contains(i, "XF") || slices.ContainsFunc(o.events[i+1:], func(e event) bool { return e.trimmed })
+	return o.contains(i, "XF") || slices.ContainsFunc(o.events[i+1:], func(e event) bool { return e.trimmed || e.deleted })
 }
 
 // justifiesGap reports whether a Gap has a cause, repeats frames only after a failover, and
@@ -373,13 +377,15 @@ func (o *oracle) hasLostData(i int) bool {
 func (o *oracle) justifiesGap(from, to int) bool {
 	resumedAcrossClose := o.start.kind == startAfter && len(o.received) == 2 &&
 		slices.ContainsFunc(o.events[min(from, to)+1:to+1], func(e event) bool { return e.kind == 'C' })
-	if !o.hasLostData(from) && !resumedAcrossClose {
+	// A closed epoch cannot be read on from a tail whose head a failover has lost, or was deleted.
+	cannotDrain := o.hadSlowRead && (o.contains(0, "F") || o.events[from].deleted) && o.contains(from, "C")
+	if !o.hasLostData(from) && !resumedAcrossClose && !cannotDrain {
 		return false
 	}
 	if to < from {
-		return o.contains(from, "F")
+		return o.contains(from, "F") || o.hadSlowRead && o.events[to].lost
 	}
-	return o.events[to].kind != 'P' || o.events[to].trimmed
+	return o.events[to].kind != 'P' || o.events[to].trimmed || o.events[to].deleted
 }
 
 // checkCurrent returns an error unless the subscriber has received everything.
@@ -388,4 +394,16 @@ func (o *oracle) checkCurrent() error {
 		return fmt.Errorf("delivery stopped after event %v", o.cursors)
 	}
 	return o.checkKept(len(o.events))
+}
+
+// report describes the history and the deliveries.
+func (o *oracle) report() string {
+	var report strings.Builder
+	for i, e := range o.events {
+		fmt.Fprintf(&report, "\n  event %d: %c %s, lost %t, trimmed %t, deleted %t", i, e.kind, e.token, e.lost, e.trimmed, e.deleted)
+	}
+	for _, d := range o.received {
+		fmt.Fprintf(&report, "\n  received %.60s %T%+[2]v, token %s", d.Frames, d.Notice, d.Resume)
+	}
+	return report.String()
 }

@@ -17,11 +17,10 @@ import (
 // Start selects where a subscription begins. The zero value is [Oldest].
 type Start struct {
 	kind startKind
-	// position is set for startAfter.
+	// position is set for startAfter and, without an epoch, for startAfterSequence.
 	position backlog.Position
-	// countOrSequence is a frame count for startLast and a sequence for
-	// startAfterSequence.
-	countOrSequence uint64
+	// count is set for startLast and startAfterSequence.
+	count uint64
 }
 
 type startKind uint8
@@ -51,25 +50,18 @@ func Last(n uint64) Start {
 	if n == 0 {
 		return Live()
 	}
-	return Start{kind: startLast, countOrSequence: n}
+	return Start{kind: startLast, count: n}
 }
 
-// afterSequence starts after a sequence in the current stream epoch, or with the oldest
-// frame if the frame at that sequence was trimmed.
-func afterSequence(sequence uint64) Start {
-	return Start{kind: startAfterSequence, countOrSequence: sequence}
+// afterSequence continues Last(n). It starts after a sequence in the current stream epoch, or with
+// the oldest frame if the frame at that sequence was trimmed.
+func afterSequence(sequence, n uint64) Start {
+	return Start{kind: startAfterSequence, position: backlog.Position{Sequence: sequence}, count: n}
 }
 
 // lookupSequence returns the sequence whose position a load must look up, if any.
 func (s Start) lookupSequence() (uint64, bool) {
-	switch s.kind {
-	case startAfter:
-		return s.position.Sequence, true
-	case startAfterSequence:
-		return s.countOrSequence, true
-	default:
-		return 0, false
-	}
+	return s.position.Sequence, s.kind == startAfter || s.kind == startAfterSequence
 }
 
 // StartResult is the result of [ResolveStart].
@@ -125,9 +117,12 @@ func resolveStart(start Start, loaded backlog.Loaded) StartResult {
 	case startLive:
 		return StartResult{After: state.Head}
 	case startLast:
-		return resolveLast(start.countOrSequence, loaded)
+		return resolveLast(start.count, loaded)
 	case startAfterSequence:
-		if p := loadedPositionAt(loaded, start.countOrSequence); p.Epoch != 0 && p.Sequence > state.Base.Sequence {
+		if state.Head.Sequence < start.position.Sequence+start.count { // it was reopened, or lost commits
+			return resolveLast(start.count, loaded)
+		}
+		if p := loadedPositionAt(loaded, start.position.Sequence); p.Epoch != 0 && p.Sequence > state.Base.Sequence {
 			return StartResult{After: p}
 		}
 		return StartResult{After: state.Base}
@@ -332,7 +327,7 @@ func (s *stream) resolveStartsLocked(starts []*pendingStart, loaded backlog.Load
 			// The load omits the frames that are already in the tail, so search the tail.
 			after, ok := s.current.positionAt(res.SequenceToLookUp)
 			if !ok {
-				p.start = afterSequence(res.SequenceToLookUp)
+				p.start = afterSequence(res.SequenceToLookUp, p.start.count)
 				s.pending = append(s.pending, p)
 				continue
 			}

@@ -82,8 +82,8 @@ func TestResolveStart(t *testing.T) {
 		{name: "last, more than the backlog", start: Last(100), wantAfter: samplePosition(firstOrigin, 5)},
 		{name: "last, exactly the backlog", start: Last(15), wantAfter: samplePosition(firstOrigin, 5)},
 		{name: "last, closed", state: closed, start: Last(3), wantWaitsForOpen: true},
-		{name: "after sequence, epoch was looked up", start: afterSequence(16), wantAfter: samplePosition(laterOrigin, 16)},
-		{name: "after sequence, trimmed", start: afterSequence(2), wantAfter: samplePosition(firstOrigin, 5)},
+		{name: "after sequence, epoch was looked up", start: afterSequence(16, 4), wantAfter: samplePosition(laterOrigin, 16)},
+		{name: "after sequence, trimmed", start: afterSequence(2, 4), wantAfter: samplePosition(firstOrigin, 5)},
 		{name: "at the head", start: After(samplePosition(laterOrigin, 20)), wantAfter: samplePosition(laterOrigin, 20), wantResumed: true},
 		{name: "within the backlog, older origin", start: After(samplePosition(firstOrigin, 10)), wantAfter: samplePosition(firstOrigin, 10), wantResumed: true},
 		{name: "within the backlog, wrong origin", start: After(samplePosition(laterOrigin, 10)), wantGap: GapEpochChanged},
@@ -617,4 +617,17 @@ func TestStart_DoesNotDisturbExistingSubscriptions(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A long Last takes two loads. The sequence from the first means nothing in the next stream epoch.
+func TestLast_ReopenedBetweenLoads(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 203)
+		fx.store.afterRead = func(string) {
+			fx.store.afterRead = nil
+			fx.bus.close(ordersStream)
+			fx.publishDurables(ordersStream, 0, 5)
+		}
+		expectPayloads(t, fx.subscribe(ordersStream, Last(200)).readDurables(1), durablePayloads(0, 5))
+	})
 }

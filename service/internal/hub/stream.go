@@ -218,9 +218,10 @@ func (s *stream) releaseClosedTailLocked() {
 	}
 }
 
-// freeIfUnusedLocked frees t if it has no readers and no subscription can start in it.
+// freeIfUnusedLocked frees t if it has no readers, gets no more frames, and no subscription can
+// start in it.
 func (s *stream) freeIfUnusedLocked(t *tail) {
-	if t == s.current || t == s.closedTail || t.readers > 0 {
+	if t == s.current || t == s.closedTail || t.readers > 0 || t.state == tailDraining {
 		return
 	}
 	t.clearWindow()
@@ -557,6 +558,9 @@ func (s *stream) queueDrainPageLocked(t *tail) {
 // next page or ends the tail.
 func (s *stream) applyDrainPageLocked(t *tail, entries []*entry, err error, hooks *wakeHooks) {
 	switch hole, isHole := errors.AsType[*backlog.Hole](err); {
+	case s.removed:
+		s.transitionLocked(t, tailDiverged, hooks)
+		return
 	case isHole:
 		// Skip the hole. Each reader gets a Gap when its own page read reaches the hole.
 		t.merge(hole.Last, nil)

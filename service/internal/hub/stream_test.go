@@ -593,3 +593,48 @@ func TestStream_OvertakenReadDoesNotReopenClosedStream(t *testing.T) {
 		s.expectCaughtUpAndIdle()
 	})
 }
+
+// The subscriber is so slow that its Gap leads to a tail that has already been replaced.
+func TestFormerTail_EnteredAfterItWasFreed(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 1)
+		s := fx.subscribe(ordersStream, Live())
+		s.expectCaughtUp()
+		for range 2 {
+			fx.store.remove(ordersStream)
+			fx.store.publish(ordersStream, "trimmed")
+			fx.store.trim(ordersStream, 0)
+			fx.hub.refreshAll()
+			synctest.Wait()
+		}
+		s.expectGap(GapEpochChanged)
+		fx.publishEphemerals(ordersStream, 0, 1)
+		fx.publishDurables(ordersStream, 1, 1)
+		s.readDurables(1)
+		expectPayloads(t, s.all, []string{"e0", "1"})
+	})
+}
+
+// A drain outlives its last reader, so its frames must stay within reach of the sweeper.
+func TestStream_DrainWithoutReadersCanBeEvicted(t *testing.T) {
+	withHub(t, Config{PageFrames: 1}, func(t *testing.T, fx *fixture) {
+		fx.bus.publish(ordersStream, "old")
+		s := fx.subscribeAndCatchUp(Live())
+		pages := make(chan struct{})
+		defer close(pages)
+		fx.store.setBeforeRead(func(op string) {
+			if op == "page" {
+				<-pages
+			}
+		})
+		fx.store.publish(ordersStream, "unannounced")
+		fx.store.close(ordersStream)
+		fx.bus.publish(ordersStream, "new")
+		synctest.Wait()
+		s.sub.Close()
+		pages <- struct{}{}
+		synctest.Wait()
+		fx.hub.lookupStream(ordersStream).evictAllFrames()
+		require.Zero(t, fx.hub.Stats().TailBytes)
+	})
+}

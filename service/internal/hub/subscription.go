@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"slices"
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -543,7 +544,7 @@ func (s *Subscription) finishRepositionLocked(target placement) {
 	}
 	s.pendingGap = target.pendingGap()
 	s.pendingGap.gap.Requested = s.cursor
-	s.pendingGap.needsEphemeralGap = target.tail != s.tail && s.stream.expectsEphemeralsLocked(s.tail)
+	s.pendingGap.needsEphemeralGap = target.tail != s.tail && s.stream.hasEphemerals
 }
 
 func (p placement) pendingGap() *pendingGap {
@@ -563,6 +564,9 @@ func (s *Subscription) enterTailLocked(t *tail, cursor backlog.Position) {
 		return
 	}
 	s.leaveTailLocked()
+	if stream := s.stream; t != stream.current && !slices.Contains(stream.formerTails, t) {
+		stream.formerTails = append(stream.formerTails, t) // it was freed before a Gap led here
+	}
 	t.readers++
 	s.tail, s.ephemeralID, s.startSequence = t, 0, 0
 }
