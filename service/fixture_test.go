@@ -122,7 +122,7 @@ func newFixtureWithHub(t *testing.T, hubConfig hub.Config, configure func(*Confi
 	}
 	fx := &fixture{t: t, bus: &fakeBus{}, store: &payloadStore{size: 10, sizes: map[uint64]int{}}}
 	hubConfig.ListenTimeout, hubConfig.ReadTimeout, hubConfig.PageFrames = time.Hour, time.Hour, 8
-	fx.hub = hub.New(fx.bus, fx.store, EncodeFrame, hubConfig)
+	fx.hub = hub.New(fx.bus, fx.store, encodeOrPanic, hubConfig)
 	fx.server = New(fx.store, fx.hub, fx.bus, work.New(&fx.taskStore, work.Config{}), cfg)
 	fx.server.sendPool.Spawn = func(worker func()) {
 		gate := fx.sendGate.Load()
@@ -144,6 +144,16 @@ func newFixtureWithHub(t *testing.T, hubConfig hub.Config, configure func(*Confi
 		fx.server.tasks.Close()
 	})
 	return fx
+}
+
+// panicEventType marks a frame that makes a fixture's hub panic.
+const panicEventType = "panic"
+
+func encodeOrPanic(f backlog.Frame) []byte {
+	if f.EventType == panicEventType {
+		panic("a bug")
+	}
+	return EncodeFrame(f)
 }
 
 func (fx *fixture) listen(id uint64) {

@@ -102,6 +102,29 @@ func TestSession_SurvivesRejectedSubscription(t *testing.T) {
 	})
 }
 
+func TestSession_SurvivesPanicInOneStream(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		broken, other := backlog.StreamName{Channel: "broken"}, backlog.StreamName{Channel: "other"}
+		fx.publish(broken, 1)
+		s := fx.startSession(newConn())
+		s.subscribe(1, broken)
+		s.subscribe(2, other)
+		s.readAll()
+
+		frame := backlog.Frame{Position: fx.store.assignPosition(backlog.Publication{Stream: broken}).Position, EventType: panicEventType}
+		fx.hub.Announce([]backlog.Announcement{{Kind: backlog.AnnounceFrame, Stream: broken, StreamEpoch: fakeEpoch, Frame: frame}})
+		require.Equal(t, "INTERNAL", reasonName(s.requireEnded(1).GetReason()))
+
+		s.subscribe(3, broken)
+		fx.publish(other, 1)
+		s.readAll()
+		s.requireFrames(2, 1)
+		s.requireFrames(3, 2)
+	})
+}
+
 func TestSession_ReusesIDs(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -51,6 +51,8 @@
 //  6. Memory for frames is bounded whatever clients do. The hub limits the size of each
 //     tail, each load and each stream's held announcements. It also limits the total
 //     size of all tails and parked reads, and of all pages; see [Config].
+//  7. A subscription never delivers a durable frame that does not follow its cursor, unless a
+//     Gap has moved the cursor. Delivery checks each frame, and panics otherwise.
 //
 // # Reads
 //
@@ -123,6 +125,9 @@
 // called with a lock held. A method whose name ends in Locked requires the caller to hold
 // stream.mu. If the method belongs to a queue or to pageCache, it requires that type's own
 // mutex instead.
+//
+// A panic while a read or an announcement is applied, or while a subscription is read, ends only
+// that stream's subscriptions; see stream.containPanic.
 //
 // # Non-goals
 //

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"log/slog"
 	"slices"
 	"strings"
 	"testing"
@@ -50,6 +51,11 @@ func newFixture(t testing.TB, cfg Config) *fixture {
 func newFixtureWithStore(t testing.TB, store *fakeStore, cfg Config) *fixture {
 	t.Helper()
 	fx := &fixture{t: t, store: store}
+	if cfg.Logger == nil { // only the log shows a contained panic
+		var logs testenv.Logs
+		cfg.Logger = slog.New(slog.NewTextHandler(&logs, &slog.HandlerOptions{Level: slog.LevelError}))
+		t.Cleanup(func() { assert.Empty(t, logs.Lines("panic")) })
+	}
 	fx.bus = newFakeBus(fx.store)
 	fx.hub = New(fx.bus, fx.store, encodeForTest, cfg)
 	fx.bus.sink = fx.hub

@@ -292,10 +292,17 @@ func (h *Hub) startWhenListening(ctx context.Context, p *pendingStart) {
 // tail cannot be used for this purpose: it may be out of date, because announcements of
 // earlier commits may still be in transit.
 func (s *stream) queueStart(p *pendingStart) {
+	var hooks wakeHooks
+	defer hooks.call()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if p.sub.closed {
 		return // closed while waiting for a listen session
+	}
+	if s.failure != nil {
+		p.sub.err = s.failure
+		hooks.add(p.sub)
+		return
 	}
 	s.lastUsed = time.Now()
 	s.pending = append(s.pending, p)

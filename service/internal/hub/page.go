@@ -249,7 +249,7 @@ func (h *Hub) readPage(ctx context.Context, p *page) error {
 	default:
 		err = checkPage(p, result.Frames)
 	}
-	h.finishPage(p, h.newEntries(result.Frames), err)
+	h.finishPage(p, result.Frames, err)
 	return nil
 }
 
@@ -316,9 +316,11 @@ func checkPage(p *page, frames []backlog.Frame) error {
 }
 
 // finishPage stores the result of a page read and wakes its readers.
-func (h *Hub) finishPage(p *page, entries []*entry, err error) {
+func (h *Hub) finishPage(p *page, frames []backlog.Frame, err error) {
 	var hooks wakeHooks
 	defer hooks.call()
+	defer p.stream.containPanic()
+	entries := h.newEntries(frames)
 	p.stream.mu.Lock()
 	defer p.stream.mu.Unlock()
 	h.finishPageLocked(p, entries, err, &hooks)

@@ -1,7 +1,11 @@
 package hub
 
 import (
+	"context"
 	"errors"
+	"fmt"
+	"log/slog"
+	"runtime/debug"
 	"slices"
 	"sync"
 	"time"
@@ -65,6 +69,8 @@ type stream struct {
 	refreshForced bool
 	// removed is true once the stream is no longer resident.
 	removed bool
+	// failure is set if a panic has ended the stream's subscriptions.
+	failure error
 	// lastUsed is the time of the last frame, load or subscription.
 	lastUsed    time.Time
 	subscribers subscriberSet
@@ -79,6 +85,7 @@ type arrivalState struct {
 }
 
 func (s *stream) handleAnnouncement(a *backlog.Announcement, atArrival arrivalState, hooks *wakeHooks) {
+	defer s.containPanic()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.removed {
@@ -285,6 +292,54 @@ func (s *stream) remove() {
 			s.hub.expireRecentPagesLocked(t)
 		}
 	}
+}
+
+// containPanic limits a panic to this stream. Otherwise a client that can repeat the panic could
+// crash every replica. It must be deferred before s.mu is locked, and the unlock must be deferred too.
+func (s *stream) containPanic() {
+	if p := recover(); p != nil {
+		_ = s.failAfterPanic(p) // the subscriptions report the error
+	}
+}
+
+// failAfterPanic ends the stream's subscriptions with the error that it returns, and forgets the
+// stream, so that clients resume from the store. It does not recover if this cleanup panics too.
+func (s *stream) failAfterPanic(p any) error {
+	h := s.hub
+	h.sampler.Log(context.Background(), h.log, slog.LevelError, "panic in stream",
+		"channel", s.name.Channel, "scope", s.name.Scope, "panic", p, "stack", string(debug.Stack()))
+	h.mu.Lock()
+	if h.streams[s.name] == s {
+		delete(h.streams, s.name)
+	}
+	h.mu.Unlock()
+	var hooks wakeHooks
+	defer hooks.call()
+	err := fmt.Errorf("panic in stream: %v", p)
+	for _, sub := range s.setFailure(err, &hooks) {
+		sub.Close()
+	}
+	s.remove()
+	return err
+}
+
+// setFailure ends and returns the stream's subscriptions.
+func (s *stream) setFailure(err error, hooks *wakeHooks) []*Subscription {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.failure = err
+	subs, starts := slices.Clone(s.subscribers.list), s.pending
+	if s.read != nil {
+		starts = slices.Concat(starts, s.read.starts)
+	}
+	for _, p := range starts {
+		subs = append(subs, p.sub)
+	}
+	for _, sub := range subs {
+		sub.err = err
+		hooks.add(sub)
+	}
+	return subs
 }
 
 func (s *stream) queueLoadLocked() {

@@ -140,7 +140,7 @@ func (s *Subscription) SetWake(hook func()) {
 // limit. If nothing is available, TryNext arms the wake hook and returns false.
 //
 // Errors are final: io.EOF after [Closed], [ErrSubscriptionClosed], [ErrSlowSubscriber],
-// or a startup error described at [Hub.Subscribe].
+// a startup error described at [Hub.Subscribe], or an error that describes a panic in the hub.
 func (s *Subscription) TryNext(maxBytes int) (Delivery, bool, error) {
 	return s.tryRead(max(1, maxBytes))
 }
@@ -161,7 +161,14 @@ func (s *Subscription) SetSuspended(suspended bool) {
 }
 
 // tryRead implements TryNext and, if maxBytes is 0, TryNotice.
-func (s *Subscription) tryRead(maxBytes int) (Delivery, bool, error) {
+func (s *Subscription) tryRead(maxBytes int) (_ Delivery, _ bool, err error) {
+	// Unlike containPanic, return the error at once. The cursor may have passed frames that were
+	// not delivered, so the caller must not go on to send it in a heartbeat.
+	defer func() {
+		if p := recover(); p != nil {
+			err = s.stream.failAfterPanic(p)
+		}
+	}()
 	s.stream.mu.Lock()
 	defer s.stream.mu.Unlock()
 	if s.err != nil {
@@ -230,7 +237,7 @@ func (s *Subscription) close() bool {
 		return false
 	}
 	s.closed = true
-	s.err = ErrSubscriptionClosed
+	s.err = cmp.Or(s.stream.failure, ErrSubscriptionClosed)
 	if s.cancel != nil {
 		s.cancel()
 	}
@@ -372,7 +379,7 @@ func (s *Subscription) deliverFromPageLocked(maxBytes int) (Delivery, stepResult
 	if s.finishedPage || from > uint64(len(entries)/2) {
 		s.hub.prefetchLocked(p, entries[len(entries)-1].position)
 	}
-	frames, last := collectFrames(entries[from:], s.maxBatchSequence(), maxBytes)
+	frames, last := collectFrames(entries[from:], s.cursor.Sequence, s.maxBatchSequence(), maxBytes)
 	return s.deliverFramesLocked(frames, last), stepDelivered
 }
 
@@ -502,6 +509,9 @@ func (s *Subscription) deliverGapLocked(maxBytes int) (Delivery, stepResult) {
 	if pending.needsEphemeralGap {
 		pending.needsEphemeralGap = false
 		return s.outageGapLocked(), stepDelivered
+	}
+	if pending.gap.Reason == 0 && pending.after.Sequence != s.cursor.Sequence {
+		panic("hub: cursor moves without a Gap")
 	}
 	s.pendingGap = nil
 	s.enterTailLocked(pending.tail, pending.after)
@@ -634,6 +644,7 @@ func (s *Subscription) deliverWithEphemeralsLocked(maxBytes int) (Delivery, step
 		if e == nil || !c.add(e) {
 			break
 		}
+		e.mustFollow(position.Sequence)
 		position = e.position
 	}
 	if c.first == nil {

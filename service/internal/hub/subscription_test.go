@@ -3,10 +3,12 @@ package hub
 import (
 	"errors"
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
 	"slices"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -228,5 +230,70 @@ func TestSubscription_TryNotice(t *testing.T) {
 		require.Equal(t, wakesBefore+1, wakeCount(), "eviction must wake the subscription once")
 		_, _, err := sub.TryNotice()
 		require.ErrorIs(t, err, ErrSlowSubscriber)
+	})
+}
+
+func TestSubscription_RefusesToSkipFrames(t *testing.T) {
+	for name, corrupt := range map[string]func(*Subscription){
+		"first frame is missing":     func(s *Subscription) { s.tail.entries = s.tail.entries[1:] },
+		"second frame is missing":    func(s *Subscription) { s.tail.entries = slices.Delete(s.tail.entries, 1, 2) },
+		"frame replaces another":     func(s *Subscription) { s.tail.entries[1] = s.tail.entries[0] },
+		"cursor moves without a Gap": func(s *Subscription) { s.pendingGap = &pendingGap{tail: s.tail, after: s.tail.head} },
+	} {
+		for ephemerals := range 2 {
+			t.Run(fmt.Sprintf("%s, %d ephemeral frames", name, ephemerals), func(t *testing.T) {
+				withHub(t, Config{Logger: slog.New(slog.DiscardHandler)}, func(t *testing.T, fx *fixture) {
+					s := fx.subscribe(ordersStream, Live())
+					s.expectCaughtUp()
+					fx.publishDurables(ordersStream, 0, 3)
+					fx.publishEphemerals(ordersStream, 0, ephemerals)
+					synctest.Wait()
+					corrupt(s.sub)
+					_, _, err := s.sub.TryNext(1 << 20)
+					require.ErrorContains(t, err, "panic in stream: hub: ")
+					expectPayloads(t, fx.subscribe(ordersStream, After(s.position)).readDurables(3), durablePayloads(0, 3))
+				})
+			})
+		}
+	}
+}
+
+func TestSubscription_PanicInPageReadEndsSubscription(t *testing.T) {
+	withHub(t, Config{TailFrames: 1, Logger: slog.New(slog.DiscardHandler)}, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 3)
+		s := fx.subscribe(ordersStream, Oldest())
+		fx.hub.encode = func(backlog.Frame) []byte { panic("a bug") }
+		_, err := s.next(t.Context())
+		require.ErrorContains(t, err, "a bug")
+	})
+}
+
+func TestSubscription_PanicInLoadEndsOnlyItsStream(t *testing.T) {
+	withHub(t, Config{Logger: slog.New(slog.DiscardHandler)}, func(t *testing.T, fx *fixture) {
+		s, other := fx.subscribe(ordersStream, Live()), fx.subscribe(streamName(2), Live())
+		fx.publishDurables(ordersStream, 0, 3)
+		s.readDurables(3)
+		s.sub.tail.entries = nil
+		_, _, err := subscribe(t.Context(), fx.hub, ordersStream, Last(1))
+		require.ErrorContains(t, err, "index out of range")
+		_, err = s.next(t.Context())
+		require.ErrorContains(t, err, "index out of range")
+		fx.publishDurables(other.name, 0, 1)
+		other.readDurables(1)
+		expectPayloads(t, fx.subscribe(ordersStream, Last(1)).readDurables(1), durablePayloads(2, 1))
+	})
+}
+
+// A client that can repeat a panic must not be able to flood the log with stacks.
+func TestSubscription_RepeatedPanicIsLoggedOnce(t *testing.T) {
+	var logs testenv.Logs
+	withHub(t, Config{Logger: logs.Logger()}, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 1)
+		fx.hub.encode = func(backlog.Frame) []byte { panic("a bug") }
+		for range 3 {
+			_, _, err := subscribe(t.Context(), fx.hub, ordersStream, Oldest())
+			require.ErrorContains(t, err, "a bug")
+		}
+		require.Len(t, logs.Lines("panic in stream"), 1)
 	})
 }

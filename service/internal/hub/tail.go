@@ -22,6 +22,14 @@ type entry struct {
 
 func (e *entry) bytes() int { return len(e.frame[0]) }
 
+// mustFollow panics unless e directly follows a sequence. Every durable frame passes this check as
+// it is delivered, so that a bug elsewhere in the hub cannot skip or repeat a frame silently.
+func (e *entry) mustFollow(sequence uint64) {
+	if e.position.Sequence != sequence+1 {
+		panic("hub: frames are not contiguous")
+	}
+}
+
 // tail is the in-memory window of the newest frames of one stream epoch. A stream epoch
 // lasts from the stream's creation or reopening until its close. Frames reach the tail
 // through announcements (NOTIFY messages) or through reads from the store. stream.mu guards
@@ -230,16 +238,18 @@ func (t *tail) replayBase(backlogFrames uint64, notBefore time.Time) uint64 {
 // be inside the window.
 func (t *tail) framesAfter(after, maxSequence uint64, maxBytes int) ([][]byte, backlog.Position) {
 	entries := t.entries[after-t.base.Sequence:]
-	return collectFrames(entries, maxSequence, maxBytes)
+	return collectFrames(entries, after, maxSequence, maxBytes)
 }
 
 // collectFrames returns one batch of frames and the position of its last frame. The
 // batch stays within maxSequence and maxBytes, except that it always has at least one
-// frame.
-func collectFrames(entries []*entry, maxSequence uint64, maxBytes int) ([][]byte, backlog.Position) {
+// frame. The entries must continue from the sequence after.
+func collectFrames(entries []*entry, after, maxSequence uint64, maxBytes int) ([][]byte, backlog.Position) {
+	entries[0].mustFollow(after)
 	n := 1
 	bytes := entries[0].bytes()
 	for n < len(entries) && entries[n].position.Sequence <= maxSequence && bytes+entries[n].bytes() <= maxBytes {
+		entries[n].mustFollow(after + uint64(n))
 		bytes += entries[n].bytes()
 		n++
 	}
