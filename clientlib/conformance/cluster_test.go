@@ -29,6 +29,8 @@ type cluster struct {
 	databaseURL string
 	flags       []string
 	replicas    []*replica
+	// processes includes those that have stopped.
+	processes []*servicetest.Process
 }
 
 type replica struct {
@@ -54,6 +56,9 @@ func newCluster(t *testing.T, flags ...string) *cluster {
 			if t.Failed() {
 				t.Logf("log of %s:\n%s", r.address, r.process.Log())
 			}
+		}
+		for _, p := range c.processes {
+			p.AssertNoPanic(t)
 		}
 	})
 	c.start(t)
@@ -83,6 +88,7 @@ func (c *cluster) start(t *testing.T) {
 		var err error
 		r.process, err = servicetest.StartProcess(servicetest.Command(t, append(args, c.flags...)...))
 		require.NoError(t, err)
+		c.processes = append(c.processes, r.process)
 		_, err = r.process.AwaitReady(t.Context())
 		require.NoError(t, err)
 	}

@@ -67,12 +67,19 @@ groups:
           runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfarenotificationqueuefilling
 
       - alert: FanfareServerErrors
-        expr: rate(fanfare_errors_total{reason=~"INTERNAL|STORE_UNAVAILABLE|STREAM_LOCKED|OUTCOME_UNKNOWN|DISK_FULL|PUBLISH_QUEUE_FULL|NOTIFICATION_QUEUE_FULL"}[3m]) > 0
+        expr: rate(fanfare_errors_total{reason=~"INTERNAL|STORE_UNAVAILABLE|STREAM_LOCKED|DISK_FULL|PUBLISH_QUEUE_FULL|NOTIFICATION_QUEUE_FULL"}[3m]) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: Requests keep failing with {{ $labels.reason }}.
           runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfareservererrors
+
+      - alert: FanfareInternalError
+        expr: increase(fanfare_errors_total{reason="INTERNAL"}[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A request failed because of a bug in the last hour.
+          runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfareinternalerror
 
       - alert: FanfarePublishSlow
         expr: histogram_quantile(0.99, rate(fanfare_publish_duration_seconds_bucket[5m])) > 0.5

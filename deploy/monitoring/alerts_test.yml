@@ -26,6 +26,10 @@ tests:
       - {series: 'fanfare_notification_queue_usage_ratio{job="fanfare-good",instance="5"}', values: 0.01+0x30}
       - {series: 'fanfare_errors_total{job="fanfare-bad",instance="6",reason="DISK_FULL"}', values: 0+1x30}
       - {series: 'fanfare_errors_total{job="fanfare-good",instance="6",reason="DISK_FULL"}', values: 9+0x30}
+      - {series: 'fanfare_errors_total{job="fanfare-bad",instance="6",reason="INTERNAL"}', values: 0+0x10 1+0x19}
+      - {series: 'fanfare_errors_total{job="fanfare-good",instance="6",reason="INTERNAL"}', values: 9+0x30}
+      # Publishers cause this error whenever they disconnect during a commit.
+      - {series: 'fanfare_errors_total{job="fanfare-good",instance="6",reason="OUTCOME_UNKNOWN"}', values: 0+1x30}
       - {series: 'fanfare_publish_duration_seconds_bucket{job="fanfare-bad",instance="7",le="0.5"}', values: 0+90x30}
       - {series: 'fanfare_publish_duration_seconds_bucket{job="fanfare-good",instance="7",le="0.5"}', values: 0+100x30}
       - {series: 'fanfare_publish_duration_seconds_bucket{job="fanfare-bad",instance="7",le="1"}', values: 0+100x30}
@@ -70,6 +74,7 @@ tests:
           - {labels: '{alertname="FanfareLoopStalled",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareNotificationQueueFilling",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareServerErrors",job="fanfare-bad"}', value: 1}
+          - {labels: '{alertname="FanfareInternalError",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfarePublishSlow",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfarePoolSaturated",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareSubscriptionsNearLimit",job="fanfare-bad"}', value: 1}

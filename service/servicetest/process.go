@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
@@ -58,6 +59,7 @@ func Launch(t testing.TB, cmd *exec.Cmd) *Process {
 	require.NoError(t, err)
 	t.Cleanup(func() {
 		p.Kill()
+		p.AssertNoPanic(t)
 		if t.Failed() {
 			t.Logf("output of %s:\n%s", cmd, p.Log())
 		}
@@ -65,7 +67,8 @@ func Launch(t testing.TB, cmd *exec.Cmd) *Process {
 	return p
 }
 
-// StartProcess starts cmd, replacing its Stdout and Stderr. The caller must stop the process.
+// StartProcess starts cmd, replacing its Stdout and Stderr. The caller must stop the process,
+// and then call [Process.AssertNoPanic] if it is a server.
 func StartProcess(cmd *exec.Cmd) (*Process, error) {
 	p := &Process{cmd: cmd, exited: make(chan struct{})}
 	cmd.Stdout, cmd.Stderr = io.MultiWriter(&p.Stdout, &p.combined), io.MultiWriter(&p.Stderr, &p.combined)
@@ -123,6 +126,13 @@ func (p *Process) AwaitExit(ctx context.Context) error {
 	case <-ctx.Done():
 		return fmt.Errorf("wait for process to exit: %w", ctx.Err())
 	}
+}
+
+// AssertNoPanic fails the test if the process has logged a panic. Clients resume after a recovered
+// panic, so only the log shows it.
+func (p *Process) AssertNoPanic(t testing.TB) {
+	t.Helper()
+	assert.Empty(t, p.combined.Lines("ERROR", "panic"), "the process recovered from a panic")
 }
 
 // PID returns the process ID.

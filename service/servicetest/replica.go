@@ -89,7 +89,11 @@ func Start(t testing.TB, storeURL string, options ...func(*Config)) *Replica {
 	for _, option := range options {
 		option(&cfg)
 	}
-	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
+	// Clients resume after a recovered panic, so only the log shows it.
+	var errorLog testenv.Logs
+	cfg.Logger = slog.New(slog.NewMultiHandler(cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler)).Handler(),
+		slog.NewTextHandler(&errorLog, &slog.HandlerOptions{Level: slog.LevelError})))
+	t.Cleanup(func() { assert.Empty(t, errorLog.Lines("panic"), "the replica recovered from a panic") })
 	ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
 	defer cancel()
 

@@ -719,7 +719,7 @@ func (c *chaosRun) checkCoverage(run servicetest.Run) {
 func (c *chaosRun) checkReplicaLogs() {
 	for _, r := range c.replicas {
 		for i, log := range r.logs() {
-			for _, crashText := range []string{"DATA RACE", "panic:", "fatal error:"} {
+			for _, crashText := range []string{"DATA RACE", "panic:", "panic in ", "fatal error:"} {
 				if _, after, found := strings.Cut(log, crashText); found {
 					c.t.Errorf("replica %s-%d: %s%s", r.name, i, crashText, after[:min(len(after), 4000)])
 				}

@@ -62,6 +62,7 @@ func startDemo(t *testing.T, args ...string) *demo {
 	d := &demo{process: process}
 	t.Cleanup(func() {
 		assert.NoError(t, d.stop())
+		process.AssertNoPanic(t)
 		if t.Failed() {
 			t.Logf("chat demo:\n%s", process.Log())
 		}
