@@ -235,9 +235,6 @@ func (s *session) setDeliveryLocked() {
 
 // pollMemberLocked fetches m's next delivery, if any, into s.current.
 func (s *session) pollMemberLocked(m *member) {
-	if m.removed {
-		return // the member ended after it was queued
-	}
 	d, ok, err := m.nextDelivery()
 	switch {
 	case err != nil:
@@ -306,7 +303,7 @@ func (s *session) advanceMemberLocked() {
 		// give it an older version.
 		m.statusVersion = s.statusVersion - 1
 	}
-	if !m.removed && !d.AtEnd {
+	if !d.AtEnd {
 		s.ready.push(m)
 	}
 }

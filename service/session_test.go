@@ -4,10 +4,13 @@ import (
 	"fmt"
 	"math"
 	"math/rand/v2"
+	"runtime"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
+	"unsafe"
+	"weak"
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
@@ -255,6 +258,28 @@ func TestSession_RequestBackpressure(t *testing.T) {
 			synctest.Wait()
 		}
 		require.Equal(t, rounds, acked)
+	})
+}
+
+// Ended subscriptions count against no quota, so they must not stay in memory while control
+// responses keep the session from polling its members.
+func TestSession_ForgetsEndedSubscriptions(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		s := fx.startSession(newConn())
+		for id := range uint32(2 * grpcsend.MaxInFlight) { // blocks the writer
+			s.sendSubscribe(&fanfarev1.SessionSubscribe{SubscriptionId: id + 2})
+		}
+		synctest.Wait()
+		name := backlog.StreamName{Channel: strings.Repeat("c", 100)}
+		channel := weak.Make(unsafe.StringData(name.Channel))
+		s.subscribe(1, name)
+		s.unsubscribe(1)
+		time.Sleep(20 * time.Second) // the hub forgets the stream
+		runtime.GC()
+		s.requireRunning()
+		require.Nil(t, channel.Value())
 	})
 }
 

@@ -1,8 +1,8 @@
 package service
 
 import (
+	"container/list"
 	"sync"
-	"sync/atomic"
 
 	"google.golang.org/protobuf/proto"
 
@@ -32,15 +32,14 @@ type member struct {
 	// remaining credit is still sent, so credit can become negative.
 	credit         int64
 	flowControlled bool
-	// removed is true once the subscription has ended. The member may still be in
-	// session.ready.
+	// removed is true once the subscription has ended. Changing it also needs memberQueue.mu.
 	removed bool
 	// statusVersion tracks whether the member may need its own Status notice, because it
 	// subscribed after the session last broadcast a Status. In that case, statusVersion equals
 	// session.statusVersion. Once the member has been sent a Status, the values differ.
 	statusVersion uint32
-	// queued is true while the member is in session.ready.
-	queued atomic.Bool
+	// queued is the member's place in session.ready, or nil. memberQueue.mu guards it.
+	queued *list.Element
 }
 
 // encodeSubscriptionID returns id as an encoded SessionResponse.subscription_ids field.
@@ -67,7 +66,7 @@ func (m *member) nextDelivery() (hub.Delivery, bool, error) {
 // stream has ended.
 func (s *session) removeMemberLocked(m *member, cause error) {
 	endLogEntry(m.log, cause)
-	m.removed = true
+	s.ready.remove(m)
 	m.sub.Close()
 	m.membership.Leave()
 	s.members.remove(m.id)
@@ -87,50 +86,42 @@ func (s *session) failMemberLocked(m *member, err error) {
 	s.queueEndedLocked(rpcErr, m.id)
 }
 
-// memberQueue is a round-robin queue of the members that may have a delivery.
+// memberQueue is a round-robin queue of the members that may have a delivery. It is safe for
+// concurrent use.
 type memberQueue struct {
-	mu    sync.Mutex // guards woken
-	woken []*member
-	// round[next:] holds the members still to be polled in the current round.
-	// callWriter.mu guards both fields.
-	round []*member
-	next  int
+	mu      sync.Mutex
+	members list.List
 }
 
-// push adds m to the next round, unless it is already queued. It is safe for concurrent
-// use.
+// push appends m, unless it is already queued or has ended.
 func (q *memberQueue) push(m *member) {
-	if m.queued.Swap(true) {
-		return
-	}
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.woken = append(q.woken, m)
+	if m.queued == nil && !m.removed {
+		m.queued = q.members.PushBack(m)
+	}
 }
 
 // pop returns the next member, or nil if the queue is empty.
 func (q *memberQueue) pop() *member {
-	if q.next == len(q.round) && !q.startRound() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.members.Len() == 0 {
 		return nil
 	}
-	m := q.round[q.next]
-	q.round[q.next] = nil
-	q.next++
-	m.queued.Store(false)
+	m := q.members.Remove(q.members.Front()).(*member)
+	m.queued = nil
 	return m
 }
 
-// startRound starts the next round and reports whether it has any members.
-func (q *memberQueue) startRound() bool {
-	const shrinkThreshold = 64
+// remove marks m as removed and drops it at once. A client can keep the session from ever
+// calling pop, because control responses go first.
+func (q *memberQueue) remove(m *member) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.round, q.woken, q.next = q.woken, q.round[:0], 0
-	if len(q.round) > 0 {
-		return true
+	m.removed = true
+	if m.queued != nil {
+		q.members.Remove(m.queued)
+		m.queued = nil
 	}
-	if cap(q.round) > shrinkThreshold || cap(q.woken) > shrinkThreshold {
-		q.round, q.woken = nil, nil
-	}
-	return false
 }
