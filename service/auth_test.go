@@ -630,6 +630,22 @@ func TestTokenExpiry_DiscardsPendingFrames(t *testing.T) {
 	}
 }
 
+// The expired deadline would otherwise fire the call's timer in a loop until the write timeout.
+func TestTokenExpiry_EndsCallWithBlockedReconnect(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newTokenFixture(t, "chat")
+		fx.server.cfg.MaxCallAge = time.Second
+		fx.server.cfg.Revocations = loadedRevocations()
+		call := fx.subscribe(chatLobby, newConn())
+		fx.publishEach(chatLobby, grpcsend.MaxInFlight-2) // after Subscribed and CaughtUp
+		time.Sleep(2 * time.Second)
+		// Revoke the token, because a loop would keep the clock from advancing past an expiry.
+		fx.server.cfg.Revocations.Add("alice", time.Now(), time.Now().Add(time.Hour))
+		requireReason(t, call.requireEndsAfter(0), "TOKEN_EXPIRED")
+	})
+}
+
 func TestTokenExpiry_BeforeSubscribed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

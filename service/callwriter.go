@@ -83,8 +83,6 @@ type callWriter struct {
 	// caller holds the token whose expiry ends the call. The client of a Session call can
 	// replace the token. caller is nil if authentication is disabled.
 	caller *auth.Identity
-	// tokenErr is set once the token has expired or been revoked.
-	tokenErr *rpcError
 	// paused is true while the revocations are stale. The source then fetches no frames.
 	paused bool
 }
@@ -168,6 +166,7 @@ func (w *callWriter) Flush(now time.Time) {
 		}
 	}()
 	w.updatePausedLocked(now)
+	var tokenErr *rpcError
 	if w.deadlineCheckDue.Load() && w.deadlineCheckDue.Swap(false) {
 		// Read the clock again. The timer may have fired after the pool read the clock, while
 		// other streams were being flushed. With the stale time, the deadline would be missed
@@ -176,19 +175,24 @@ func (w *callWriter) Flush(now time.Time) {
 		w.updatePausedLocked(now) // before checkOpenCall, because a pause can end with a revocation
 		w.checkDeadlinesLocked(now)
 		if err := w.server.checkOpenCall(w.caller); err != nil {
-			w.tokenErr = toAuthError(err)
+			tokenErr = toAuthError(err)
 		}
 	}
-	if w.tokenErr == nil && w.caller.Expired(now) {
-		w.tokenErr = tokenExpiredError()
+	if tokenErr == nil && w.caller.Expired(now) {
+		tokenErr = tokenExpiredError()
 	}
-	if w.tokenErr != nil {
-		w.handleTokenExpiryLocked(now)
+	if tokenErr != nil { // send no more frames
+		w.clearPendingLocked()
+		w.source.discardLocked()
+		w.closeErr = tokenErr
 	}
 	for !w.ended && w.source.prepareNextLocked() && w.canSendLocked(now) {
 		if !w.sendLocked(now) {
-			return
+			break
 		}
+	}
+	if tokenErr != nil {
+		w.endLocked(tokenErr) // the client gets Reconnect only if it could be sent at once
 	}
 }
 
@@ -288,22 +292,6 @@ func (w *callWriter) startClosingLocked(now time.Time) {
 	w.closingForDrain = true
 	if !w.blockedAt.IsZero() {
 		w.blockedAt = now
-	}
-}
-
-// handleTokenExpiryLocked ends a call whose token has expired or been revoked, without sending
-// more frames. The client receives a Reconnect message only if that message can be sent
-// immediately.
-func (w *callWriter) handleTokenExpiryLocked(now time.Time) {
-	if w.ended || w.pendingIsFinal {
-		return
-	}
-	w.clearPendingLocked()
-	w.pendingBytes = 0
-	w.source.discardLocked()
-	w.closeErr = w.tokenErr
-	if !w.source.startedLocked() || !w.canSendLocked(now) {
-		w.endLocked(w.closeErr)
 	}
 }
 
