@@ -113,8 +113,9 @@ type cursor struct {
 	ephemeralGapDue bool
 	// ephemeralGapChecked is true once checkEphemeralGapLocked has decided whether a gap is due.
 	ephemeralGapChecked bool
-	// pauseReported is true between the two status events for Grant.Paused.
-	pauseReported bool
+	// delayReported is true if the last status event said that the stream is not live, because of
+	// Grant.Paused or the relay. The ring does not hold these events, because it could evict one.
+	delayReported bool
 	// err is the error that ended the cursor, or nil if the stream was closed.
 	err error
 }
@@ -249,9 +250,8 @@ func (c *cursor) fail(err error) {
 func (c *cursor) advance(b *batch) {
 	for b.hasSpace() && !c.done() {
 		switch {
-		case b.paused != c.pauseReported && (b.paused || !c.relay.isInterrupted()):
-			c.pauseReported = b.paused
-			b.add(c, outNotice, encodeStatus(c.relay.stream, !b.paused))
+		case b.paused != c.delayReported && (b.paused || !c.relay.isInterrupted()):
+			c.emitStatus(b, !b.paused)
 		case c.ephemeralGapDue && c.state != cursorSwitching: // the gap must cover the whole switch
 			c.ephemeralGapDue = false
 			b.add(c, outEphemeralGap, c.encodeEphemeralGap())
@@ -341,11 +341,12 @@ func (c *cursor) emit(b *batch, e *entry) {
 		b.add(c, outEphemeral, e.encoded[c.format])
 	case kindEphemeralGap:
 		b.add(c, outEphemeralGap, c.encodeEphemeralGapLocked()) // encoded per cursor, because it includes the position
-	case kindStatus:
-		if !c.pauseReported {
-			b.add(c, outNotice, e.encoded[c.format])
-		}
 	}
+}
+
+func (c *cursor) emitStatus(b *batch, listening bool) {
+	c.delayReported = !listening
+	b.add(c, outNotice, encodeStatus(c.relay.stream, listening))
 }
 
 // emitRing adds ring entries to b. It returns true if advance should continue.
@@ -387,6 +388,9 @@ func (c *cursor) emitRing(b *batch) bool {
 		if e.kind == kindGap {
 			c.caughtUpIndex = r.ring.end
 		}
+	}
+	if !r.listening && !c.delayReported && b.hasSpace() {
+		c.emitStatus(b, false)
 	}
 	if !c.caughtUp && r.caughtUp && c.nextIndex >= c.caughtUpIndex && b.hasSpace() {
 		c.caughtUp = true

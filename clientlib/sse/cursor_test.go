@@ -400,6 +400,20 @@ func TestCursor_NoEphemeralGapAfterMissingOnlyDurableFrames(t *testing.T) {
 	})
 }
 
+func TestCursor_ReportsRecoveryAfterFallingBehind(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{RelayBytes: 1})
+		b := f.openCaughtUp(streamPath)
+		u.setListening(false)
+		synctest.Wait() // the write of the first status event stalls
+		u.setListening(true)
+		u.publish(2)
+		synctest.Wait()
+		b.await("1-2")
+		require.Regexp(t, `"listening":false.*"listening":true`, b.seen)
+	})
+}
+
 func TestCursor_EphemeralGapIfRelayHasSeenOnlyAGap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{})

@@ -221,10 +221,9 @@ func (r *relay) handle(event clientlib.Event) (addedBytes int) {
 	case *clientlib.Gap:
 		r.handleGapLocked(e)
 	case *clientlib.Status:
-		r.setListeningLocked(e.Listening)
+		r.listening = e.Listening
 	case *clientlib.Interrupted:
-		r.subscribed, r.caughtUp = false, false
-		r.setListeningLocked(false)
+		r.subscribed, r.caughtUp, r.listening = false, false, false
 	case *clientlib.Closed:
 		r.closedEvent = newClosedEntry(r.stream, e)
 		if e.Sealed {
@@ -255,9 +254,8 @@ func (r *relay) handleSubscribedLocked(e *clientlib.Subscribed) {
 		r.confirmedState = e
 		r.startSegmentLocked(e.ResumeAfter, e.Head, e.Oldest)
 	}
-	r.subscribed = true
+	r.subscribed, r.listening = true, true
 	r.oldest = e.Oldest
-	r.setListeningLocked(true)
 }
 
 func (r *relay) handleGapLocked(g *clientlib.Gap) {
@@ -288,18 +286,6 @@ func (r *relay) startSegmentLocked(position, head clientlib.Position, oldest uin
 // closed stream to reopen. Such a subscription has nothing to replay, yet is not at the head.
 func awaitsReopen(resumeAfter, head clientlib.Position, oldest uint64) bool {
 	return oldest > head.Sequence && resumeAfter != head
-}
-
-// setListeningLocked sets r.listening and reports any change to clients with a status
-// event. The initial change to true is not reported.
-func (r *relay) setListeningLocked(listening bool) {
-	if r.listening == listening {
-		return
-	}
-	r.listening = listening
-	if r.ring.end > firstIndex || !listening {
-		r.addLocked(newControlEntry(kindStatus, r.position, encodeStatus(r.stream, listening)))
-	}
 }
 
 func (r *relay) addLocked(e *entry) {

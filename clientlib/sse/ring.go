@@ -17,8 +17,6 @@ const (
 	// kindEphemeralGap reports that ephemeral frames may have been missed. The client's
 	// position does not change.
 	kindEphemeralGap
-	// kindStatus reports whether the server is listening for new frames.
-	kindStatus
 	// kindClosed and kindSealed end a stream. They are never stored in the ring. A client
 	// that reads from the ring gets them from relay.closedEvent instead.
 	kindClosed
