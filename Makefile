@@ -70,6 +70,13 @@ test-unit: $(GOTESTSUM) ## Run the unit tests (needs only Go)
 test: $(GOTESTSUM) ## Run the unit and PostgreSQL integration tests; pass go test flags in TESTFLAGS
 	$(WITH_POSTGRES) $(TEST_WITH_PROGRESS) ./...
 
+.PHONY: test-seeded test-benchmarks
+test-seeded: # Run the seeded tests of the hub, Session and the SSE handler; FANFARE_LONG=1 adds seeds
+	$(GO_TEST) -timeout 60m -run '^Test(Session_)?Pressure$$' ./service/internal/hub ./service ./clientlib/sse
+
+test-benchmarks: # Check that the microbenchmarks work, by running each once
+	$(GO_TEST) -run '^$$' -bench . -benchtime 1x ./service/internal/hub ./service ./service/auth ./listener ./clientlib/sse
+
 test-e2e: $(E2E_TOOLS) test-clients ## Run the browser, proxy, client and short chaos tests
 	$(WITH_POSTGRES) $(GO_TEST) -tags e2e -timeout 20m $(E2E_PACKAGES)
 
@@ -149,7 +156,7 @@ test-compat: $(COMPAT_TOOLS) test-metrics test-existing-application test-sse-cli
 	$(GO_TEST) -tags e2e,compat -count 1 -timeout 10m -run '^TestDNSName$$' ./clientlib/conformance
 
 POSTGRES_VERSIONS := 15 16 17 18
-SUITES := test-long test-balancing test-upgrade test-compat test-newest-grpc test-browsers test-cluster chaos chaos-tasks fuzz test-deploy test-containers
+SUITES := test-long test-benchmarks test-balancing test-upgrade test-compat test-newest-grpc test-browsers test-cluster chaos chaos-tasks fuzz test-deploy test-containers
 
 .PHONY: nightly
 nightly: ## Run the long SUITES on each of POSTGRES_VERSIONS, and print a summary (takes hours)

@@ -39,6 +39,8 @@ type fakeStore struct {
 
 	mu    sync.Mutex // guards the fields below once the store is in use
 	heads map[backlog.StreamName]uint64
+	// sealed is the one stream that is sealed, if any.
+	sealed backlog.StreamName
 	// submitted records the arguments of Submit in order.
 	submitted []backlog.Publication
 	// onSubmit, if set, replaces the default of succeeding immediately.
@@ -142,7 +144,7 @@ func (s *fakeStore) Changed(_ context.Context, _ uint64, known []backlog.StreamS
 func (s *fakeStore) loadLocked(r backlog.LoadRequest) backlog.Loaded {
 	l := backlog.Loaded{State: s.stateLocked(r.Stream)}
 	head := l.State.Head.Sequence
-	afterSequence := max(r.After, head-min(head, uint64(r.MaxFrames)))
+	afterSequence := max(min(r.After, head), head-min(head, uint64(r.MaxFrames)))
 	l.Before, l.Frames = s.positionLocked(r.Stream, afterSequence), s.framesLocked(r.Stream, afterSequence, head)
 	for _, sequence := range r.LookupSequences {
 		l.LookupResults = append(l.LookupResults, s.positionLocked(r.Stream, sequence))
@@ -170,6 +172,7 @@ func (s *fakeStore) stateLocked(stream backlog.StreamName) backlog.StreamState {
 	return backlog.StreamState{
 		Stream:       stream,
 		Exists:       true,
+		Sealed:       stream == s.sealed,
 		StreamEpoch:  fakeEpoch,
 		Head:         s.positionLocked(stream, head),
 		Base:         s.positionLocked(stream, head-min(head, bounds.Backlog)),

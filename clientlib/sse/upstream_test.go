@@ -34,6 +34,7 @@ type upstream struct {
 	// trimmedThrough is the highest sequence number that counts as trimmed.
 	trimmedThrough             uint64
 	stored, closed, everClosed bool
+	sealed                     bool
 	ephemeralCount             int
 	hasEphemeral, listenerDown bool
 	calls                      map[*upstreamCall]bool
@@ -55,6 +56,8 @@ type upstream struct {
 	// history has an element for the position of each durable frame, including lost ones, and for
 	// each close, whose key is "closed " and the last position.
 	history map[string]upstreamEvent
+	// afterRemoval is the position that follows the most recently removed epoch, if any.
+	afterRemoval string
 }
 
 // upstreamEvent describes what precedes a durable frame or a close.
@@ -207,7 +210,7 @@ func (u *upstream) head() uint64 { return uint64(len(u.frames)) }
 // needed, the replayed frames and CaughtUp.
 func (u *upstream) startCallLocked(c *upstreamCall, r *fanfarev1.SubscribeRequest) {
 	head := u.positionAt(u.head())
-	subscribed := &fanfarev1.Subscribed{Head: head, Oldest: u.trimmedThrough + 1, Ephemeral: u.hasEphemeral, Closed: u.closed}
+	subscribed := &fanfarev1.Subscribed{Head: head, Oldest: u.trimmedThrough + 1, Ephemeral: u.hasEphemeral, Closed: u.closed, Sealed: u.sealed}
 	var gap *fanfarev1.Gap
 	afterSequence, awaitsReopen := u.trimmedThrough, u.closed
 	switch start := r.GetStart().(type) {
@@ -258,8 +261,8 @@ func (u *upstream) startCallLocked(c *upstreamCall, r *fanfarev1.SubscribeReques
 		after = head
 	}
 	c.enqueue(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_CaughtUp{CaughtUp: &fanfarev1.CaughtUp{Position: after}}})
-	if u.closed && !awaitsReopen {
-		c.enqueue(closedResponse(head))
+	if u.sealed || u.closed && !awaitsReopen {
+		c.enqueue(closedResponse(head, u.sealed))
 		c.finish(nil)
 	}
 }
@@ -305,6 +308,9 @@ func (u *upstream) locked(fn func()) {
 func (u *upstream) canResume(p clientlib.Position) bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+	if p.IsZero() && u.afterRemoval != "" {
+		return false // the removed epoch may follow p
+	}
 	var c upstreamCall
 	u.startCallLocked(&c, &fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Epoch: p.Epoch, Sequence: p.Sequence}}})
 	return c.pending[0].GetSubscribed().GetResumed()
@@ -319,6 +325,9 @@ func (u *upstream) recordLocked(key string) {
 			beforeOpen = reopenToken(u.previousEpoch)
 		}
 		after = []string{fmt.Sprint(u.firstEpoch, "-0"), beforeOpen}
+		if u.previousEpoch == 0 && u.afterRemoval != "" {
+			after = append(after, u.afterRemoval)
+		}
 	}
 	u.history[key] = upstreamEvent{after, u.ephemeralCount}
 }
@@ -332,8 +341,8 @@ func (u *upstream) event(key string) upstreamEvent {
 // reopenToken returns the position that follows the close of an epoch.
 func reopenToken(firstEpoch uint64) string { return fmt.Sprint(1000+firstEpoch, "-0") }
 
-func closedResponse(last *fanfarev1.Position) *fanfarev1.SubscribeResponse {
-	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Closed{Closed: &fanfarev1.Closed{Last: last}}}
+func closedResponse(last *fanfarev1.Position, sealed bool) *fanfarev1.SubscribeResponse {
+	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Closed{Closed: &fanfarev1.Closed{Last: last, Sealed: sealed}}}
 }
 
 func (u *upstream) broadcastLocked(r *fanfarev1.SubscribeResponse) {
@@ -393,19 +402,22 @@ func (u *upstream) numEphemeralFrames() int {
 	return u.ephemeralCount
 }
 
-func (u *upstream) closeStream() {
+func (u *upstream) closeStream() { u.endStream(false) }
+
+// endStream closes or seals the stream. The caller must not publish to a sealed stream.
+func (u *upstream) endStream(seal bool) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if u.firstEpoch == 0 || u.closed {
 		return
 	}
-	u.closed, u.everClosed = true, true
+	u.closed, u.sealed, u.everClosed = !seal, seal, true
 	u.recordLocked("closed " + positionText(u.positionAt(u.head())))
 	for c := range u.calls {
 		if c.done {
 			continue // an interrupted call has missed frames
 		}
-		c.enqueue(closedResponse(u.positionAt(u.head())))
+		c.enqueue(closedResponse(u.positionAt(u.head()), seal))
 		c.finish(nil)
 	}
 }
@@ -415,6 +427,7 @@ func (u *upstream) expire() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if u.closed {
+		u.afterRemoval = reopenToken(u.firstEpoch)
 		u.firstEpoch, u.previousEpoch, u.frames, u.trimmedThrough = 0, 0, nil, 0
 		u.stored, u.closed, u.everClosed, u.hasEphemeral = false, false, false, false
 	}
@@ -439,7 +452,7 @@ func (u *upstream) simulateDatabaseRestart() {
 func (u *upstream) loseCommits(n int) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if u.firstEpoch == 0 || u.closed || len(u.frames) < n || u.head()-uint64(n) < u.trimmedThrough {
+	if u.firstEpoch == 0 || u.closed || u.sealed || len(u.frames) < n || u.head()-uint64(n) < u.trimmedThrough {
 		return
 	}
 	requested := u.positionAt(u.head())
