@@ -97,7 +97,7 @@ const (
 // them to grpc.NewClient to create a connection for [New] or for the generated stubs.
 //
 //   - Keepalive pings detect a dead connection or a frozen replica within 15 s. Servers
-//     disconnect clients that ping more often than every 5 s.
+//     before 0.10.0 disconnect clients that ping more often than every 5 s.
 //   - Publishes prefer one of the target's addresses, and other calls are balanced
 //     round-robin. New calls avoid a failed replica; see [BalancerName] and
 //     [WithoutPublishAffinity].

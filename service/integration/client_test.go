@@ -359,10 +359,10 @@ type rawClient struct {
 }
 
 type rawState struct {
-	closed    bool
-	pings     int
-	succeeded int // calls that ended with status OK
-	goAways   []http2.ErrCode
+	closed             bool
+	pings, pingReplies int
+	succeeded          int // calls that ended with status OK
+	goAways            []http2.ErrCode
 	// Reconnect notices, counted before and after the first GOAWAY.
 	reconnectsBeforeGoAway, reconnectsAfterGoAway int
 }
@@ -400,7 +400,9 @@ func (c *rawClient) handle(frame http2.Frame, err error) {
 	c.state.closed = err != nil
 	switch f := frame.(type) {
 	case *http2.PingFrame:
-		if !f.IsAck() {
+		if f.IsAck() {
+			c.state.pingReplies++
+		} else {
 			c.state.pings++
 			_ = c.framer.WritePing(true, f.Data)
 		}

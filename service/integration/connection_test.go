@@ -33,17 +33,15 @@ func TestKeepalive_KeepsIdleConnections(t *testing.T) {
 	fx.publishAndExpectMarker(testStream, sub)
 }
 
-func TestKeepalive_RejectsPingFlood(t *testing.T) {
+// The users of the HTTP gateway share one connection, and each of them can make it ping.
+func TestKeepalive_ToleratesFrequentPings(t *testing.T) {
 	parallel(t)
-	fx := newFixture(t, sqlite(t))
-	sub, flooder := fx.subscribe(live(testStream)), dialRaw(t, fx.replicaB.Addr)
-	// grpc-go accepts the first ping and tolerates two more that arrive too soon. The fourth
-	// ping makes it close the connection.
-	for range 4 {
-		flooder.write(func(f *http2.Framer) error { return f.WritePing(false, [8]byte{}) })
+	client := dialRaw(t, newFixture(t, sqlite(t)).replicaB.Addr)
+	for n := range 10 {
+		client.write(func(f *http2.Framer) error { return f.WritePing(false, [8]byte{}) })
+		state := client.await("a reply", func(s rawState) bool { return s.pingReplies > n || len(s.goAways) > 0 })
+		require.Empty(t, state.goAways)
 	}
-	require.Contains(t, flooder.awaitClosed().goAways, http2.ErrCodeEnhanceYourCalm)
-	fx.publishAndExpectMarker(testStream, sub)
 }
 
 func TestMaxCallAge_SendsGoAway(t *testing.T) {

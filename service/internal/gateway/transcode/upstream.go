@@ -30,8 +30,7 @@ import (
 const (
 	// upstreamWindowBytes is the HTTP/2 flow-control window per stream.
 	upstreamWindowBytes = 64 << 10
-	// upstreamPingInterval is the idle time before a ping checks that the server is
-	// alive. The server disconnects clients that ping more often than every 5 seconds.
+	// upstreamPingInterval is the idle time before a ping checks that the server is alive.
 	upstreamPingInterval = 20 * time.Second
 	upstreamPingTimeout  = 10 * time.Second
 	upstreamHost         = "fanfare.internal"
