@@ -187,10 +187,13 @@ func shouldForward(name string) bool {
 	return forwardedHeaders[name] || strings.HasPrefix(name, "Grpc-")
 }
 
+// rewriteProxyRequest keeps only the listed parts of the client's request. All users share the
+// connection to the server, which closes it after a protocol error such as a request with trailers.
 func rewriteProxyRequest(r *httputil.ProxyRequest) {
-	r.SetURL(&url.URL{Scheme: "http", Host: upstreamHost})
-	r.Out.Host = upstreamHost
-	r.Out.URL.RawQuery = ""
+	r.Out = (&http.Request{
+		Method: http.MethodPost, URL: &url.URL{Scheme: "http", Host: upstreamHost, Path: r.Out.URL.Path},
+		Header: r.Out.Header, Body: r.Out.Body, GetBody: r.Out.GetBody, ContentLength: r.Out.ContentLength,
+	}).WithContext(r.Out.Context())
 	for name := range r.Out.Header {
 		if !shouldForward(name) {
 			delete(r.Out.Header, name)

@@ -110,6 +110,25 @@ func TestUpstream_ConnectionLostDuringStream(t *testing.T) {
 	}
 }
 
+// grpc-go closes a connection on which a request has trailers, and all users share that connection.
+func TestUpstream_DropsRequestTrailers(t *testing.T) {
+	t.Parallel()
+	for name, call := range callVariants {
+		t.Run(name, func(t *testing.T) {
+			f := newFixture(t, fakeServer{}, Config{})
+			request := f.newRequest(t, call.path, call.contentType, strings.NewReader(call.body))
+			request.ContentLength, request.Trailer = -1, http.Header{"Checksum": {"0"}}
+			response, err := f.client.Do(request)
+			require.NoError(t, err)
+			defer response.Body.Close()
+			_, err = io.Copy(io.Discard, response.Body)
+			require.NoError(t, err)
+			require.Equal(t, http.StatusOK, f.postJSON(t, "/v1/publish", "{}").status)
+			require.Len(t, f.upstreamConns, 1)
+		})
+	}
+}
+
 // If the gateway has aborted a call, the client gets the gateway's status instead of the
 // server's OK. An error from the server is passed on unchanged.
 func TestUpstream_AbortStatusReplacesOKButNotServerErrors(t *testing.T) {
