@@ -41,7 +41,8 @@ type Config struct {
 	// UnreadTimeout limits how long the server buffers messages for a call that has ended.
 	// When it expires, the server closes the connection if the client has read nothing in
 	// that time, or if more than 100 ended calls on the connection have unread messages.
-	// Otherwise the timeout restarts. Default: twice WriteTimeout.
+	// Otherwise the timeout restarts. In-process connections are exempt. Default: twice
+	// WriteTimeout.
 	UnreadTimeout time.Duration
 	// MaxConcurrentCalls limits the concurrent calls per connection. gRPC clients
 	// silently queue additional calls. Default: 10,000.

@@ -3,6 +3,7 @@ package service
 import (
 	"context"
 	"log/slog"
+	"math"
 	"math/rand/v2"
 	"sync"
 	"sync/atomic"
@@ -143,7 +144,13 @@ func (s *Server) admitCall(ctx context.Context) (*grpcsend.Conn, error) {
 // releaseCall frees a finished call's slot once grpc-go no longer holds its messages.
 // Freeing it earlier would let a client that never reads fill memory with finished calls.
 func (s *Server) releaseCall(ctx context.Context, tracker *grpcsend.Tracker) {
-	awaitWrites := tracker.Finish(ctx, s.cfg.UnreadTimeout)
+	timeout := s.cfg.UnreadTimeout
+	if isInProcess(ctx) {
+		// All HTTP clients share the gateway's connection, so one of them must not get it closed.
+		// The gateway cancels the calls of clients that stop reading.
+		timeout = math.MaxInt64
+	}
+	awaitWrites := tracker.Finish(ctx, timeout)
 	if awaitWrites == nil {
 		s.usedSlots.Add(-1)
 		return

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -326,6 +327,24 @@ func TestSlots_ReleasedByUnreadTimeout(t *testing.T) {
 		endedAt := time.Now()
 		<-c.Done()
 		require.Equal(t, fx.server.cfg.UnreadTimeout, time.Since(endedAt))
+		fx.requireUsedSlots(0)
+	})
+}
+
+// The gateway sends the calls of all HTTP clients over one in-process connection.
+func TestUnreadTimeout_SparesInProcessConnection(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx, c := newFixture(t, nil), newConn()
+		ctx, cancel := fx.callContext(c)
+		defer cancel()
+		tracker := grpcsend.NewTracker(c)
+		tracker.Ref() // an unread message
+		require.True(t, fx.server.tryAcquireSlot())
+		fx.server.releaseCall(peer.NewContext(ctx, &peer.Peer{Addr: bufconn.Listen(1).Addr()}), tracker)
+		time.Sleep(10 * fx.server.cfg.UnreadTimeout)
+		fx.requireUsedSlots(1) // closing the connection would have released the slot
+		tracker.Free()
 		fx.requireUsedSlots(0)
 	})
 }
