@@ -236,7 +236,8 @@ func (h *Handler) ServicePaths() []string {
 	return paths
 }
 
-// Close closes idle connections to the server. The Handler remains usable.
+// Close closes idle connections to the server. Call it when the server begins to shut down. The
+// Handler remains usable, but no longer warns of a lost connection.
 func (h *Handler) Close() { h.upstream.close() }
 
 // ServeHTTP implements http.Handler.

@@ -84,6 +84,7 @@ func (s fakeServer) Subscribe(_ *fanfarev1.SubscribeRequest, stream fanfarev1.Fa
 
 // fixture is a Handler in front of a fakeServer.
 type fixture struct {
+	logs          testenv.Logs
 	handler       *Handler
 	url           string
 	client        *http.Client
@@ -135,7 +136,7 @@ func newUnstartedFixture(t *testing.T, server fakeServer, config Config) *fixtur
 	}
 	config.Rejections = limits.NewRecorder(slog.New(slog.DiscardHandler))
 	config.Budgets = limits.NewBudgets(config.Rejections)
-	config.Rules, config.Logger = openapi.Rules, slog.New(slog.DiscardHandler)
+	config.Rules, config.Logger = openapi.Rules, f.logs.Logger()
 	config.Methods = map[string]Method{
 		publishMethod: {UnsafeToRetry: true}, getStreamMethod: {}, subscribeMethod: {Streaming: true}, healthMethod: {Public: true},
 		batchMethod: {UnsafeToRetry: true}, policyMethod: {},

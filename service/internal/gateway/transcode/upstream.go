@@ -11,6 +11,7 @@ import (
 	"math"
 	"net"
 	"net/http"
+	"net/http/httptrace"
 	"net/http/httputil"
 	"net/url"
 	"strconv"
@@ -19,10 +20,12 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/net/http2"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/fanfare-io/fanfare/backlog/logsample"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
@@ -45,6 +48,8 @@ type callState struct {
 	needsValidation bool
 	// forwarded is set once the request has been decoded and passed to the proxy.
 	forwarded bool
+	// sent is set once the request has been written to a connection to the server.
+	sent atomic.Bool
 	// responseMemory counts a unary call's response. It is nil for a streaming call.
 	responseMemory *limits.Holder
 	// abortStatus is set if the gateway drops part of a response stream. The server does
@@ -67,6 +72,9 @@ type upstream struct {
 	proxy     *httputil.ReverseProxy
 	methods   map[string]Method
 	logger    *slog.Logger
+	sampler   logsample.Sampler
+	// closing is set once the server has begun to shut down.
+	closing atomic.Bool
 }
 
 func newUpstream(config Config) *upstream {
@@ -128,7 +136,8 @@ func (u *upstream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	r.ContentLength = int64(len(body))
 	r, cancel := withDeadline(r)
 	defer cancel()
-	u.proxy.ServeHTTP(w, r)
+	trace := &httptrace.ClientTrace{WroteHeaders: func() { call.sent.Store(true) }}
+	u.proxy.ServeHTTP(w, r.WithContext(httptrace.WithClientTrace(r.Context(), trace)))
 }
 
 // withDeadline applies the earlier of the client's timeout and the context's deadline to
@@ -173,7 +182,10 @@ func parseGRPCTimeout(text string) (time.Duration, bool) {
 // dialError marks a failure to connect, which means the request was not sent.
 type dialError struct{ error }
 
-func (u *upstream) close() { u.transport.CloseIdleConnections() }
+func (u *upstream) close() {
+	u.closing.Store(true)
+	u.transport.CloseIdleConnections()
+}
 
 // forwardedHeaders are sent to the server, along with Grpc-* headers. Other headers could
 // be mistaken for trusted metadata. Cookies are excluded because browsers attach them
@@ -245,7 +257,7 @@ func (u *upstream) transportErrorStatus(r *http.Request, err error) *status.Stat
 	case ctx.Err() != nil:
 		return status.New(codes.Canceled, "call canceled")
 	}
-	u.logger.Debug("upstream gRPC call failed", "error", err)
+	u.logTransportError(ctx, err)
 	var dialErr *dialError
 	if errors.As(err, &dialErr) {
 		if st, ok := status.FromError(dialErr.error); ok {
@@ -257,6 +269,17 @@ func (u *upstream) transportErrorStatus(r *http.Request, err error) *status.Stat
 		return statusWithReason(codes.Unknown, clientlib.ReasonOutcomeUnknown, "connection to the server lost; the request may or may not have been committed")
 	}
 	return status.New(codes.Unavailable, "server unreachable or connection lost")
+}
+
+// logTransportError warns if a call failed because its connection was lost. That connection never
+// leaves the process, so outside a shutdown its loss is a bug, and it ends the calls of all users.
+// A client can cause the other errors, such as oversized headers, which affect only its own call.
+func (u *upstream) logTransportError(ctx context.Context, err error) {
+	if !callStateFrom(ctx).sent.Load() || errors.As(err, new(http2.StreamError)) || u.closing.Load() {
+		u.logger.Debug("upstream gRPC call failed", "error", err)
+		return
+	}
+	u.sampler.Log(ctx, u.logger, slog.LevelWarn, "HTTP gateway lost its connection to the server; report this as a bug", "error", err)
 }
 
 // wrapResponse makes an interrupted response end with a gRPC status. By default,

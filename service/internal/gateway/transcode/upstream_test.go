@@ -107,7 +107,20 @@ func TestUpstream_ConnectionLostDuringStream(t *testing.T) {
 		require.NoError(t, (<-f.upstreamConns).Close())
 		require.False(t, stream.Receive(), name)
 		require.Equal(t, connect.CodeUnavailable, connect.CodeOf(stream.Err()), name)
+		require.Len(t, f.logs.Lines("WARN", "lost its connection"), 1, name)
 	}
+}
+
+func TestUpstream_DoesNotWarnDuringShutdown(t *testing.T) {
+	t.Parallel()
+	var f *fixture
+	f = newFixture(t, fakeServer{beforeReturn: func(ctx context.Context) {
+		f.handler.Close()
+		_ = (<-f.upstreamConns).Close()
+		<-ctx.Done()
+	}}, Config{})
+	f.postJSON(t, getStreamMethod, "{}").requireJSONError(t, 503, "unavailable", "")
+	require.Empty(t, f.logs.Lines("WARN"))
 }
 
 // grpc-go closes a connection on which a request has trailers, and all users share that connection.
