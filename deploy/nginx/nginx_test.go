@@ -10,12 +10,14 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"maps"
 	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -391,6 +393,54 @@ func TestProxy_RawPublishAndReadOnlyAccess(t *testing.T) {
 			response.Body.Close()
 			require.Equal(t, wantForwarded, response.Header.Get("Received") != "", path)
 		}
+	}
+}
+
+// nginx counts each of these requests as a failure of the replica, although the client causes it.
+func TestProxy_ClientCannotMarkAllReplicasDown(t *testing.T) {
+	t.Parallel()
+	httpAddress := pgtest.FreeAddress(t)
+	_, grpcAddress := servicetest.Serve(t, "--store", "sqlite::memory:", "--http", httpAddress)
+	replicas := upstreams{http: slices.Repeat([]string{httpAddress}, 3), grpc: slices.Repeat([]string{grpcAddress}, 3)}
+
+	var h2c http.Protocols
+	h2c.SetUnencryptedHTTP2(true)
+	h2cClient := &http.Client{Transport: &http.Transport{Protocols: &h2c, DisableKeepAlives: true}}
+	send := func(t *testing.T, client *http.Client, method, url string, body io.Reader, header http.Header) (status int) {
+		request, err := http.NewRequestWithContext(testContext(t), method, url, body)
+		require.NoError(t, err)
+		maps.Copy(request.Header, header)
+		response, err := client.Do(request)
+		if err != nil {
+			return 0
+		}
+		defer response.Body.Close()
+		return response.StatusCode
+	}
+	for name, attack := range map[string]func(*testing.T, *proxy){
+		"long redirect": func(t *testing.T, p *proxy) {
+			send(t, httpClient, "GET", "http://"+p.http+"/v1/events//"+strings.Repeat("a", 5000), nil, nil)
+		},
+		"tiny timeout": func(t *testing.T, p *proxy) {
+			send(t, httpClient, "GET", "http://"+p.http+"/v1/streams", nil, http.Header{"X-Server-Timeout": {"0.000001"}})
+		},
+		"unfinished gRPC call": func(t *testing.T, p *proxy) {
+			body, writer := io.Pipe()
+			defer writer.Close()
+			send(t, h2cClient, "POST", "http://"+p.grpc+healthpb.Health_Check_FullMethodName, body,
+				http.Header{"Content-Type": {"application/grpc"}, "Grpc-Timeout": {"20m"}})
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			nginx := startNginx(t, replicas, "fail_timeout=2s", "fail_timeout=1h")
+			health := healthpb.NewHealthClient(dial(t, nginx.grpc))
+			for range 10 {
+				attack(t, nginx)
+			}
+			require.Equal(t, http.StatusOK, send(t, httpClient, "POST", "http://"+nginx.http+"/v1/events/orders/1", strings.NewReader("paid"), nil))
+			_, err := health.Check(testContext(t), &healthpb.HealthCheckRequest{})
+			require.NoError(t, err)
+		})
 	}
 }
 
