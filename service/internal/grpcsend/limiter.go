@@ -158,6 +158,18 @@ func (l limitedListener) Accept() (net.Conn, error) {
 	return conn, err
 }
 
+// Close also closes the server's connections that are still in their handshake. grpc-go would wait
+// for them before it stops or sends GOAWAY, so one silent client could delay that for everyone.
+func (l limitedListener) Close() error {
+	for _, conn := range l.limiter.anonymousConns.Conns() {
+		if m, ok := l.limiter.metered.Load(conn); !ok || !m.(*meteredConn).established.Load() {
+			_ = conn.Close()
+			l.limiter.anonymousConns.Remove(conn) // ends WaitHandshake
+		}
+	}
+	return l.Listener.Close()
+}
+
 func isInProcess(conn net.Conn) bool { return conn.LocalAddr().Network() == "bufconn" }
 
 // Admit records that the call has a valid token. The first such call counts the connection

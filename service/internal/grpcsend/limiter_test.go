@@ -74,6 +74,7 @@ func (fakeTCPConn) LocalAddr() net.Addr { return &net.TCPAddr{} }
 type limitedServer struct {
 	*Limiter
 	t        *testing.T
+	server   *grpc.Server
 	listener *bufconn.Listener
 	reads    atomic.Int64 // calls of ReadRequest's wait function
 }
@@ -125,6 +126,7 @@ func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
 		healthgrpc.RegisterHealthServer(DeferReads(server), health.NewServer())
 		go func() { _ = server.Serve(s.Listener(fakeTCPListener{s.listener})) }()
 		defer server.Stop()
+		s.server = server
 		test(t, s)
 		server.Stop()
 		synctest.Wait()
@@ -415,6 +417,22 @@ func TestLimiter_AnonymousConnections(t *testing.T) {
 		require.Zero(t, s.chargedBytes(), "eviction must interrupt the verification")
 		require.False(t, admittedClient.closed())
 	})
+}
+
+func TestLimiter_HandshakeDoesNotDelayStop(t *testing.T) {
+	for _, sent := range []string{"", http2.ClientPreface} {
+		withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+			conn, err := s.listener.Dial()
+			require.NoError(t, err)
+			defer conn.Close()
+			_, err = conn.Write([]byte(sent))
+			require.NoError(t, err)
+			synctest.Wait()
+			start := time.Now()
+			s.server.GracefulStop()
+			require.Zero(t, time.Since(start))
+		})
+	}
 }
 
 func TestLimiter_ThrottlesAnonymousConnections(t *testing.T) {

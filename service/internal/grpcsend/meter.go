@@ -9,6 +9,7 @@ import (
 	"io"
 	"net"
 	"sync"
+	"sync/atomic"
 
 	"golang.org/x/net/http2"
 
@@ -53,6 +54,8 @@ type meteredConn struct {
 	// ctx ends when the connection is released.
 	ctx    context.Context
 	cancel context.CancelFunc
+	// established is true once the first frame has arrived, which ends the handshake.
+	established atomic.Bool
 
 	// Only grpc-go's reader goroutine uses these fields.
 	reader      *bufio.Reader
@@ -131,6 +134,7 @@ func (m *meteredConn) nextFrame() error {
 	if frame, err = m.reader.Peek(frameHeaderBytes + header.length()); err != nil {
 		return err
 	}
+	m.established.Store(true)
 	if m.trusted {
 		m.trusted = false
 		_ = m.admit(limits.Caller{}) // exempt from quotas, so it cannot fail

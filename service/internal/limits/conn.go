@@ -4,9 +4,11 @@ import (
 	"container/list"
 	"context"
 	"crypto/tls"
+	"maps"
 	"net"
 	"net/netip"
 	"runtime"
+	"slices"
 	"sync"
 	"time"
 )
@@ -228,6 +230,13 @@ func (l *ConnLimiter) addEvictableLocked(c *trackedConn) {
 func (l *ConnLimiter) removeEvictableLocked(c *trackedConn) {
 	l.evictable.Remove(c.element)
 	c.source.evictableConns--
+}
+
+// Conns returns the registered connections.
+func (l *ConnLimiter) Conns() []net.Conn {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return slices.Collect(maps.Keys(l.conns))
 }
 
 // Touch records activity on a connection.
