@@ -273,9 +273,9 @@ func (c *committer) commitBatch(ctx context.Context) time.Duration {
 	var batch []*item
 	start := time.Now()
 	c.sharedLoop.Begin()
-	results, err := c.runTx(ctx, modeBatch, func() (_ []*item, lockTimeout time.Duration) {
-		batch, lockTimeout = c.dequeueBatch()
-		return batch, lockTimeout
+	results, err := c.runTx(ctx, modeBatch, func() ([]*item, time.Duration) {
+		batch = c.dequeueBatch()
+		return batch, 0
 	})
 	endAttempt(c.sharedLoop, len(batch), err)
 	outcome, err := classifyTxError(err)
@@ -337,20 +337,20 @@ func (c *committer) nextBatchDelayLocked() time.Duration {
 	return c.batchDelay
 }
 
-// dequeueBatch returns the next batch and its lock timeout. Callers' deadlines shorten
-// that timeout only after a failure: the schema and NOTIFY locks are normally held
-// briefly, and one short deadline should not abort the entire batch.
-func (c *committer) dequeueBatch() ([]*item, time.Duration) {
-	c.mu.Lock()
-	if c.shared.failures > 0 {
-		c.mu.Unlock()
-		return c.dequeueWithDeadlines(&c.shared)
-	}
+// dequeueBatch returns the next batch. Deadlines never shorten its timeouts, because one caller
+// could then make every attempt fail. Instead, a retry after repeated lock timeouts first fails the
+// items whose deadline could pass during another wait, so that their outcome is known. After only
+// one timeout, the lock is often free again, and those items succeed.
+func (c *committer) dequeueBatch() []*item {
 	var completed completions
+	c.mu.Lock()
+	if first := c.shared.waiting.Front(); c.shared.failures > 1 && first != nil && first.lockTimedOut {
+		c.expireLocked(&completed, &c.shared, time.Now().Add(time.Duration(c.lockTimeout.Load())))
+	}
 	batch := c.dequeueLocked(&completed, &c.shared)
 	c.mu.Unlock()
 	completed.Deliver()
-	return batch, 0
+	return batch
 }
 
 // endAttempt reports a transaction with n items to its loop.

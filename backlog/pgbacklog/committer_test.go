@@ -271,6 +271,31 @@ func TestCommitter_RetriesLockTimeoutAtCommit(t *testing.T) {
 	})
 }
 
+// One caller's short deadline must not shorten the retry of a batch that others share.
+func TestCommitter_DeadlineDoesNotShortenRetry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, f := startFakeCommitter(t, committerConfig{})
+		c.lockTimeout.Store(int64(maxLockTimeout))
+		p := newTestPublisher(t, c)
+		p.publish(t.Context(), "a1")
+		tx := f.next().expect(t, "batch: a1")
+		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
+		defer cancel()
+		p.publish(ctx, "b1")
+		tx.fail(errLockTimeout)
+		time.Sleep(minBackoff)
+		tx = f.next()
+		assert.Zero(t, tx.lockTimeout)
+		tx.expect(t, "batch: a1 b1").fail(errLockTimeout)
+		time.Sleep(2 * minBackoff)
+		tx = f.next()
+		assert.Zero(t, tx.lockTimeout)
+		tx.expect(t, "batch: a1").commit()
+		p.expect(nil, "a1")
+		p.expect(context.DeadlineExceeded, "b1")
+	})
+}
+
 // When the database rejects a batch because of one frame, the committer splits the batch
 // repeatedly to find that frame. Only that frame may fail, and the search must take few
 // transactions.

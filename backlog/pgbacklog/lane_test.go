@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -463,6 +464,43 @@ func TestLane_Deadline(t *testing.T) {
 	}
 	got, want := storedPayloads(t, appConn, "locked"), append([]string{"external"}, slices.Repeat([]string{"no deadline"}, len(noDeadlinePublishes))...)
 	require.Equal(t, want, got)
+}
+
+// Behind another waiter, such as a second replica, a lane waits for two locks in turn. The deadline
+// must limit their sum.
+func TestLane_DeadlineBehindOtherWaiter(t *testing.T) {
+	t.Parallel()
+	url := newMigratedDatabase(t)
+	s, appConn, otherConn := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
+	submit(t.Context(), s, publication("locked", "first")).requireSuccess(t)
+	pgtest.Exec(t, appConn, "begin")
+	pgtest.Exec(t, appConn, `select fanfare.publish('c', 'locked', 'external')`)
+	err := retryIfOutcomeUnknown(time.Second, func(timeout time.Duration) error {
+		var otherWaiter sync.WaitGroup
+		defer otherWaiter.Wait()
+		otherWaiter.Go(func() {
+			_, _ = otherConn.Exec(t.Context(), `select fanfare._await_stream('c', 'locked', 500)`)
+		})
+		time.Sleep(100 * time.Millisecond)
+		ctx, cancel := context.WithTimeout(t.Context(), timeout)
+		defer cancel()
+		_, err := submit(ctx, s, publication("locked", "expiring")).wait(t)
+		return err
+	})
+	require.ErrorAs(t, err, new(*backlog.StreamLockedError))
+}
+
+// A deadline that is too short for the batch must not fail the other callers' frames.
+func TestLane_DeadlineLimitsOnlyWaitForStream(t *testing.T) {
+	t.Parallel()
+	url := newMigratedDatabase(t)
+	s, conn := startStore(t, url), pgtest.Dial(t, url)
+	pgtest.Exec(t, conn, `create function slow() returns trigger language plpgsql as $$ begin perform pg_sleep(0.6); return null; end $$`)
+	pgtest.Exec(t, conn, `create trigger slow after insert on fanfare.channel_frames execute function slow()`)
+	_, err := s.committer.runPublish(t.Context(), modeLane, func() ([]*item, time.Duration) {
+		return []*item{newItem(publication("s", "x"), nil)}, 500 * time.Millisecond
+	})
+	require.NoError(t, err)
 }
 
 func TestLane_MoreLanesThanWorkers(t *testing.T) {

@@ -56,6 +56,8 @@ const (
 	// statementTimeoutSQL limits a statement's total time to $1 milliseconds, since
 	// lock_timeout applies to each wait separately.
 	statementTimeoutSQL = "select set_config('statement_timeout', $1::text, true)"
+	// resetStatementTimeoutSQL restores the role's own statement_timeout.
+	resetStatementTimeoutSQL = "set local statement_timeout to default"
 	// commitLockTimeoutSQL limits COMMIT's wait for the cluster-wide NOTIFY lock to $1
 	// milliseconds.
 	commitLockTimeoutSQL = "select set_config('lock_timeout', $1::text, true)"
@@ -146,9 +148,14 @@ func (c *committer) runPublish(ctx context.Context, mode string, dequeue func() 
 	if items[0].op != nil {
 		return nil, c.runInLane(ctx, conn, items[0], limit)
 	}
-	timeouts := lockTimeouts{maxWait: limit}
+	var timeouts lockTimeouts
 	if mode == modeLane {
 		timeouts.rowLock = c.laneLockTimeout()
+		if limit > 0 {
+			// The earliest deadline limits only the waits for locks. Applied to the publish itself,
+			// it would abort every batch that takes longer to store.
+			timeouts.firstStream, timeouts.firstRowLock, timeouts.firstWait = &items[0].publication.Stream, timeouts.rowLock, limit
+		}
 	}
 	return c.publish(ctx, conn, mode, items, timeouts)
 }
@@ -199,6 +206,10 @@ type lockTimeouts struct {
 	firstStream *backlog.StreamName
 	// firstRowLock replaces rowLock for firstStream.
 	firstRowLock time.Duration
+	// firstWait replaces maxWait for the statement that locks firstStream. That statement can wait
+	// for several locks in turn, if other transactions want the stream too. firstWait also limits
+	// COMMIT's wait for the NOTIFY lock.
+	firstWait time.Duration
 }
 
 // lockTimeoutMillis returns the lock_timeout setting, capped by limit unless that is 0.
@@ -368,11 +379,11 @@ var errNoRow = errors.New("query returned no row")
 // transact runs a single-row statement between BEGIN and COMMIT in one round trip, and
 // scans the row into dest. A nil error means that the transaction committed.
 //
-// If timeouts.maxWait expires, transact returns errStatementTimeout. It does not enforce
+// If timeouts.maxWait or firstWait expires, transact returns errStatementTimeout. It does not enforce
 // timeouts.rowLock; the caller must pass that timeout to the statement in args.
 func (c *committer) transact(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts, dest []any, sql string, args ...any) error {
 	err := c.withConnRecovery(ctx, conn, func() error { return c.transactOnce(ctx, conn, timeouts, dest, sql, args) })
-	if timeouts.maxWait > 0 && hasCode(err, codeQueryCanceled) {
+	if cmp.Or(timeouts.firstWait, timeouts.maxWait) > 0 && hasCode(err, codeQueryCanceled) {
 		return fmt.Errorf("%w: %w", errStatementTimeout, err)
 	}
 	return err
@@ -407,15 +418,21 @@ func (c *committer) transactOnce(ctx context.Context, conn *pgxpool.Conn, timeou
 	}
 	var batch pgx.Batch
 	batch.Queue(beginSQL)
-	if timeouts.maxWait > 0 {
-		batch.Queue(statementTimeoutSQL, strconv.FormatInt(max(timeouts.maxWait.Milliseconds(), 1), 10)) // 0 would be no limit
+	if limit := cmp.Or(timeouts.firstWait, timeouts.maxWait); limit > 0 {
+		batch.Queue(statementTimeoutSQL, strconv.FormatInt(max(limit.Milliseconds(), 1), 10)) // 0 would be no limit
 	}
 	if timeouts.firstStream != nil {
 		batch.Queue(c.awaitStreamSQL, timeouts.firstStream.Channel, timeouts.firstStream.Scope, c.rowLockTimeoutMillis(lockTimeouts{maxWait: timeouts.maxWait, rowLock: timeouts.firstRowLock}))
 	}
+	if timeouts.firstWait > 0 {
+		batch.Queue(resetStatementTimeoutSQL)
+	}
 	setupCount := batch.Len()
 	batch.Queue(sql, args...)
-	if timeouts.rowLock > 0 {
+	switch {
+	case timeouts.firstWait > 0: // the minimum keeps one short deadline from failing every commit
+		batch.Queue(commitLockTimeoutSQL, strconv.Itoa(int(c.lockTimeoutMillis(max(timeouts.firstWait, minRetryTime)))))
+	case timeouts.rowLock > 0:
 		batch.Queue(commitLockTimeoutSQL, strconv.Itoa(int(c.lockTimeoutMillis(timeouts.maxWait))))
 	}
 	batch.Queue("commit")
