@@ -2,6 +2,7 @@ package backlog
 
 import (
 	"cmp"
+	"encoding/json"
 	"fmt"
 	"strings"
 	"time"
@@ -206,6 +207,33 @@ func (p *Publication) Size() int {
 	for k, v := range p.Headers {
 		n += len(k) + len(v)
 	}
+	return n + EscapeBytes(p.Headers)
+}
+
+// EncodeHeaders returns headers as a JSON object with sorted keys, or "" if there are none. Apart
+// from its punctuation, the result is at most twice the size that the limits count.
+func EncodeHeaders(headers map[string]string) string {
+	if len(headers) == 0 {
+		return ""
+	}
+	var text strings.Builder
+	encoder := json.NewEncoder(&text)
+	encoder.SetEscapeHTML(false) // the limits do not count those escapes
+	_ = encoder.Encode(headers)  // Maps of strings always marshal.
+	return strings.TrimSuffix(text.String(), "\n")
+}
+
+// EscapeBytes returns what the limits add to the length of header values: five bytes for each
+// control character below U+0020, except tabs and line breaks. Headers are stored and announced as
+// JSON, in which such a character takes up to six bytes (RFC 8259, section 7).
+func EscapeBytes(headers map[string]string) (n int) {
+	for _, value := range headers {
+		for i := range len(value) {
+			if b := value[i]; b < ' ' && b != '\t' && b != '\n' && b != '\r' {
+				n += len(`\u0001`) - 1
+			}
+		}
+	}
 	return n
 }
 
@@ -233,7 +261,8 @@ func ValidateHeaders(headers map[string]string) error {
 	if len(headers) > MaxHeaders {
 		return &LimitError{"headers", fmt.Sprintf("has %d entries, the limit is %d", len(headers), MaxHeaders)}
 	}
-	totalBytes := 0
+	escapeBytes := EscapeBytes(headers)
+	totalBytes := escapeBytes
 	for name, value := range headers {
 		if name == "" {
 			return &LimitError{"headers", "has an entry with an empty name"}
@@ -254,7 +283,11 @@ func ValidateHeaders(headers map[string]string) error {
 		totalBytes += len(name) + len(value)
 	}
 	if totalBytes > MaxHeaderBytes {
-		return &LimitError{"headers", fmt.Sprintf("has %d bytes, the limit is %d", totalBytes, MaxHeaderBytes)}
+		message := fmt.Sprintf("has %d bytes, the limit is %d", totalBytes, MaxHeaderBytes)
+		if escapeBytes > 0 {
+			message += "; control characters other than tabs and line breaks count as 6 bytes"
+		}
+		return &LimitError{"headers", message}
 	}
 	return nil
 }

@@ -394,7 +394,8 @@ type FrameInput struct {
 	// EventType is 0 to 255 bytes of UTF-8 without control characters, not beginning
 	// with "fanfare.".
 	EventType string
-	// Headers holds up to 32 entries, whose names and values total at most 8 KiB.
+	// Headers holds up to 32 entries, whose names and values total at most 8 KiB. A control
+	// character other than a tab or line break counts as six bytes.
 	Headers map[string]string
 	// IdempotencyKey makes retries safe: if the stream has already seen the key, the
 	// server stores nothing and returns the original position. It is 0 to 255 bytes of

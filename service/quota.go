@@ -118,6 +118,7 @@ func (q *callQuota) waitToPublish(ctx context.Context, request proto.Message) (d
 		frames = r.GetFrames()[:min(count, backlog.MaxBatchFrames)] // a larger batch is rejected
 	}
 	for _, f := range frames {
+		size += backlog.EscapeBytes(f.GetHeaders())
 		if f.GetEphemeral() && !auth.FromContext(ctx).Allows(auth.Publish, f.GetChannel(), f.GetScope()) {
 			size += max(0, ephemeralOnlyCost-proto.Size(f))
 		}

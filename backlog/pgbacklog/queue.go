@@ -3,7 +3,6 @@ package pgbacklog
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"time"
 
@@ -63,11 +62,8 @@ func (it *item) Done(err error) {
 func newItem(p backlog.Publication, done func(backlog.Outcome, error)) *item {
 	it := &item{publication: p, done: done}
 	it.Bytes = int64(p.Size())
-	if headers := p.FrameHeaders(); headers != nil {
-		// Maps of strings always marshal.
-		b, _ := json.Marshal(headers)
-		s := string(b)
-		it.headers = &s
+	if headers := backlog.EncodeHeaders(p.FrameHeaders()); headers != "" {
+		it.headers = &headers
 	}
 	if p.IdempotencyKey != "" {
 		it.keyHash = pgtype.UUID{Bytes: keyHash(&p), Valid: true}

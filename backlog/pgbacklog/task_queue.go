@@ -3,7 +3,6 @@ package pgbacklog
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
@@ -137,10 +136,7 @@ func (s *Store) commitEnqueues(ctx context.Context, conn *pgxpool.Conn, batch []
 		payloads[i] = t.Payload
 		delays[i] = t.Delay
 		attempts[i] = int32(cmp.Or(t.MaxAttempts, backlog.DefaultMaxAttempts))
-		if len(t.Headers) > 0 {
-			text, _ := json.Marshal(t.Headers) // Maps of strings always marshal.
-			headers[i] = string(text)
-		}
+		headers[i] = backlog.EncodeHeaders(t.Headers)
 	}
 	args := []any{channels, groups, payloads, contentTypes, headers, delays, attempts, keys, releaseKeys}
 	err := s.runTaskTransaction(ctx, conn, enqueueTasksSQL, args, scanEach(func(i int, row pgx.Row) error {

@@ -36,7 +36,7 @@ func (t *transaction) copyToFeed(source *streamRow, p *backlog.Publication) {
 	maps.Copy(headers, p.Headers)
 	t.appendFrame(source.feed, &publication{
 		Publication: backlog.Publication{Stream: source.feed.name, Payload: p.Payload, ContentType: p.ContentType, EventType: p.EventType, Headers: headers},
-		headersJSON: encodeHeaders(headers),
+		headersJSON: backlog.EncodeHeaders(headers),
 	})
 }
 

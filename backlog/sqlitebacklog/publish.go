@@ -155,7 +155,7 @@ func newPublication(p backlog.Publication) publication {
 	}
 	clone.Payload = append(make([]byte, 0, len(p.Payload)), p.Payload...) // nil would be stored as NULL
 	clone.Headers = p.FrameHeaders()
-	clone.headersJSON = encodeHeaders(clone.Headers)
+	clone.headersJSON = backlog.EncodeHeaders(clone.Headers)
 	if p.IdempotencyKey != "" {
 		clone.keyHash = hashKey(p.Stream, p.IdempotencyKey)
 		clone.digest = clone.computeDigest()
@@ -187,7 +187,7 @@ func (p *publication) computeDigest() []byte {
 	}
 	payloadHash := sha256.Sum256(p.Payload)
 	content := payloadHash[:]
-	for _, part := range []string{p.ContentType, "\n", p.EventType, "\n", encodeHeaders(headers)} {
+	for _, part := range []string{p.ContentType, "\n", p.EventType, "\n", headersForDigest(headers)} {
 		content = append(content, part...)
 	}
 	if p.Seal {
@@ -197,8 +197,9 @@ func (p *publication) computeDigest() []byte {
 	return digest[:15] // the same length as in pgbacklog
 }
 
-// encodeHeaders returns a JSON object with sorted keys, or "" if there are no headers.
-func encodeHeaders(headers map[string]string) string {
+// headersForDigest is like [backlog.EncodeHeaders], but also escapes HTML. It must not change,
+// because a retry after an upgrade is compared with a stored digest.
+func headersForDigest(headers map[string]string) string {
 	if len(headers) == 0 {
 		return ""
 	}

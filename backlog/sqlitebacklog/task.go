@@ -21,7 +21,7 @@ func (s *Store) Enqueue(ctx context.Context, task backlog.NewTask) (backlog.Enqu
 	// Copy the payload. If ctx is canceled, Enqueue may return while the task is still
 	// being written, and the caller may then reuse its buffer.
 	task.Payload = append([]byte{}, task.Payload...)
-	headers := encodeHeaders(task.Headers)
+	headers := backlog.EncodeHeaders(task.Headers)
 	var result backlog.Enqueued
 	request := &item{task: func(ctx context.Context, tx taskTx) (rejection, err error) {
 		id, err := tx.findByKey(ctx, task.Group, task.UniqueKey)
