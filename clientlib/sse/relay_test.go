@@ -18,6 +18,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/turns"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -180,6 +181,18 @@ func TestRelay_MaxRelays(t *testing.T) {
 		u.publish(1)
 		oneStreamClient.expect("1-2")
 	})
+}
+
+// The plain format omits headers, but the cache keeps them for a later request in JSON.
+func TestRelay_CountsHeaders(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, sse.Config{})
+	b := f.openCaughtUp(streamPath)
+	frame := clienttest.Frame("1", "small")
+	frame.Headers = map[string]string{"large": strings.Repeat("x", 8000)}
+	clienttest.PublishFrame(t, f.client, frame)
+	b.expect("small")
+	require.Greater(t, f.Stats().RelayBytes, int64(8000))
 }
 
 // Encoding cached events in a second format grows the ring, so the ring must be trimmed

@@ -48,9 +48,15 @@ type entry struct {
 // entryOverhead approximates an entry's fixed memory cost.
 const entryOverhead = 256
 
+// headerOverhead approximates the memory that a header needs besides its text.
+const headerOverhead = 64
+
 // newEntry encodes a frame in the given formats.
 func newEntry(stream clientlib.Stream, f *clientlib.Frame, position clientlib.Position, formats [numFormats]bool) *entry {
-	e := &entry{kind: kindDurable, position: position, frame: f, size: entryOverhead + len(f.Payload)}
+	e := &entry{kind: kindDurable, position: position, frame: f, size: entryOverhead + len(f.Payload) + len(f.ContentType) + len(f.EventType)}
+	for name, value := range f.Headers {
+		e.size += headerOverhead + len(name) + len(value)
+	}
 	if f.Ephemeral {
 		e.kind = kindEphemeral
 	}
