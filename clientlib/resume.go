@@ -93,7 +93,6 @@ func (s *resumeState) beginCall() *fanfarev1.SubscribeRequest {
 // handle converts a response to events, which are valid until handle is called again.
 // After an error the returned events are still correct, but the caller must resubscribe.
 func (s *resumeState) handle(r subscriptionResponse) ([]bufferedEvent, error) {
-	clear(s.items)
 	s.items = s.items[:0]
 	// These notices set the position themselves, once they have been verified.
 	if r.GetSubscribed() == nil && r.GetGap() == nil && r.GetClosed() == nil {

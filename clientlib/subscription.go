@@ -271,6 +271,7 @@ func (s *Subscription) deliver(retry *retryPolicy, items []bufferedEvent) {
 	}
 	s.client.telemetry.recordReceived(items)
 	s.queue.push(items...)
+	clear(items) // resumeState reuses this buffer, which would keep a quiet stream's last frames in memory
 }
 
 // recvError converts an idle timeout, a move to another replica or an unexpected EOF to

@@ -3,10 +3,12 @@ package clientlib_test
 import (
 	"context"
 	"io"
+	"runtime"
 	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
+	"weak"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -246,6 +248,21 @@ func TestSubscription_CloseDiscardsBufferedFrames(t *testing.T) {
 		_, err := r.next()
 		require.ErrorIs(t, err, io.EOF)
 		subscribe(t, f.client, "s", clientlib.After(r.Position())).expectFrames(numbers(4, 10)...)
+	})
+}
+
+// The SSE handler's cache limit does not count what its subscriptions hold.
+func TestSubscription_KeepsNoConsumedFrame(t *testing.T) {
+	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
+		r := subscribe(t, f.client, "s", clientlib.Live())
+		await[*clientlib.CaughtUp](r)
+		publish(t, f.directClient, "s", "a")
+		consumed := weak.Make(await[*clientlib.Frame](r))
+		testenv.Eventually(t, "the frame to be freed", func() bool {
+			runtime.GC()
+			return consumed.Value() == nil
+		})
+		require.NoError(t, r.Close())
 	})
 }
 
