@@ -166,16 +166,31 @@ func (p *publishPipeline) receive(ctx context.Context) error {
 		if request.GetIndependentFrames() {
 			p.confirmIndependent.Store(true)
 		}
-		rejected := new(atomic.Bool)
-		for i, frame := range append([]*fanfarev1.FrameInput{request.GetFrame()}, request.GetMoreFrames()...) {
-			if err := p.submit(ctx, publishCtx, request.GetRequestId()+uint64(i), frame, rejected); err != nil {
-				return toRPCError(err)
-			}
-			if request.GetIndependentFrames() {
-				rejected = new(atomic.Bool)
-			}
+		if err := p.submitMessage(ctx, publishCtx, request); err != nil {
+			return toRPCError(err)
 		}
 	}
+}
+
+// submitMessage submits the frames of one message. All of it stays in memory until the last frame
+// has been submitted, so all of it counts toward the identity's queue.
+func (p *publishPipeline) submitMessage(ctx, publishCtx context.Context, request *fanfarev1.PublishPipelineRequest) error {
+	// A quota error ends the call. Rejecting only this message would let later ones overtake it.
+	dequeue, err := p.quota.account.BeginQueue(1+len(request.GetMoreFrames()), proto.Size(request))
+	if err != nil {
+		return err
+	}
+	defer dequeue()
+	rejected := new(atomic.Bool)
+	for i, frame := range append([]*fanfarev1.FrameInput{request.GetFrame()}, request.GetMoreFrames()...) {
+		if err := p.submit(ctx, publishCtx, request.GetRequestId()+uint64(i), frame, rejected); err != nil {
+			return err
+		}
+		if request.GetIndependentFrames() {
+			rejected = new(atomic.Bool)
+		}
+	}
+	return nil
 }
 
 // submit waits for capacity, or for ctx to be canceled, and passes one frame to the
@@ -200,8 +215,8 @@ func (p *publishPipeline) submit(ctx, publishCtx context.Context, id uint64, fra
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	// A quota error ends the call. Rejecting only this frame would let later ones overtake it.
-	releaseQuota, err := p.quota.waitToPublish(ctx, frame)
+	count, size := p.quota.publishCost(ctx, frame)
+	releaseQuota, err := p.quota.account.BeginPublish(ctx, count, size)
 	if err != nil {
 		return err
 	}

@@ -99,14 +99,24 @@ func throttle(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler 
 	return handler(ctx, req)
 }
 
-// waitToPublish waits until the identity's publish rate limit allows the request. Call done
+// waitToPublish queues a unary request until the identity's publish rate limit allows it. Call done
 // when the store has processed the request; see [limits.Account.BeginPublish].
 func (q *callQuota) waitToPublish(ctx context.Context, request proto.Message) (done func(), err error) {
-	if q.account == nil {
-		return func() {}, nil
+	count, size := q.publishCost(ctx, request)
+	dequeue, err := q.account.BeginQueue(count, size)
+	if err != nil {
+		return nil, err
 	}
-	count := 1
-	size := proto.Size(request)
+	defer dequeue()
+	return q.account.BeginPublish(ctx, count, size)
+}
+
+// publishCost returns the frames or tasks and the bytes that a request counts toward the quota.
+func (q *callQuota) publishCost(ctx context.Context, request proto.Message) (count, size int) {
+	if q.account == nil {
+		return 0, 0
+	}
+	count, size = 1, proto.Size(request)
 	var frames []*fanfarev1.FrameInput
 	switch r := request.(type) {
 	case *fanfarev1.FrameInput:
@@ -116,6 +126,8 @@ func (q *callQuota) waitToPublish(ctx context.Context, request proto.Message) (d
 	case *fanfarev1.PublishBatchRequest:
 		count = len(r.GetFrames())
 		frames = r.GetFrames()[:min(count, backlog.MaxBatchFrames)] // a larger batch is rejected
+	case *fanfarev1.EnqueueRequest:
+		size += backlog.EscapeBytes(r.GetHeaders())
 	}
 	for _, f := range frames {
 		size += backlog.EscapeBytes(f.GetHeaders())
@@ -123,7 +135,7 @@ func (q *callQuota) waitToPublish(ctx context.Context, request proto.Message) (d
 			size += max(0, ephemeralOnlyCost-proto.Size(f))
 		}
 	}
-	return q.account.BeginPublish(ctx, count, size)
+	return count, size
 }
 
 // quotaError converts a [*limits.Error] to an RPC error. It returns nil for other errors.

@@ -178,6 +178,28 @@ func TestQuota_PublishRate(t *testing.T) {
 	}
 }
 
+func TestQuota_QueueCountsWholePipelineMessages(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newQuotaFixture(t, limits.Quota{PublishRate: 1 << 10})
+		ctx, cancel := context.WithCancel(tenantContext(t, "alice"))
+		defer cancel()
+		calls := make([]fanfarev1.FanfareService_PublishPipelineClient, 9)
+		for i := range calls {
+			var err error
+			calls[i], err = fanfarev1.NewFanfareServiceClient(fx.conn).PublishPipeline(ctx)
+			require.NoError(t, err)
+		}
+		frame := &fanfarev1.FrameInput{Channel: "chat", Payload: make([]byte, 8<<10)}
+		for _, call := range calls { // eight messages of 8 MiB fill the queue
+			synctest.Wait()
+			require.NoError(t, call.Send(&fanfarev1.PublishPipelineRequest{Frame: frame, MoreFrames: slices.Repeat([]*fanfarev1.FrameInput{frame}, 1023)}))
+		}
+		_, err := calls[8].Recv()
+		require.Equal(t, "LIMIT_REACHED", reasonOf(err))
+	})
+}
+
 // Alice floods a store that commits nothing. However many calls she opens, and even if she
 // abandons them, she fills only her share of the store's queue. Bob's write still gets in.
 func TestQuota_LimitsQueuedWrites(t *testing.T) {

@@ -37,7 +37,7 @@ const (
 	// A join counts as joinBytes toward the publish rate. It can create a stream, and it stores
 	// a member and two presence changes, in which JSON escapes can enlarge the info sixfold.
 	joinBytes = 128 << 10
-	// The requests waiting in Account.BeginPublish may total minQueueCapacityBytes or
+	// The messages that Account.BeginQueue counts may total minQueueCapacityBytes or
 	// Quota.PublishRate bytes, whichever is larger.
 	minQueueCapacityBytes = 64 << 20
 	// minSweepThreshold is the number of accounts that must exist before idle accounts are
@@ -257,20 +257,29 @@ func (a *Account) BeginRead(ctx context.Context) (done func(), err error) {
 	return acquire(ctx, a.reads, 1)
 }
 
+// BeginQueue counts a received message of count frames or tasks, which total size bytes, as
+// waiting. It returns an [*Error] if too many bytes are already waiting. Call done when
+// BeginPublish has returned for all of them.
+func (a *Account) BeginQueue(count, size int) (done func(), err error) {
+	if a == nil {
+		return func() {}, nil
+	}
+	n := int64(max(size, count*minPublishBytes))
+	if rate := a.caller.Quota.PublishRate; a.waitingBytes.Add(n)-n >= int64(max(minQueueCapacityBytes, rate)) {
+		a.waitingBytes.Add(-n)
+		return nil, &Error{Limit: QuotaPublishRate, Value: rate, Identity: a.caller.ID}
+	}
+	return func() { a.waitingBytes.Add(-n) }, nil
+}
+
 // BeginPublish waits until the identity may store count more frames or tasks, which total
-// size bytes. Call done when the store has finished. BeginPublish returns an [*Error] if too
-// many bytes are already waiting.
+// size bytes. Call done when the store has finished.
 func (a *Account) BeginPublish(ctx context.Context, count, size int) (done func(), err error) {
 	if a == nil {
 		return func() {}, nil
 	}
 	size = max(size, minPublishBytes)
 	bytesPerSecond := a.caller.Quota.PublishRate
-	bytesAlreadyWaiting := a.waitingBytes.Add(int64(size)) - int64(size)
-	defer a.waitingBytes.Add(-int64(size))
-	if bytesAlreadyWaiting >= int64(max(minQueueCapacityBytes, bytesPerSecond)) {
-		return nil, &Error{Limit: QuotaPublishRate, Value: bytesPerSecond, Identity: a.caller.ID}
-	}
 	if err := a.waitForRate(ctx, size); err != nil {
 		return nil, err
 	}

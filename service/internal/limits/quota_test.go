@@ -90,7 +90,10 @@ func TestAccount_Publish(t *testing.T) {
 		// rejected.
 		go func() { _, _ = a.BeginPublish(withTimeout(t, time.Second), 1, minQueueCapacityBytes) }()
 		synctest.Wait()
-		_, err = a.BeginPublish(t.Context(), 1, 1)
+		dequeue, err := a.BeginQueue(1, minQueueCapacityBytes)
+		require.NoError(t, err)
+		defer dequeue()
+		_, err = a.BeginQueue(1, 1)
 		require.Equal(t, &Error{QuotaPublishRate, DefaultPublishRate, "a"}, err)
 
 		// The large request times out, but still counts against the rate limit. Its size is 64
