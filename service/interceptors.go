@@ -69,11 +69,19 @@ func limitUnreadResponses(ctx context.Context, req any, info *grpc.UnaryServerIn
 	if err != nil {
 		return nil, err
 	}
-	// The decoded request stays in memory while the call waits.
-	if size := proto.Size(req.(proto.Message)); size > maxQueryBytes {
-		return nil, toRPCError(&backlog.LimitError{Field: "request", Message: fmt.Sprintf("is %d bytes; the limit is %d", size, maxQueryBytes)})
+	if err := checkRequestSize(req.(proto.Message)); err != nil {
+		return nil, toRPCError(err)
 	}
 	return conn.LimitUnread(ctx, auth.FromContext(ctx).QuotaOwner().ID, req, handler, func() func() { return retainQuota(ctx) })
+}
+
+// checkRequestSize bounds a decoded request that stays in memory while its call waits. No budget
+// counts such a request.
+func checkRequestSize(req proto.Message) error {
+	if size := proto.Size(req); size > maxQueryBytes {
+		return &backlog.LimitError{Field: "request", Message: fmt.Sprintf("is %d bytes; the limit is %d", size, maxQueryBytes)}
+	}
+	return nil
 }
 
 func disableCompressionUnary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {

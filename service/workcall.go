@@ -109,6 +109,13 @@ func (c *workCall) receive(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+		// A request stays in memory until its update has finished.
+		if fail := request.GetFail(); fail != nil {
+			fail.Error = (&backlog.ClaimUpdate{Error: fail.GetError()}).StoredError()
+		}
+		if err := checkRequestSize(request); err != nil {
+			return err
+		}
 		// Wait here rather than in submit, so that the call keeps sending responses.
 		releaseQuota, err := c.account.BeginUpdate(ctx)
 		if err != nil {

@@ -3,13 +3,16 @@ package service
 import (
 	"context"
 	"io"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -103,6 +106,23 @@ func readAllWorkResponses(stream fanfarev1.TaskService_WorkClient) (responses []
 			responses = append(responses, response)
 		}
 	}
+}
+
+func TestWork_RejectsLargeRequestButNotLongError(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fail := func(token, message string) *fanfarev1.WorkRequest {
+			return &fanfarev1.WorkRequest{Action: &fanfarev1.WorkRequest_Fail{Fail: &fanfarev1.FailTaskRequest{TaskId: 1, LeaseToken: token, Error: message}}}
+		}
+		long := strings.Repeat("x", 2*maxQueryBytes)
+		stream := newFixture(t, nil).openWorkCall(workStartRequest(0), fail("token", long), fail(long, ""))
+		require.NoError(t, stream.CloseSend())
+		responses, err := readAllWorkResponses(stream)
+		require.Equal(t, codes.InvalidArgument, status.Code(err))
+		require.Len(t, responses, 2)
+		require.NotNil(t, responses[1].GetResult())
+		require.Nil(t, responses[1].GetResult().GetError())
+	})
 }
 
 func TestWork_SendsHeartbeatsAfterStart(t *testing.T) {
