@@ -271,14 +271,14 @@ func ValidateHeaders(headers map[string]string) error {
 			return err
 		}
 		if IsReserved(name) {
-			return &LimitError{"headers", fmt.Sprintf("has an entry %q whose name begins with %q, which is reserved", name, ReservedPrefix)}
+			return &LimitError{"headers", fmt.Sprintf("has an entry %.64q whose name begins with %q, which is reserved", name, ReservedPrefix)}
 		}
 		if !utf8.ValidString(value) {
-			return &LimitError{"headers", fmt.Sprintf("has an entry %q whose value is not valid UTF-8", name)}
+			return &LimitError{"headers", fmt.Sprintf("has an entry %.64q whose value is not valid UTF-8", name)}
 		}
 		// PostgreSQL text cannot contain NUL.
 		if strings.IndexByte(value, 0) >= 0 {
-			return &LimitError{"headers", fmt.Sprintf("has an entry %q whose value contains the control character U+0000", name)}
+			return &LimitError{"headers", fmt.Sprintf("has an entry %.64q whose value contains the control character U+0000", name)}
 		}
 		totalBytes += len(name) + len(value)
 	}

@@ -32,7 +32,8 @@ import (
 //     the identity's connections share these limits, so they follow steps 6 and 7, in
 //     which a stalled client can keep a call waiting.
 //  9. Unary only: checking that the token has not expired or been revoked during steps 6 to 8.
-//  10. Disabling response compression.
+//  10. Streaming only: the size limit of reflection's requests.
+//  11. Disabling response compression.
 func (s *Server) unaryInterceptors() []grpc.UnaryServerInterceptor {
 	interceptors := append(slices.Clone(s.cfg.UnaryInterceptors),
 		grpcsend.LimitUnary,
@@ -54,7 +55,7 @@ func (s *Server) streamInterceptors() []grpc.StreamServerInterceptor {
 	if s.cfg.Verifier != nil {
 		interceptors = append(interceptors, s.authenticateStream)
 	}
-	return append(interceptors, s.closeOnDrainOrExpiry, disableCompressionStream)
+	return append(interceptors, s.closeOnDrainOrExpiry, limitReflectionRequests, disableCompressionStream)
 }
 
 func handlePanic(p any) error { return panicError(p) }
@@ -80,6 +81,27 @@ func limitUnreadResponses(ctx context.Context, req any, info *grpc.UnaryServerIn
 func checkRequestSize(req proto.Message) error {
 	if size := proto.Size(req); size > maxQueryBytes {
 		return &backlog.LimitError{Field: "request", Message: fmt.Sprintf("is %d bytes; the limit is %d", size, maxQueryBytes)}
+	}
+	return nil
+}
+
+// limitReflectionRequests applies checkRequestSize to reflection, which repeats each request in its
+// response.
+func limitReflectionRequests(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+	if methods[info.FullMethod].anyToken {
+		stream = smallRequestStream{stream}
+	}
+	return handler(srv, stream)
+}
+
+type smallRequestStream struct{ grpc.ServerStream }
+
+func (s smallRequestStream) RecvMsg(m any) error {
+	if err := s.ServerStream.RecvMsg(m); err != nil {
+		return err
+	}
+	if err := checkRequestSize(m.(proto.Message)); err != nil {
+		return toRPCError(err)
 	}
 	return nil
 }

@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"math"
+	"sync/atomic"
 
 	"golang.org/x/net/http2"
 	"google.golang.org/grpc"
@@ -36,6 +37,8 @@ const (
 	// The first unchargedCallBytes of a call do not count toward a memory budget, so that idle
 	// streaming calls are never evicted.
 	unchargedCallBytes = 4 << 10
+	// An error's text is sent once percent-encoded, and twice more in the Base64 of its details.
+	statusCopies = 6
 )
 
 // errAborted makes the handler of an aborted call return. The client never sees this error,
@@ -64,6 +67,9 @@ type call struct {
 	id          uint32
 	public      bool // the method needs no token
 	headerBytes int
+	// A streaming call sets these when it sends; see unwrittenBytes.
+	sentBytes atomic.Int64
+	tracker   atomic.Pointer[trackerState]
 
 	// conn.mu guards the fields below. kind and stream do not change after the begin method
 	// has set them.
@@ -80,8 +86,9 @@ type call struct {
 	handlerReturned bool
 	removed         bool // grpc-go has dropped the stream
 	abortErr        error
-	// responseBytes is the size of a finished call's response.
+	// responseBytes is the size of a finished call's responses, unless a Tracker accounts for them.
 	responseBytes int
+	statusBytes   int
 	charge        limits.Charge
 }
 
@@ -111,6 +118,9 @@ func (m *meteredConn) newCall(info *tap.Info) *call {
 		return c
 	}
 	m.calls[c.id] = c
+	if m.bytesBeforeMark == 0 {
+		m.markID, m.bytesBeforeMark = c.id, m.writeQueueBytes
+	}
 	if !m.admitted {
 		m.unverifiedCall = c
 	}
@@ -139,14 +149,14 @@ func (c *call) chargeLocked() {
 		}
 		c.charge.Set(l.anonymousBudget, client, bytes+c.headerBytes, c)
 	case c.finished:
-		if c.kind == unaryCall || c.public {
-			// Unary and public calls do not count toward the subscription limit, so their
-			// fixed overhead must count toward the budget.
+		if c.tracker.Load() == nil || c.responseBytes > 0 {
+			// Only a Tracker keeps a finished call within the subscription limit. The fixed overhead
+			// of other calls, including rejected ones, must count toward the budget.
 			bytes += unchargedCallBytes + streamOverheadBytes
 		}
-		c.charge.Set(l.responseBudget, client, bytes+c.headerBytes+c.responseBytes, c)
-	case c.stream == nil: // the call has not reached its handler
-		c.charge.Set(l.requestBudget, client, bytes+c.headerBytes, c)
+		c.charge.Set(l.responseBudget, client, bytes+c.headerBytes+c.responseBytes+c.statusBytes, c)
+	case c.stream == nil: // the call has not reached its handler, and never will if its method is unknown
+		c.charge.Set(l.requestBudget, client, bytes+c.headerBytes+unchargedCallBytes+streamOverheadBytes, c)
 	case !c.requestReceived && (c.kind == unaryCall || c.kind == serverStreamingCall && awaitsRequest):
 		c.charge.Set(l.requestBudget, client, bytes+c.headerBytes+runningCallOverheadBytes, c)
 	default:
@@ -182,6 +192,23 @@ func (c *call) removeLocked() {
 		if m.admittedCalls == 0 {
 			m.unpin()
 		}
+	}
+}
+
+// unwrittenBytes returns an upper bound on the responses of a streaming call that grpc-go holds.
+func (c *call) unwrittenBytes() int {
+	if t := c.tracker.Load(); t != nil && t.refs.Load() == 0 {
+		return 0
+	}
+	return int(c.sentBytes.Load())
+}
+
+// resetLocked removes a call that the client has reset. grpc-go drops the call only when its writer
+// gets to the reset, and a client that stops reading blocks the writer.
+func (c *call) resetLocked() {
+	c.removeLocked()
+	if m := c.conn; m.writing.Load() {
+		m.addToWriteQueueLocked(streamOverheadBytes + c.headerBytes + c.requests.bytes + c.statusBytes + max(c.responseBytes, c.unwrittenBytes()))
 	}
 }
 
@@ -261,6 +288,9 @@ func (c *call) finish(responseBytes int, err error) error {
 	c.finished = true
 	c.handlerReturned = true
 	c.responseBytes = responseBytes
+	if err != nil {
+		c.statusBytes = statusCopies * len(err.Error())
+	}
 	c.chargeLocked()
 	if c.removed {
 		m.resumeReadsLocked(c)

@@ -54,6 +54,15 @@ func (m *Message) ProtoReflect() protoreflect.Message {
 	return decoded
 }
 
+// size returns the length of the encoding, without Suffix.
+func (m *Message) size() int {
+	n := proto.Size(m.Proto)
+	for _, fields := range m.Encoded {
+		n += len(fields)
+	}
+	return n
+}
+
 // Codec extends the protobuf codec to marshal a *[Message] and to tolerate invalid UTF-8
 // in requests.
 type Codec struct{ encoding.CodecV2 }
@@ -65,7 +74,7 @@ func NewCodec() Codec { return Codec{encoding.GetCodecV2(grpcproto.Name)} }
 func (c Codec) Marshal(v any) (mem.BufferSlice, error) {
 	m, tracked := v.(*Message)
 	if !tracked {
-		return c.CodecV2.Marshal(v)
+		return c.marshalProto(v)
 	}
 	m.Tracker.Ref()
 	data, err := c.encode(m)
@@ -76,9 +85,21 @@ func (c Codec) Marshal(v any) (mem.BufferSlice, error) {
 	return append(data, m.Tracker), nil
 }
 
+// maxPooledBytes is the size of the largest response that may use grpc-go's buffer pool. The pool's
+// next size is 1 MiB, so an unread response could hold 32 times what the limits count.
+const maxPooledBytes = 32 << 10
+
+func (c Codec) marshalProto(v any) (mem.BufferSlice, error) {
+	if m, ok := v.(proto.Message); ok && proto.Size(m) > maxPooledBytes {
+		data, err := proto.Marshal(m)
+		return mem.BufferSlice{mem.SliceBuffer(data)}, err
+	}
+	return c.CodecV2.Marshal(v)
+}
+
 func (c Codec) encode(m *Message) (data mem.BufferSlice, err error) {
 	if m.Proto != nil {
-		if data, err = c.CodecV2.Marshal(m.Proto); err != nil {
+		if data, err = c.marshalProto(m.Proto); err != nil {
 			return nil, err
 		}
 	} else {

@@ -24,8 +24,8 @@
 //     connection.
 //  3. Handler return: unwritten messages outlive the handler and are still delivered, and
 //     a blocked SendMsg returns when the handler returns.
-//  4. Cancellation: grpc-go drops the unwritten messages of a canceled call. It frees
-//     them or leaves them to the garbage collector.
+//  4. Cancellation: grpc-go drops the unwritten messages of a canceled call, unless its
+//     writer is blocked. It frees them or leaves them to the garbage collector.
 //  5. Connection identity: the AuthInfo from ServerHandshake is visible to the
 //     grpc.InTapHandle callback, and the context that the callback returns is passed to
 //     the handler. Closing the handshake's net.Conn ends the connection's calls, and

@@ -2,6 +2,7 @@ package grpcsend
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"sync"
@@ -212,12 +213,30 @@ func LimitStream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo,
 	if err == nil {
 		err = handler(srv, &limitedStream{stream, c})
 	}
-	return c.finish(0, err)
+	if c.tracker.Load() != nil && !errors.Is(stream.Context().Err(), context.Canceled) {
+		return c.finish(0, err) // the call keeps its slot; see [Tracker.Finish]
+	}
+	return c.finish(c.unwrittenBytes(), err)
 }
 
 type limitedStream struct {
 	grpc.ServerStream
 	call *call
+}
+
+// SendMsg updates call.sentBytes. grpc-go accepts a message once less than WriteQuota of the earlier
+// ones is unwritten.
+func (s *limitedStream) SendMsg(m any) error {
+	c, size := s.call, frameOverheadBytes
+	switch m := m.(type) {
+	case *Message:
+		c.tracker.Store(m.Tracker.trackerState)
+		size += m.size()
+	case proto.Message:
+		size += proto.Size(m)
+	}
+	c.sentBytes.Store(int64(min(c.unwrittenBytes(), WriteQuota) + size))
+	return s.ServerStream.SendMsg(m)
 }
 
 func (s *limitedStream) RecvMsg(m any) error {

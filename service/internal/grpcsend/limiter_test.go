@@ -43,6 +43,8 @@ const (
 	unaryMethod        = healthgrpc.Health_List_FullMethodName
 	streamMethod       = "/test.Service/Method"
 	serverStreamMethod = "/test.Service/ServerStream"
+	downloadMethod     = "/test.Service/Download"
+	subscribeMethod    = "/test.Service/Subscribe"
 	// stillOpen is a placeholder code for a call that has not received a status yet.
 	stillOpen codes.Code = 99
 )
@@ -102,6 +104,23 @@ func readRequests(_ any, stream grpc.ServerStream) (err error) {
 	return err
 }
 
+// download sends one message that keeps the connection's writer busy.
+func download(srv any, stream grpc.ServerStream) error {
+	if err := stream.SendMsg(wrapperspb.Bytes(make([]byte, 32<<20))); err != nil {
+		return err
+	}
+	return readRequests(srv, stream)
+}
+
+// subscribe sends one tracked message, and fails when a request arrives.
+func subscribe(_ any, stream grpc.ServerStream) error {
+	conn, _ := FromContext(stream.Context())
+	_ = authenticate(stream.Context())
+	_ = stream.SendMsg(&Message{Proto: wrapperspb.String("subscribed"), Tracker: NewTracker(conn)})
+	_ = stream.RecvMsg(&wrapperspb.StringValue{})
+	return status.Error(codes.Unauthenticated, "token expired")
+}
+
 // withLimitedServer runs test against a server that allows 2 anonymous and 6 authenticated
 // connections.
 func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
@@ -121,7 +140,11 @@ func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
 			grpc.StreamInterceptor(LimitStream),
 			grpc.UnknownServiceHandler(readRequests))...)
 		server.RegisterService(&grpc.ServiceDesc{
-			ServiceName: "test.Service", Streams: []grpc.StreamDesc{{StreamName: "ServerStream", Handler: readRequests, ServerStreams: true}},
+			ServiceName: "test.Service", Streams: []grpc.StreamDesc{
+				{StreamName: "ServerStream", Handler: readRequests, ServerStreams: true},
+				{StreamName: "Download", Handler: download, ServerStreams: true},
+				{StreamName: "Subscribe", Handler: subscribe, ServerStreams: true, ClientStreams: true},
+			},
 		}, nil)
 		healthgrpc.RegisterHealthServer(DeferReads(server), health.NewServer())
 		go func() { _ = server.Serve(s.Listener(fakeTCPListener{s.listener})) }()
@@ -290,6 +313,36 @@ func TestLimiter_EvictsCallsThatAwaitRequest(t *testing.T) {
 			})
 		}
 	}
+}
+
+// On a slow link, the writer always waits for the socket, and its queue never empties.
+func TestLimiter_ReleasesResetCallsOfSlowReader(t *testing.T) {
+	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+		s.responseBudget.Size = 16 * streamOverheadBytes
+		c := s.dialWithoutReading("a", http2.Setting{ID: http2.SettingInitialWindowSize, Val: 1 << 30})
+		require.NoError(t, c.framer.WriteWindowUpdate(0, 1<<30))
+		c.open(downloadMethod)
+		for range 50 {
+			require.NoError(t, c.framer.WriteRSTStream(c.open(streamMethod), http2.ErrCodeCancel))
+			for id := c.send(c.open(unaryMethod), request(0), true); c.result(id) == stillOpen; {
+				frame, err := c.framer.ReadFrame()
+				require.NoError(t, err)
+				c.record(frame)
+			}
+		}
+		require.Zero(t, s.rejections(limits.ResponseMemory))
+	})
+}
+
+// All of a backend's subscriptions end at once when its token expires.
+func TestLimiter_DoesNotCountShortErrorOfSubscription(t *testing.T) {
+	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+		c := s.dialWithoutReading("a")
+		id := c.open(subscribeMethod)
+		c.open(downloadMethod) // blocks the writer
+		c.send(id, request(0), false)
+		require.Zero(t, s.responseBudget.Used())
+	})
 }
 
 func TestLimiter_LargeRequestsWait(t *testing.T) {

@@ -73,6 +73,9 @@ type meteredConn struct {
 	outHeaderLen   int // bytes of outHeader seen so far
 	unwrittenBytes int // bytes left in the current frame
 
+	// writing is true while the writer goroutine waits for the socket.
+	writing atomic.Bool
+
 	mu    sync.Mutex // guards the fields below and the connection's calls
 	calls map[uint32]*call
 	// unverifiedCall is the call whose token is awaiting verification. While it is not nil,
@@ -94,6 +97,10 @@ type meteredConn struct {
 	// that memory in a budget.
 	writeQueueBytes  int
 	writeQueueCharge limits.Charge
+	// The queue is first in, first out. bytesBeforeMark of it were queued before the call markID
+	// began, so they are gone once grpc-go writes a frame of that call or a later one.
+	markID          uint32
+	bytesBeforeMark int
 }
 
 func newMeteredConn(l *Limiter, raw, secured net.Conn) *meteredConn {
@@ -160,7 +167,7 @@ func (m *meteredConn) nextFrame() error {
 	case c != nil && header.kind() == http2.FrameData:
 		c.addDataLocked(&header, frame[frameHeaderBytes:])
 	case c != nil && header.kind() == http2.FrameRSTStream:
-		c.removeLocked()
+		c.resetLocked()
 	}
 	return nil
 }
@@ -185,8 +192,9 @@ func (m *meteredConn) throttle(header *frameHeader) {
 
 // chargeWriteQueueLocked accounts for the replies that a frame adds to grpc-go's write
 // queue. If the client does not read, the queue can grow to 10,000 items of any size. The
-// estimate is reset only when the queue empties, which may never happen on a busy
-// connection. Small items are therefore counted only while the connection is anonymous.
+// estimate shrinks only when the queue empties or a newer call is answered, which may never
+// happen on a busy connection. Small items are therefore counted only while the connection is
+// anonymous.
 func (m *meteredConn) chargeWriteQueueLocked(header *frameHeader) {
 	if m.pendingHeaders.kind() == http2.FrameHeaders && header.kind() != http2.FrameContinuation {
 		// The previous HEADERS frame did not start a call, so assume that grpc-go rejected
@@ -197,17 +205,26 @@ func (m *meteredConn) chargeWriteQueueLocked(header *frameHeader) {
 	if header.kind() == http2.FrameSettings {
 		m.writeQueueBytes += 2 * header.length()
 	}
+	if !m.admitted {
+		m.writeQueueBytes += frameOverheadBytes
+	}
+	m.addToWriteQueueLocked(0)
+}
+
+func (m *meteredConn) addToWriteQueueLocked(bytes int) {
 	b := m.limiter.responseBudget
 	if !m.admitted {
 		b = m.limiter.anonymousBudget
-		m.writeQueueBytes += frameOverheadBytes
 	}
+	m.writeQueueBytes += bytes
 	m.writeQueueCharge.Set(b, m.client, m.writeQueueBytes-unchargedWriteQueueBytes, m)
 }
 
 func (m *meteredConn) Write(p []byte) (int, error) {
 	m.observeWrite(p)
+	m.writing.Store(true)
 	n, err := m.Conn.Write(p)
+	m.writing.Store(false)
 	if err != nil {
 		m.release() // grpc-go waits for the reader to fail, but the reader may be paused
 	}
@@ -218,7 +235,7 @@ func (m *meteredConn) observeWrite(p []byte) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if len(p) < writeBufferBytes { // grpc-go flushes a partial buffer only when it has nothing more to write
-		m.writeQueueBytes = 0
+		m.writeQueueBytes, m.bytesBeforeMark = 0, 0
 		m.writeQueueCharge.Clear()
 	}
 	for len(p) > m.unwrittenBytes {
@@ -231,6 +248,10 @@ func (m *meteredConn) observeWrite(p []byte) {
 		}
 		m.outHeaderLen = 0
 		m.unwrittenBytes = m.outHeader.length()
+		if m.bytesBeforeMark > 0 && m.outHeader.streamID() >= m.markID && !m.closed {
+			m.addToWriteQueueLocked(-m.bytesBeforeMark)
+			m.bytesBeforeMark = 0
+		}
 		if kind := m.outHeader.kind(); kind == http2.FrameRSTStream || kind == http2.FrameHeaders && m.outHeader.has(http2.FlagHeadersEndStream) {
 			if c := m.calls[m.outHeader.streamID()]; c != nil {
 				c.removeLocked()
