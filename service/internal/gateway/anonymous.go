@@ -55,7 +55,7 @@ type anonymousListener struct {
 	net.Listener
 	limiter   *limits.ConnLimiter
 	inputRate *rate.Limiter
-	budget    *limits.Budget
+	budgets   *limits.Budgets
 }
 
 // anonymousUsage counts the requests and input that a connection has received since it was
@@ -70,9 +70,9 @@ func (u *anonymousUsage) estimatedMemory() int {
 	return memory
 }
 
-func newAnonymousListener(lis net.Listener, usesTLS bool, budget *limits.Budget, rejections *limits.Recorder) *anonymousListener {
+func newAnonymousListener(lis net.Listener, usesTLS bool, budgets *limits.Budgets, rejections *limits.Recorder) *anonymousListener {
 	return &anonymousListener{
-		Listener: lis, budget: budget, inputRate: rate.NewLimiter(anonymousInputRate, anonymousInputRate),
+		Listener: lis, budgets: budgets, inputRate: rate.NewLimiter(anonymousInputRate, anonymousInputRate),
 		limiter: limits.NewConnLimiter(limits.AnonymousConnConfig(maxAnonymousConns, usesTLS, rejections)),
 	}
 }
@@ -83,7 +83,8 @@ func (l *anonymousListener) Accept() (net.Conn, error) {
 		return nil, err
 	}
 	c := &meteredConn{Conn: conn, listener: l, done: make(chan struct{})}
-	c.memory = l.budget.NewHolder(conn.RemoteAddr().String(), func() { _ = c.abort() })
+	c.client.Store(new(conn.RemoteAddr().String()))
+	c.memory = l.budgets.Anonymous.NewHolder(*c.client.Load(), func() { _ = c.abort() })
 	l.limiter.Add(c)
 	return c, nil
 }
@@ -101,6 +102,8 @@ type meteredConn struct {
 	// these requests. When the connection authenticates, markAuthenticated uses this set to
 	// start tracking each request separately.
 	unauthenticatedRequests sync.Map
+	// client is the identity that authenticated the connection, and until then its address.
+	client atomic.Pointer[string]
 	// memory is closed when the connection authenticates.
 	memory *limits.Holder
 
@@ -139,7 +142,7 @@ func withAnonymousLimits(next http.HandlerFunc) http.Handler {
 		if !c.authenticated.Load() {
 			c.onRequest()
 		}
-		request := &meteredRequest{ResponseWriter: w, conn: c, http2: r.ProtoMajor == 2}
+		request := &meteredRequest{ResponseWriter: w, conn: c, http2: w.(*trackingWriter).isHTTP2()}
 		request.serve(next, r)
 	})
 }
@@ -236,6 +239,7 @@ func markAuthenticated(r *http.Request, caller limits.Caller) {
 		request.authenticated.Store(true)
 	}
 	if c := asMeteredConn(requestConn(r)); c != nil && !c.authenticated.Swap(true) {
+		c.client.Store(&caller.ID)
 		c.listener.limiter.RemoveAuthenticated(c)
 		c.memory.Close()
 		for request := range c.unauthenticatedRequests.Range {

@@ -4,11 +4,16 @@ import (
 	"context"
 	"io"
 	"net/http"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
+
+// stuckAfter is how long an HTTP/2 request may take to close before chargeUntilClosed counts it. It
+// must exceed the delays of an overloaded server, which could otherwise close a proxy's connection.
+const stuckAfter = time.Second
 
 // meteredRequest counts one request toward the memory budget for unauthenticated
 // clients. That budget normally applies to whole connections, but a connection
@@ -25,14 +30,19 @@ type meteredRequest struct {
 	http2                             bool
 	memory                            *limits.Holder
 	authenticated, wroteBody, charged atomic.Bool
+	// lacksSlot is true for an event stream until it has a streaming slot, and thus a quota.
+	lacksSlot atomic.Bool
+	ended     sync.Once
 }
 
 // serve calls next. It wraps the request body and the response writer so that every read and
 // write calls m.charge.
 func (m *meteredRequest) serve(next http.Handler, r *http.Request) {
-	m.memory = m.conn.listener.budget.NewHolder(r.RemoteAddr, m.abort)
+	m.memory = m.conn.listener.budgets.Anonymous.NewHolder(r.RemoteAddr, m.abort)
 	defer m.memory.Close() // a ResponseWriter must not be used after its handler has returned
 	defer m.conn.unauthenticatedRequests.Delete(m)
+	defer m.chargeUntilClosed()
+	m.lacksSlot.Store(isEventStream(r))
 	r = r.WithContext(context.WithValue(r.Context(), meteredRequestKey{}, m))
 	r.Body = meteredBody{r.Body, m}
 	next.ServeHTTP(m, r)
@@ -53,6 +63,9 @@ type meteredRequestKey struct{}
 // markAuthenticated calls chargeSeparately when the connection authenticates.
 func (m *meteredRequest) charge() {
 	if m.authenticated.Load() {
+		if m.lacksSlot.Load() {
+			m.chargeUntilClosed()
+		}
 		return
 	}
 	// Store the request before checking the connection, so that a concurrent markAuthenticated
@@ -69,12 +82,36 @@ func (m *meteredRequest) chargeSeparately() {
 	}
 }
 
+// chargeUntilClosed counts an HTTP/2 request that has finished, or was refused or aborted, toward
+// the response budget. No quota counts such a request, but net/http holds it until the client has
+// read the response or the reset. Only closing the connection can free it. A proxy reads such small
+// responses at once, so its connection is not at risk.
+func (m *meteredRequest) chargeUntilClosed() {
+	if !m.http2 {
+		return
+	}
+	m.ended.Do(func() {
+		c, closed := m.conn, m.ResponseWriter.(*trackingWriter).streamClosed()
+		go func() {
+			select {
+			case <-closed:
+			case <-time.After(stuckAfter):
+				memory := c.listener.budgets.Responses.NewHolder(*c.client.Load(), func() { _ = c.abort() })
+				defer memory.Close()
+				memory.Add(memoryPerRequest)
+				<-closed
+			}
+		}()
+	})
+}
+
 // abort ends the request. On HTTP/2, it sets a write deadline in the past, which makes
 // net/http reset the request's stream and keep the connection open. On HTTP/1.1, it closes
 // the connection.
 func (m *meteredRequest) abort() {
 	if m.http2 {
 		_ = http.NewResponseController(m.ResponseWriter).SetWriteDeadline(time.Unix(1, 0))
+		m.chargeUntilClosed()
 	} else {
 		_ = m.conn.Close()
 	}

@@ -180,7 +180,7 @@ func New(lis net.Listener, config Config) *Gateway {
 	}
 	config.Rejections.Declare(limitUpstreamSubscriptions)
 	if config.Verifier != nil || config.Signer != nil {
-		g.lis = newAnonymousListener(g.lis, config.TLS != nil, &config.Budgets.Anonymous, config.Rejections)
+		g.lis = newAnonymousListener(g.lis, config.TLS != nil, config.Budgets, config.Rejections)
 	}
 	if config.TLS != nil {
 		g.lis = tls.NewListener(g.lis, config.TLS)
@@ -283,6 +283,9 @@ func requestConn(r *http.Request) net.Conn {
 // responses and protects the request's connection from eviction.
 func (g *Gateway) acquireStreamingSlot(r *http.Request) (release func(), err error) {
 	if release, ok := g.limiter.Pin(requestConn(r)); ok {
+		if request, ok := r.Context().Value(meteredRequestKey{}).(*meteredRequest); ok {
+			request.lacksSlot.Store(false)
+		}
 		return release, nil
 	}
 	return nil, &transcode.LimitError{Limit: limitConns, Message: fmt.Sprintf(

@@ -98,6 +98,18 @@ func (w *trackingWriter) FlushError() error {
 // Unwrap supports [http.ResponseController].
 func (w *trackingWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
+// isHTTP2 reports whether the connection uses HTTP/2. A request's ProtoMajor cannot tell, because
+// net/http also accepts "PRI * HTTP/2.0" on an HTTP/1 connection.
+func (w *trackingWriter) isHTTP2() bool {
+	_, isHTTP1 := w.ResponseWriter.(http.Hijacker)
+	return !isHTTP1
+}
+
+// streamClosed returns a channel that receives a value when an HTTP/2 request's stream has closed.
+func (w *trackingWriter) streamClosed() <-chan bool {
+	return w.ResponseWriter.(http.CloseNotifier).CloseNotify() //nolint:staticcheck // the request's context ends earlier, when the handler returns
+}
+
 // originMatcher returns a function that matches an origin against the allowed patterns,
 // or nil if allowed is empty.
 func originMatcher(allowed []string) func(origin string) bool {
