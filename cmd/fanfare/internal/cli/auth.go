@@ -165,12 +165,11 @@ func refersToKey(value string) bool {
 // topDirectoryPattern matches the start of an absolute path, such as "/run/".
 var topDirectoryPattern = regexp.MustCompile(`^/[^/]+/`)
 
-// isLocalPath reports whether path exists. For an absolute path, the first directory is enough,
-// because the file may be unreadable or not mounted. Fewer than one in ten million random Base64
-// secrets start like that.
+// isLocalPath is like isPath, but also accepts any absolute path whose first directory exists.
+// Fewer than one in ten million random Base64 secrets start like that.
 func isLocalPath(path string) bool {
-	_, err := os.Lstat(cmp.Or(topDirectoryPattern.FindString(path), path))
-	return err == nil
+	_, err := os.Lstat(topDirectoryPattern.FindString(path))
+	return err == nil || isPath(path)
 }
 
 func (o *authOptions) loadRules() error {

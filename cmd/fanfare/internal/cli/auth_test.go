@@ -1,7 +1,13 @@
 package cli
 
 import (
+	"crypto/ed25519"
+	"crypto/x509"
+	"encoding/base64"
+	"encoding/pem"
+	"fmt"
 	"net/http"
+	"net/http/httptest"
 	"strings"
 	"testing"
 
@@ -79,13 +85,30 @@ func TestSecretVariable_IgnoredBesideAnotherKey(t *testing.T) {
 	token, otherKey := signToken(t, "--subscribe *"), tempFile(t, strings.ToUpper(testSecret))
 	otherToken := strings.TrimSpace(sh.run("token --edge --subscribe * --jwt-secret-file", otherKey).expect(exitOK, warning).stdout)
 
-	s := sh.serve("--jwt-secret-file", otherKey)
-	s.await(warning)
-	s.withToken(token).run("streams").expectError(exitFailed, "UNAUTHENTICATED")
-	for _, flag := range []string{"--jwt-secret-file", "--signed-url-key-file"} {
-		edge := sh.withServer(s.address).withToken(otherToken).start(edgeOnFreePort, flag, otherKey)
+	public, _, err := ed25519.GenerateKey(nil)
+	require.NoError(t, err)
+	der, err := x509.MarshalPKIXPublicKey(public)
+	require.NoError(t, err)
+	jwks := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Fprintf(w, `{"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": "a", "x": %q}]}`, base64.RawURLEncoding.EncodeToString(public))
+	}))
+	t.Cleanup(jwks.Close)
+
+	upstream := sh.serve("--jwt-secret-file", otherKey)
+	for _, flags := range [][]string{
+		{"--jwt-secret-file", otherKey},
+		{"--jwt-public-key-file", tempFile(t, string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: der})))},
+		{"--jwt-jwks-url", jwks.URL},
+		{"--signed-url-key-file", otherKey},
+	} {
+		edge := sh.withServer(upstream.address).withToken(otherToken).start(edgeOnFreePort, flags...)
+		require.Equal(t, http.StatusUnauthorized, httpStatus(t, edge.url()+"/v1/events/c/s", "Authorization", "Bearer "+token), flags)
 		edge.await(warning)
-		require.Equal(t, http.StatusUnauthorized, httpStatus(t, edge.url()+"/v1/events/c/s", "Authorization", "Bearer "+token), flag)
+		if flags[0] != "--signed-url-key-file" { // a replica needs a JWT key beside that one
+			s := sh.serve(flags...)
+			s.withToken(token).run("streams").expectError(exitFailed, "UNAUTHENTICATED")
+			s.await(warning)
+		}
 	}
 }
 
@@ -109,7 +132,10 @@ func TestSecretVariable_RefusesGuessableValues(t *testing.T) {
 		"./secrets/production/fanfare-jwt-secret":       "path",
 		"@Microsoft.KeyVault(VaultName=v;SecretName=s)": "expression",
 		"s3://bucket/production/fanfare-jwt-secret":     "URL",
-		"hunter2": "too short",
+		"/unmounted/secrets/jwt_signing_key_production": "path",
+		"~/Documents/fanfare/production-jwt-secret":     "path",
+		path + " (Copy)": "path",
+		"hunter2":        "too short",
 		`-----BEGIN PUBLIC KEY-----\nhunter2\n-----END PUBLIC KEY-----`: "PEM",
 	} {
 		sh := newShell(t).withEnv("FANFARE_JWT_SECRET="+value, "FANFARE_STORE=sqlite::memory:")
@@ -122,7 +148,7 @@ func TestSecretVariable_RefusesGuessableValues(t *testing.T) {
 
 func TestSecretVariable_AcceptsRandomSecrets(t *testing.T) {
 	t.Parallel()
-	for _, secret := range []string{"/" + testSecret, "//" + testSecret, "/x7Q/" + testSecret, testSecret + "==", "$(" + testSecret, testSecret + "\n"} {
+	for _, secret := range []string{"/Q" + testSecret, "//Q" + testSecret, "/x7Q/" + testSecret, testSecret + "==", "$(" + testSecret, testSecret + "\n"} {
 		newShell(t).withEnv("FANFARE_JWT_SECRET=" + secret).mustRun("token")
 	}
 }

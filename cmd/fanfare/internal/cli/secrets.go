@@ -23,12 +23,21 @@ func quoteArgument(arg string) string {
 	return strconv.Quote(arg)
 }
 
-// checkSecretPath fails if a flag that takes the path of a secret may hold the secret itself: the
-// value is long enough, and the path in it does not exist. If it succeeds, errors may quote the
-// path. The value's form proves nothing, because Base64 has slashes too.
+// pathPattern matches what Base64 and random passwords practically never are: a lowercase name with
+// a slash, or an absolute path with a character that Base64 lacks.
+var pathPattern = regexp.MustCompile(`^([a-z0-9_.:~-]*/[a-z0-9_.:#/-]+|/[\w/]*[_.-][\w./-]*)$`)
+
+// isPath reports whether value names a file, which may be unreadable or not mounted.
+func isPath(value string) bool {
+	_, err := os.Lstat(value)
+	return err == nil || pathPattern.MatchString(value)
+}
+
+// checkSecretPath fails if a flag that takes the path of a secret may hold the secret itself. If it
+// succeeds, errors may quote the path.
 func checkSecretPath(flag, value, path string) error {
 	_, err := os.Lstat(path)
-	if err == nil || len(value) < minSecretBytes {
+	if len(value) < minSecretBytes || isPath(path) {
 		return nil
 	}
 	remedy := fmt.Sprintf("this flag and %s take a path, not the file's contents", envVarName(flag))

@@ -110,3 +110,9 @@ func TestSecrets_LongPathIsQuotedIfItExists(t *testing.T) {
 	require.NoError(t, os.Symlink("nowhere", link))
 	newShell(t).run("token --jwt-secret-file", "id="+link).expectError(exitUsage, link)
 }
+
+func TestSecrets_UnreadablePathIsQuoted(t *testing.T) {
+	t.Parallel()
+	const path = "/dev/null/fanfare.example.com/privkey.pem" // not even root can read it
+	newShell(t).run("serve --store sqlite::memory: --tls-cert-file", tlstest.New(t).Cert, "--tls-key-file", path).expectError(exitUsage, path)
+}
