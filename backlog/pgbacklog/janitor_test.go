@@ -147,8 +147,36 @@ func TestJanitor_LimitsTimePerStep(t *testing.T) {
 	s.execute(t, `update fanfare.streams set cleanup_at = now()`)
 	j := newJanitor(s.publishPool, s.sql, &s.leaseExpiry, Config{JanitorInterval: time.Nanosecond}.withDefaults())
 	require.NoError(t, j.sweep(t.Context()))
-	require.Equal(t, sweepStreamBatch, s.countRows(t, "streams where cleanup_at is not null"))
+	require.Equal(t, 2*sweepStreamBatch-1, s.countRows(t, "streams where cleanup_at is not null"))
 	require.True(t, j.unfinished.Load())
+}
+
+// The trigger makes each row as slow to delete as a large payload, so that a full batch times out.
+func TestJanitor_ShrinksSlowBatches(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct{ table, fill string }{
+		"streams": {"channel_frames", `select fanfare.set_policy('c', backlog => 0);
+			select fanfare.publish('c', (n % 32)::text, '') from generate_series(1, 320) n; update fanfare.streams set cleanup_at = now()`},
+		"retired epochs": {"channel_frames", `select fanfare.publish('c', '', '') from generate_series(1, 320);
+			select fanfare.close_stream('c', ''); select fanfare.publish_ephemeral('c', '', '')`},
+		"tasks": {"tasks", `insert into fanfare.tasks (channel, group_name, state, finished)
+			select 'c', 'g', 'completed', now() - interval '2 days' from generate_series(1, 320)`},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := openStore(t)
+			s.execute(t, test.fill)
+			s.execute(t, `update fanfare.settings set grace = '0';
+				create function slow() returns trigger language plpgsql as 'begin perform pg_sleep(0.01); return old; end';
+				create trigger slow before delete on fanfare.`+test.table+` for each row execute function slow()`)
+			j := newJanitor(s.publishPool, s.sql, &s.leaseExpiry, Config{JanitorInterval: 200 * time.Millisecond}.withDefaults())
+			j.txTimeout = 2 * time.Second
+			testenv.Eventually(t, "some rows to be deleted", func() bool {
+				require.NoError(t, j.sweep(t.Context()))
+				return s.countRows(t, test.table) < 320
+			})
+		})
+	}
 }
 
 func TestJanitor_FailedStepDoesNotSkipOthers(t *testing.T) {
