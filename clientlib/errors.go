@@ -197,21 +197,30 @@ func errorFromProto(item *fanfarev1.Error) *Error {
 	return e
 }
 
-// validateUTF8 returns an INVALID_FIELD error for the first field that is not valid
-// UTF-8. path is the prefix for field names in the error, such as "frames[1]", or empty
-// for top-level fields.
+// maxStringBytes is far above the limit of every string field. The server checks the exact limits.
+const maxStringBytes = 64 << 10
+
+// validateStrings returns an INVALID_FIELD error for the first field that is not valid
+// UTF-8, or is far too long. path is the prefix for field names in the error, such as
+// "frames[1]", or empty for top-level fields.
 //
-// The client must do this check because protobuf cannot marshal invalid UTF-8. A marshaling
-// error would abort the whole RPC, which other frames or subscriptions may share.
-func validateUTF8(path string, fields ...stringField) *Error {
+// The client must do this check because protobuf cannot marshal invalid UTF-8, and gRPC refuses
+// a huge message. Either would abort the whole RPC, which other frames or subscriptions may share.
+func validateStrings(path string, fields ...stringField) *Error {
 	for _, f := range fields {
-		if utf8.ValidString(f.value) {
+		var problem string
+		switch {
+		case len(f.value) > maxStringBytes:
+			problem = fmt.Sprintf(" has %d bytes; no text field may exceed 8 KiB, and names may have 255 bytes", len(f.value))
+		case !utf8.ValidString(f.value):
+			problem = " is not valid UTF-8"
+		default:
 			continue
 		}
 		if path != "" {
 			f.field = path + "." + f.field
 		}
-		return &Error{Code: codes.InvalidArgument, Reason: ReasonInvalidField, Field: f.field, Message: f.field + " is not valid UTF-8"}
+		return &Error{Code: codes.InvalidArgument, Reason: ReasonInvalidField, Field: f.field, Message: f.field + problem}
 	}
 	return nil
 }

@@ -69,7 +69,7 @@ func (c *Client) GetPresence(ctx context.Context, stream Stream) ([]Member, erro
 
 // loadPresence returns a stream's members and the position of the last change to them.
 func (c *Client) loadPresence(ctx context.Context, stream Stream) (memberSet, Position, error) {
-	if e := stream.validateUTF8(); e != nil {
+	if e := stream.validateStrings(); e != nil {
 		return nil, Position{}, e
 	}
 	response, err := callUnary(ctx, c, readOnlyCall, c.stub.GetPresence, &fanfarev1.GetPresenceRequest{Channel: stream.Channel, Scope: stream.Scope})

@@ -111,7 +111,7 @@ func (p preparedFrame) hasGeneratedKey() bool { return p.frame.GetGeneratedKey()
 // prepare validates f and adds its idempotency key and trace context. path locates the
 // frame in its request, for error messages.
 func (c *Client) prepare(ctx context.Context, path string, f FrameInput) (preparedFrame, error) {
-	if e := f.validateUTF8(path); e != nil {
+	if e := f.validateStrings(path); e != nil {
 		return preparedFrame{frame: f.proto()}, e
 	}
 	f.Headers = c.telemetry.inject(ctx, f.Headers, f.IdempotencyKey)
@@ -433,9 +433,9 @@ type Published struct {
 	Duplicate bool
 }
 
-// validateUTF8 checks the frame's string fields. path locates the frame in its request.
-func (f *FrameInput) validateUTF8(path string) *Error {
-	e := validateUTF8(path,
+// validateStrings checks the frame's string fields. path locates the frame in its request.
+func (f *FrameInput) validateStrings(path string) *Error {
+	e := validateStrings(path,
 		stringField{"channel", f.Channel},
 		stringField{"scope", f.Scope},
 		stringField{"content_type", f.ContentType},
@@ -443,7 +443,7 @@ func (f *FrameInput) validateUTF8(path string) *Error {
 		stringField{"idempotency_key", f.IdempotencyKey})
 	for name, value := range f.Headers {
 		if e == nil {
-			e = validateUTF8(path, stringField{"headers", name}, stringField{"headers", value})
+			e = validateStrings(path, stringField{"headers", name}, stringField{"headers", value})
 		}
 	}
 	return e

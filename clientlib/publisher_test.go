@@ -395,6 +395,22 @@ func TestPublisher_IsolatesOversizedFrame(t *testing.T) {
 	sub.expectFrames(append(numbers(1, 12), "marker")...)
 }
 
+// The end of the RPC would also lose the response to a frame that the server has stored.
+func TestPublisher_SendsOversizedFrameAlone(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := &fakeServer{}
+		p := server.client(t).NewPublisher(t.Context(), clientlib.WithWindow(0, 64<<20))
+		earlier := enqueueFrame(t, p, ephemeral("s", "earlier"))
+		enqueue(t, p, "s", strings.Repeat("x", 5<<20))
+		call := server.acceptPublishPipeline()
+		call.expect("earlier")
+		go func() { _, _ = call.stream.Recv() }() // fails, because the fake server has gRPC's default limit
+		synctest.Wait()
+		call.ack("earlier")
+		requirePublished(t, earlier)
+	})
+}
+
 // A proxy's rate limit causes the same status code as an oversized frame. The publisher
 // must not conclude from a few such errors that the frame is too large.
 func TestPublisher_SurvivesBriefProxyRejections(t *testing.T) {

@@ -159,11 +159,12 @@ func (p *Publisher) nextMessage() (frames []*Pending, finished bool) {
 	// More frames in flight could keep leaveIfSafeLocked from ever leaving.
 	for len(p.queue) > 0 && p.leave == nil {
 		f := p.queue[0]
-		suspect := f.id <= p.lastSuspectID
+		size := proto.Size(f.frame)
+		suspect := f.id <= p.lastSuspectID || size > maxSharedCallBytes
 		if len(p.inFlight) > 0 && (suspect || p.isolating) {
 			break
 		}
-		bytes += proto.Size(f.frame)
+		bytes += size
 		if len(frames) > 0 && !p.canAppendLocked(frames, f, bytes) {
 			break
 		}

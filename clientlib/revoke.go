@@ -13,7 +13,7 @@ import (
 //
 // Revoke requires the admin permission. It retries transient errors until ctx is done.
 func (c *Client) Revoke(ctx context.Context, subject string) (until time.Time, err error) {
-	if e := validateUTF8("", stringField{"subject", subject}); e != nil {
+	if e := validateStrings("", stringField{"subject", subject}); e != nil {
 		return time.Time{}, e
 	}
 	response, err := callUnary(ctx, c, idempotentCall, c.stub.Revoke, &fanfarev1.RevokeRequest{Subject: subject})

@@ -172,6 +172,23 @@ func TestSession_EndedNoticeAffectsOnlyOneSubscription(t *testing.T) {
 	})
 }
 
+func TestSession_OversizedRequestAffectsOnlyOneSubscription(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, clientlib.WithSession())
+	healthy := subscribe(t, f.client, "s", clientlib.Live())
+	await[*clientlib.CaughtUp](healthy)
+	huge := strings.Repeat("x", 10<<20)
+	for _, r := range []*reader{
+		subscribe(t, f.client, huge, clientlib.Live()),
+		subscribe(t, f.client, "s", clientlib.Live(), clientlib.WithJoin(clientlib.Member{Name: "n", Info: huge})),
+	} {
+		_, err := r.next()
+		requireCode(t, err, codes.InvalidArgument)
+	}
+	publish(t, f.directClient, "s", "a")
+	healthy.expect("1 a")
+}
+
 func TestSession_RefusedSubscriptionContinuesAsOwnCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const maxDetached = 5000

@@ -14,7 +14,7 @@ import (
 // Sealing requires the seal permission. It is idempotent, so transient errors are retried
 // until ctx is done.
 func (c *Client) SealStream(ctx context.Context, stream Stream) (Position, error) {
-	if e := stream.validateUTF8(); e != nil {
+	if e := stream.validateStrings(); e != nil {
 		return Position{}, e
 	}
 	response, err := callUnary(ctx, c, idempotentCall, c.stub.SealStream, &fanfarev1.SealStreamRequest{Channel: stream.Channel, Scope: stream.Scope})
@@ -36,7 +36,7 @@ type CloseOptions struct {
 // if a failed attempt may have taken effect, CloseStream returns [ErrOutcomeUnknown] instead
 // of retrying. Other transient errors are retried until ctx is done.
 func (c *Client) CloseStream(ctx context.Context, stream Stream, options CloseOptions) (Position, error) {
-	if e := stream.validateUTF8(); e != nil {
+	if e := stream.validateStrings(); e != nil {
 		return Position{}, e
 	}
 	request := &fanfarev1.CloseStreamRequest{Channel: stream.Channel, Scope: stream.Scope}
@@ -67,7 +67,7 @@ type StreamState struct {
 // GetStream returns a stream's state. The error matches [ErrStreamNotFound] if the stream
 // does not exist. Transient errors are retried until ctx is done.
 func (c *Client) GetStream(ctx context.Context, stream Stream) (StreamState, error) {
-	if e := stream.validateUTF8(); e != nil {
+	if e := stream.validateStrings(); e != nil {
 		return StreamState{}, e
 	}
 	response, err := callUnary(ctx, c, readOnlyCall, c.stub.GetStream, &fanfarev1.GetStreamRequest{Channel: stream.Channel, Scope: stream.Scope})
@@ -111,7 +111,7 @@ type Page struct {
 // ReadFrames returns one page of a stream's backlog without subscribing. A page holds up to
 // 1 MiB, or a single larger frame. Transient errors are retried until ctx is done.
 func (c *Client) ReadFrames(ctx context.Context, stream Stream, options ReadOptions) (Page, error) {
-	if e := stream.validateUTF8(); e != nil {
+	if e := stream.validateStrings(); e != nil {
 		return Page{}, e
 	}
 	request := &fanfarev1.ReadFramesRequest{Channel: stream.Channel, Scope: stream.Scope, Limit: options.Limit}
@@ -136,6 +136,6 @@ func (c *Client) ReadFrames(ctx context.Context, stream Stream, options ReadOpti
 	return page, nil
 }
 
-func (s Stream) validateUTF8() *Error {
-	return validateUTF8("", stringField{"channel", s.Channel}, stringField{"scope", s.Scope})
+func (s Stream) validateStrings() *Error {
+	return validateStrings("", stringField{"channel", s.Channel}, stringField{"scope", s.Scope})
 }

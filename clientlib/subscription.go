@@ -69,8 +69,8 @@ func (c *Client) Subscribe(ctx context.Context, stream Stream, start Start, opti
 	}
 	s.resume.join = cfg.join
 	ctx, s.cancel = context.WithCancelCause(ctx)
-	joinErr := validateUTF8("join", stringField{"name", cfg.join.GetName()}, stringField{"info", cfg.join.GetInfo()})
-	if e := cmp.Or(stream.validateUTF8(), joinErr); e != nil {
+	joinErr := validateStrings("join", stringField{"name", cfg.join.GetName()}, stringField{"info", cfg.join.GetInfo()})
+	if e := cmp.Or(stream.validateStrings(), joinErr); e != nil {
 		s.abort(e)
 		return s
 	}

@@ -87,7 +87,7 @@ func (c *Client) Enqueue(ctx context.Context, channel, group string, payload []b
 	for name, value := range options.Headers {
 		fields = append(fields, stringField{"headers", name}, stringField{"headers", value})
 	}
-	if e := validateUTF8("", fields...); e != nil {
+	if e := validateStrings("", fields...); e != nil {
 		return Enqueued{}, e
 	}
 	response, err := callUnary(ctx, c, nonIdempotentCall, c.taskStub.Enqueue, &fanfarev1.EnqueueRequest{

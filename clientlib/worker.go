@@ -92,7 +92,7 @@ type WorkOptions struct {
 // [Client.Close] also cancels the handlers at once, and Work then returns [ErrClosed]. Do
 // not call Close from a handler.
 func (c *Client) Work(ctx context.Context, channel, group string, handler Handler, options WorkOptions) error {
-	if e := validateUTF8("", stringField{"channel", channel}, stringField{"group", group}); e != nil {
+	if e := validateStrings("", stringField{"channel", channel}, stringField{"group", group}); e != nil {
 		return e
 	}
 	if n := options.Concurrency; n < 0 || n > MaxConcurrency {

@@ -1,0 +1,46 @@
+//go:build e2e
+
+package conformance_test
+
+import (
+	"encoding/base64"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+// TestOversizedFrame checks a frame that makes gRPC end the publisher's call. The frames before it
+// have no idempotency keys, so the client must neither lose their results nor send them again.
+func TestOversizedFrame(t *testing.T) {
+	const earlierFrames = 1000
+	for name, command := range agentCommands(t) {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			a := startAgent(t, command, []string{startAuthServer(t).Addr}, false, []duration{duration(time.Hour)})
+			a.send(message{"op": "subscribe", "id": "sub", "channel": "c", "scope": "s", "start": message{"live": true}})
+			require.Equal(t, "subscribed", a.next("sub").text("event"))
+			require.Equal(t, "caught_up", a.next("sub").text("event"))
+			publish := func(op, id string, size int) {
+				a.send(message{
+					"op": op, "id": id, "channel": "c", "scope": "s", "event_type": id, "ephemeral": true,
+					"payload": base64.StdEncoding.EncodeToString(make([]byte, size)),
+				})
+			}
+			for i := range earlierFrames {
+				publish("publish_pipelined", strconv.Itoa(i), 1)
+			}
+			publish("publish_pipelined", "oversized", 10<<20)
+
+			for i := range earlierFrames {
+				require.Equal(t, "published", a.next(strconv.Itoa(i)).text("event"))
+				require.Equal(t, strconv.Itoa(i), a.next("sub").text("event_type"))
+			}
+			require.Equal(t, "RESOURCE_EXHAUSTED", a.next("oversized").text("code"))
+			publish("publish", "marker", 1)
+			require.Equal(t, "published", a.next("marker").text("event"))
+			require.Equal(t, "marker", a.next("sub").text("event_type"))
+		})
+	}
+}
