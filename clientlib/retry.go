@@ -90,6 +90,13 @@ func (r *retryPolicy) onProgress() {
 	r.backoff.reset()
 }
 
+// restart is called after a permanent error, if later work will use the same policy. That work
+// gets a backoff and a token refresh of its own.
+func (r *retryPolicy) restart() {
+	r.onProgress()
+	r.auth = authState{tokens: r.auth.tokens}
+}
+
 // onFailure returns the delay before the next attempt. If permanent is true, the RPC
 // must not be retried.
 func (r *retryPolicy) onFailure(e *Error) (delay time.Duration, permanent bool) {

@@ -300,6 +300,20 @@ func TestSession_RefreshesRejectedToken(t *testing.T) {
 	})
 }
 
+func TestSession_RefreshesAgainForLaterSubscriptions(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, c := newFakeSession(t, withNumberedTokens())
+		for round := range 2 {
+			r := subscribe(t, c, "s", clientlib.Oldest())
+			server.acceptSession().end(plainError(codes.Unauthenticated))
+			call := server.acceptSession()
+			require.Equal(t, fmt.Sprint("Bearer token-", round+1), authorizationHeader(call.ctx))
+			call.end(plainError(codes.Unauthenticated))
+			requireCode(t, r.drain(), codes.Unauthenticated)
+		}
+	})
+}
+
 func TestSession_RenewsTokenBeforeExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		expires := time.Now().Add(time.Minute)

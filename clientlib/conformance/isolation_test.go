@@ -44,3 +44,23 @@ func TestOversizedFrame(t *testing.T) {
 		})
 	}
 }
+
+// TestRefreshAfterRejection checks that a subscription asks for a new token, even if an earlier one
+// has failed because its refreshed token was rejected too.
+func TestRefreshAfterRejection(t *testing.T) {
+	for name, command := range agentCommands(t) {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			address := startAuthServer(t).Addr
+			for _, session := range []bool{false, true} {
+				a := launchAgent(t, command, message{"op": "connect", "targets": []string{address}, "tokens": true, "session": session})
+				a.send(message{"op": "tokens", "tokens": []string{invalidToken, invalidToken + "2", signToken(t, "bob", time.Hour)}})
+				require.Equal(t, "error UNAUTHENTICATED", callAsBob(a, "subscribe"))
+				require.Equal(t, "subscribed ", callAsBob(a, "subscribe"))
+				if !a.supports("session") {
+					break
+				}
+			}
+		})
+	}
+}
