@@ -619,6 +619,25 @@ func TestPublisher_RejectedFrameDoesNotFailOthersInItsMessage(t *testing.T) {
 	}
 }
 
+func TestPublisher_CopiesExpected(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		proceed := make(chan struct{})
+		server, p := newFakePublisher(t, holdSends(proceed))
+		enqueue(t, p, "s", "held")
+		f := frame("s", "conditional")
+		f.Expected = &clientlib.Expected{Sequence: 1}
+		pending := enqueueFrame(t, p, f)
+		f.Expected.Sequence++
+		close(proceed)
+		call := server.acceptPublishPipeline()
+		call.expect("held")
+		request, err := call.stream.Recv()
+		require.NoError(t, err)
+		require.EqualValues(t, 1, request.GetFrame().GetExpectedSequence())
+		require.EqualValues(t, 1, pending.Frame().Expected.Sequence)
+	})
+}
+
 func TestPublisher_BlocksWhileWindowIsFull(t *testing.T) {
 	for name, window := range map[string]clientlib.PublisherOption{
 		"frames": clientlib.WithWindow(2, 0), "bytes": clientlib.WithWindow(0, 6),
