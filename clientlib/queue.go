@@ -119,7 +119,7 @@ func (q *queue) abortAt(position Position, err error) {
 func (q *queue) pop(ctx context.Context) (Event, error) {
 	for {
 		if ctx.Err() != nil {
-			return nil, context.Cause(ctx)
+			return nil, cancelError(ctx)
 		}
 		if e, err := q.tryPop(); e != nil || err != nil {
 			return e, err

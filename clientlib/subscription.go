@@ -95,16 +95,26 @@ func (s *Subscription) run(ctx context.Context, retry retryPolicy) {
 	defer s.cancel(nil)
 	err := s.reconnectLoop(ctx, &retry)
 	if ctx.Err() != nil {
-		s.queue.abort(context.Cause(ctx))
+		s.queue.abort(cancelError(ctx))
 	}
 	s.queue.finish(err)
+}
+
+// cancelError returns the cause of ctx, unless that would look like the end of the stream. The
+// cause can be any error, for example that of another goroutine in an errgroup.
+func cancelError(ctx context.Context) error {
+	if cause := context.Cause(ctx); !errors.Is(cause, io.EOF) {
+		return cause
+	}
+	return ctx.Err()
 }
 
 // Next blocks until the next event. Once the subscription has ended and its buffer is
 // drained, Next always returns the error that ended the subscription. That error is io.EOF
 // after a [Closed] event. After a call to Close, Next returns io.EOF immediately.
 //
-// If ctx is done, Next returns context.Cause(ctx) without consuming an event. If several
+// If ctx is done, Next returns context.Cause(ctx) without consuming an event. A cause that wraps
+// io.EOF is replaced by ctx.Err(), because it would look like the end of the stream. If several
 // goroutines call Next, each event goes to only one of them.
 func (s *Subscription) Next(ctx context.Context) (Event, error) {
 	e, err := s.queue.pop(ctx)
@@ -169,7 +179,7 @@ func (s *Subscription) Position() Position { return s.queue.consumedPosition() }
 // always returns nil.
 func (s *Subscription) Close() error {
 	s.queue.abort(io.EOF)
-	s.cancel(io.EOF)
+	s.cancel(nil)
 	<-s.done
 	return nil
 }

@@ -282,6 +282,17 @@ func TestSubscription_EndsWithContextOrClient(t *testing.T) {
 	})
 }
 
+func TestSubscription_CancellationIsNotEndOfStream(t *testing.T) {
+	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
+		ctx, cancel := context.WithCancelCause(t.Context())
+		r := &reader{Subscription: f.client.Subscribe(ctx, clienttest.Stream("s"), clientlib.Live()), t: t}
+		cancel(io.EOF)
+		require.ErrorIs(t, r.drain(), context.Canceled)
+		_, err := subscribe(t, f.client, "s", clientlib.Live()).Next(ctx)
+		require.ErrorIs(t, err, context.Canceled)
+	})
+}
+
 func TestSubscription_InvalidRequestIsNotRetried(t *testing.T) {
 	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
 		r := subscribe(t, f.client, "control\ncharacter", clientlib.Oldest())
