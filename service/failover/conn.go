@@ -43,10 +43,8 @@ type Conn struct {
 	cause  error
 	// startup is the local server startup in progress, or nil.
 	startup *startup
-	// restartDeadline is when calls stop waiting for a draining hub to restart.
-	restartDeadline time.Time
-	backoff         startBackoff
-	closed          bool
+	backoff startBackoff
+	closed  bool
 }
 
 var _ grpc.ClientConnInterface = (*Conn)(nil)
@@ -256,11 +254,7 @@ func (c *Conn) currentRoute() (*route, *startup, error) {
 // connectHub waits until the hub is connected or the route r has been replaced. If the hub
 // is unreachable, it starts a failover and returns the startup to wait for.
 func (c *Conn) connectHub(ctx context.Context, r *route) (*startup, error) {
-	err := r.hub.connect(ctx, c.hubRestartDeadline)
-	if err != nil && r.hub.detectDrain(err) {
-		c.beginRestartWait()
-		err = r.hub.connect(ctx, c.hubRestartDeadline)
-	}
+	err := r.hub.connect(ctx)
 	var permissionErr *permissionError
 	switch {
 	case err == nil, errors.Is(err, errHubConnClosed):
@@ -272,12 +266,6 @@ func (c *Conn) connectHub(ctx context.Context, r *route) (*startup, error) {
 	default:
 		return c.failOver(r, Absent, err), nil
 	}
-}
-
-func (c *Conn) hubRestartDeadline() time.Time {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.restartDeadline
 }
 
 // handleError starts a failover if a call's error requires one, and returns the error
@@ -298,15 +286,12 @@ func (c *Conn) handleError(ctx context.Context, r *route, err error) error {
 	}
 	switch classify(err) {
 	case classDraining:
-		c.beginRestartWait()
+		r.hub.beginRestartWait()
 	case classConnectionLost:
 		if permissionErr := r.hub.permissionDenied(); permissionErr != nil {
 			return status.Error(codes.PermissionDenied, permissionErr.Error())
 		}
-		if r.hub.detectDrain(nil) {
-			c.beginRestartWait()
-		}
-		if !c.inRestartWait() {
+		if !r.hub.isRestarting() {
 			c.failOver(r, Lost, errors.New(status.Convert(err).Message()))
 		}
 	case classEvicted:
@@ -315,16 +300,6 @@ func (c *Conn) handleError(ctx context.Context, r *route, err error) error {
 	}
 	return err
 }
-
-// beginRestartWait records that the hub is restarting. Until Config.RestartWait has passed,
-// calls wait for the hub instead of failing over.
-func (c *Conn) beginRestartWait() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.restartDeadline = time.Now().Add(c.cfg.RestartWait)
-}
-
-func (c *Conn) inRestartWait() bool { return time.Now().Before(c.hubRestartDeadline()) }
 
 // ReturnToHub switches back to the hub and waits until the local server has stopped.
 // Streaming calls on the local server end with UNAVAILABLE so that their clients resume;
@@ -369,7 +344,7 @@ func (c *Conn) connectReadyHub(ctx context.Context) (*hubConn, error) {
 	if err != nil {
 		return nil, err
 	}
-	err = h.connect(ctx, func() time.Time { return time.Time{} })
+	err = h.connect(ctx)
 	if err == nil {
 		err = checkReady(ctx, h, c.cfg.ConnectTimeout)
 	}
@@ -406,7 +381,6 @@ func (c *Conn) switchToHub(h *hubConn) (previous *route, err error) {
 	previous = c.route
 	c.setRouteLocked(c.newHubRoute(h))
 	c.since, c.reason, c.cause = time.Now(), "", nil
-	c.restartDeadline = time.Time{}
 	return previous, nil
 }
 

@@ -383,6 +383,34 @@ func TestConn_WaitsForHubRestart(t *testing.T) {
 	}
 }
 
+// Whichever call notices a restart first, the others must wait for the hub too.
+func TestConn_ConcurrentCallsWaitForHubRestart(t *testing.T) {
+	fx := newFixture(t)
+	fx.ctx = t.Context() // the long run can outlast the fixture's timeout
+	for range testenv.Scale(5, 400) {
+		hub, w := fx.startHub(), fx.newWorker(failover.Config{RestartWait: testenv.Timeout})
+		w.publish("before")
+		ctx, cancel := context.WithCancel(fx.ctx)
+		var callers sync.WaitGroup
+		for range 8 {
+			callers.Go(func() {
+				for ctx.Err() == nil {
+					_, _ = w.Publish(ctx, publishRequest("during")) // the drain may refuse it
+				}
+			})
+		}
+		assert.NoError(t, hub.Drain(fx.ctx))
+		assert.NoError(t, hub.Stop())
+		hub = fx.startHub()
+		w.publish("after")
+		cancel()
+		callers.Wait()
+		w.requireOnHub()
+		require.NoError(t, w.Close())
+		require.NoError(t, hub.Stop())
+	}
+}
+
 func TestConn_RetriesCallThatWasNotSent(t *testing.T) {
 	fx := newFixture(t)
 	hub := fx.startHub()

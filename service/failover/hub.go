@@ -40,14 +40,18 @@ type hubConn struct {
 	dial func(context.Context) (net.Conn, error)
 	// timeout bounds an attempt to connect.
 	timeout time.Duration
+	// restartWait is Config.RestartWait.
+	restartWait time.Duration
 
 	mu sync.Mutex // guards the fields below
 	// dialErr is the error from the last dial, or nil if that dial succeeded.
 	dialErr error
 	// everConnected is true once a handshake has succeeded.
 	everConnected bool
-	// drainReported is true if detectDrain has returned true since the last handshake.
-	drainReported bool
+	// drainDetected is true if isRestarting has found the socket removed since the last handshake.
+	drainDetected bool
+	// restartDeadline is when calls stop waiting for a draining hub to restart.
+	restartDeadline time.Time
 }
 
 // newHubConn returns a hubConn that connects lazily.
@@ -57,9 +61,10 @@ func newHubConn(cfg *Config) (*hubConn, error) {
 		return nil, err
 	}
 	h := &hubConn{
-		address: cfg.Hub,
-		timeout: cfg.ConnectTimeout,
-		dial:    func(ctx context.Context) (net.Conn, error) { return (&net.Dialer{}).DialContext(ctx, network, name) },
+		address:     cfg.Hub,
+		timeout:     cfg.ConnectTimeout,
+		restartWait: cfg.RestartWait,
+		dial:        func(ctx context.Context) (net.Conn, error) { return (&net.Dialer{}).DialContext(ctx, network, name) },
 	}
 	if network == "unix" {
 		h.path = name
@@ -105,9 +110,9 @@ func (h *hubConn) recordDial(err error) {
 }
 
 // connect waits until the connection is ready. It makes at least one attempt and retries
-// until the time that retryUntil returns. It returns ctx's error, errHubConnClosed, a
-// *permissionError or the connection error.
-func (h *hubConn) connect(ctx context.Context, retryUntil func() time.Time) error {
+// while the hub is restarting. It returns ctx's error, errHubConnClosed, a *permissionError or
+// the connection error.
+func (h *hubConn) connect(ctx context.Context) error {
 	for tried := false; ; {
 		state := h.conn.GetState()
 		switch state {
@@ -117,7 +122,7 @@ func (h *hubConn) connect(ctx context.Context, retryUntil func() time.Time) erro
 		case connectivity.Shutdown:
 			return errHubConnClosed
 		case connectivity.TransientFailure:
-			retry := time.Now().Before(retryUntil())
+			retry := h.isRestarting()
 			if tried && !retry {
 				return h.connectError()
 			}
@@ -167,30 +172,30 @@ func (h *hubConn) reconnect(ctx context.Context, delay bool) error {
 func (h *hubConn) markConnected() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.everConnected, h.drainReported = true, false
+	h.everConnected, h.drainDetected = true, false
 }
 
-// detectDrain reports whether the hub is draining (shutting down gracefully) by checking
-// whether its socket file is gone. A draining hub removes the file, but a crashed hub
-// leaves it behind. The socket can disappear before any call gets a DRAINING error.
-// detectDrain returns true once per drain.
-//
-// connectErr is the last connection error, if any. If it is fs.ErrNotExist, the socket
-// counts as removed even if a new hub has already created the socket again.
-func (h *hubConn) detectDrain(connectErr error) bool {
-	if h.path == "" {
-		return false
-	}
-	if !errors.Is(connectErr, fs.ErrNotExist) {
-		if _, err := os.Lstat(h.path); !errors.Is(err, fs.ErrNotExist) {
-			return false
-		}
-	}
+// beginRestartWait records that the hub is draining (shutting down gracefully).
+func (h *hubConn) beginRestartWait() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	isNewDrain := h.everConnected && !h.drainReported
-	h.drainReported = h.drainReported || isNewDrain
-	return isNewDrain
+	h.restartDeadline = time.Now().Add(h.restartWait)
+}
+
+// isRestarting reports whether calls should wait for the hub instead of failing over.
+//
+// A draining hub removes its socket file, possibly before any call gets a DRAINING error, but a
+// crashed hub leaves the file behind. The last dial counts too, because a new hub may already have
+// created the socket again. One lock covers the check and the deadline, so that concurrent calls agree.
+func (h *hubConn) isRestarting() bool {
+	_, statErr := os.Lstat(h.path)
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	removed := h.path != "" && errors.Is(errors.Join(statErr, h.dialErr), fs.ErrNotExist)
+	if removed && h.everConnected && !h.drainDetected {
+		h.drainDetected, h.restartDeadline = true, time.Now().Add(h.restartWait)
+	}
+	return time.Now().Before(h.restartDeadline)
 }
 
 // connectError explains why the connection failed.
