@@ -31,24 +31,31 @@ type publishCall struct {
 	fakeCall
 	stream     fanfarev1.FanfareService_PublishPipelineServer
 	requestIDs map[string]uint64 // by payload
+	// unread holds the rest of the latest message, whose next frame has the ID nextID.
+	unread []*fanfarev1.FrameInput
+	nextID uint64
 }
 
 func (s *fakeServer) PublishPipeline(stream fanfarev1.FanfareService_PublishPipelineServer) error {
-	call := &publishCall{s.newCall(stream), stream, map[string]uint64{}}
+	call := &publishCall{fakeCall: s.newCall(stream), stream: stream, requestIDs: map[string]uint64{}}
 	s.calls <- call
 	return call.wait()
 }
 
 func (s *fakeServer) acceptPublishPipeline() *publishCall { return accept[*publishCall](s) }
 
-// expect asserts the payloads of the next requests.
+// expect asserts the payloads of the next frames, whichever messages carry them.
 func (c *publishCall) expect(payloads ...string) {
 	c.t.Helper()
 	for _, payload := range payloads {
-		r, err := c.stream.Recv()
-		require.NoError(c.t, err)
-		require.Equal(c.t, payload, string(r.GetFrame().GetPayload()))
-		c.requestIDs[payload] = r.GetRequestId()
+		if len(c.unread) == 0 {
+			r, err := c.stream.Recv()
+			require.NoError(c.t, err)
+			c.unread, c.nextID = append([]*fanfarev1.FrameInput{r.GetFrame()}, r.GetMoreFrames()...), r.GetRequestId()
+		}
+		require.Equal(c.t, payload, string(c.unread[0].GetPayload()))
+		c.requestIDs[payload] = c.nextID
+		c.unread, c.nextID = c.unread[1:], c.nextID+1
 	}
 }
 
@@ -57,13 +64,15 @@ func (c *publishCall) ack(payload string) {
 }
 
 func (c *publishCall) ackWith(payload string, result *fanfarev1.PublishResponse) {
-	c.respond(&fanfarev1.PublishPipelineResponse{RequestId: c.requestIDs[payload], Outcome: &fanfarev1.PublishPipelineResponse_Published{
-		Published: result,
-	}})
+	c.respond(&fanfarev1.PublishPipelineResponse{
+		RequestId: c.requestIDs[payload], SupportsIndependentFrames: true, Outcome: &fanfarev1.PublishPipelineResponse_Published{Published: result},
+	})
 }
 
 func (c *publishCall) reject(payload string, e *fanfarev1.Error) {
-	c.respond(&fanfarev1.PublishPipelineResponse{RequestId: c.requestIDs[payload], Outcome: &fanfarev1.PublishPipelineResponse_Error{Error: e}})
+	c.respond(&fanfarev1.PublishPipelineResponse{
+		RequestId: c.requestIDs[payload], SupportsIndependentFrames: true, Outcome: &fanfarev1.PublishPipelineResponse_Error{Error: e},
+	})
 }
 
 // respond sends r and waits until the client has processed it.
@@ -205,10 +214,14 @@ func TestPublisher_RetriesRejectedFrameBehindUnansweredOnes(t *testing.T) {
 type lossyStream struct{ grpc.ClientStream }
 
 func (s lossyStream) SendMsg(message any) error {
-	if message.(*fanfarev1.PublishPipelineRequest).GetRequestId() == 1 {
-		return nil
+	r := message.(*fanfarev1.PublishPipelineRequest)
+	if r.GetRequestId() == 1 {
+		if len(r.MoreFrames) == 0 {
+			return nil
+		}
+		r.RequestId, r.Frame, r.MoreFrames = 2, r.MoreFrames[0], r.MoreFrames[1:]
 	}
-	return s.ClientStream.SendMsg(message)
+	return s.ClientStream.SendMsg(r)
 }
 
 func (s lossyStream) RecvMsg(message any) error {
@@ -488,25 +501,46 @@ func failNthSend(n int, code codes.Code) grpc.DialOption {
 // earlier frames that the server has not yet acknowledged is then unknown. Only frames with
 // an idempotency key can be resent without risking a duplicate.
 func TestPublisher_ClientSideRejection(t *testing.T) {
+	refuseLarge := func(message any) error {
+		if proto.Size(message.(proto.Message)) > sendLimit {
+			return plainError(codes.InvalidArgument)
+		}
+		return nil
+	}
 	for name, test := range map[string]struct {
 		option grpc.DialOption
 		code   codes.Code
 	}{
 		"size limit":  {grpc.WithDefaultCallOptions(grpc.MaxCallSendMsgSize(sendLimit)), codes.ResourceExhausted},
 		"codec":       {grpc.WithDefaultCallOptions(grpc.ForceCodec(limitedCodec{})), codes.Internal},
-		"interceptor": {failNthSend(3, codes.InvalidArgument), codes.InvalidArgument},
+		"interceptor": {withStreamHooks(refuseLarge, nil), codes.InvalidArgument},
 	} {
+		frames := []clientlib.FrameInput{ephemeral("s", "1"), frame("s", "2"), ephemeral("s", strings.Repeat("x", 2*sendLimit)), ephemeral("s", "3")}
+		requireResults := func(t *testing.T, pending []*clientlib.Pending) {
+			require.ErrorIs(t, waitErr(t, pending[0]), clientlib.ErrOutcomeUnknown)
+			require.NotErrorIs(t, requireClientError(t, waitErr(t, pending[2]), test.code), clientlib.ErrOutcomeUnknown)
+			requirePublished(t, pending[1], pending[3])
+		}
 		runSynctest(t, name, func(t *testing.T) {
 			server, p := newFakePublisher(t, test.option)
-			frameWithoutKey, frameWithKey := enqueueFrame(t, p, ephemeral("s", "1")), enqueueFrame(t, p, frame("s", "2"))
-			server.acceptPublishPipeline().expect("1", "2")
-			rejectedFrame := enqueueFrame(t, p, ephemeral("s", strings.Repeat("x", 2*sendLimit)))
-			laterFrame := enqueueFrame(t, p, ephemeral("s", "3"))
+			var pending []*clientlib.Pending
+			for _, f := range frames {
+				pending = append(pending, enqueueFrame(t, p, f))
+				synctest.Wait() // so that each frame has a message of its own
+			}
+			server.acceptPublishPipeline()
 			server.acceptPublishPipeline().expectAndAck("2", "3")
-
-			require.NotErrorIs(t, requireClientError(t, waitErr(t, rejectedFrame), test.code), clientlib.ErrOutcomeUnknown)
-			require.ErrorIs(t, waitErr(t, frameWithoutKey), clientlib.ErrOutcomeUnknown)
-			requirePublished(t, frameWithKey, laterFrame)
+			requireResults(t, pending)
+		})
+		runSynctest(t, name+" in a combined message", func(t *testing.T) {
+			server, _, pending := queueBehindHeldFrame(t, true, frames, test.option)
+			<-pending[2].Done() // it aborts a second RPC, which carries the frames one by one
+			synctest.Wait()
+			for len(server.calls) > 0 {
+				server.acceptPublishPipeline()
+			}
+			server.acceptPublishPipeline().expectAndAck("held", "2", "3")
+			requireResults(t, pending)
 		})
 	}
 }

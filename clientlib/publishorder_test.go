@@ -78,7 +78,9 @@ func (m *orderModel) round(faulty bool) {
 	p := m.publisher
 	var responses []*fanfarev1.PublishPipelineResponse
 	for frames, _ := p.nextMessage(); len(frames) > 0; frames, _ = p.nextMessage() {
-		responses = append(responses, m.respond(frames[0], faulty))
+		for _, f := range frames {
+			responses = append(responses, m.respond(f, faulty))
+		}
 	}
 	for len(responses) > 0 {
 		if faulty && m.choose(2) == 1 {
@@ -89,7 +91,7 @@ func (m *orderModel) round(faulty bool) {
 		if m.anyOrder {
 			i = m.choose(len(responses))
 		}
-		p.handleAcks(responses[i:i+1], false)
+		p.handleAcks(responses[i:i+1], true)
 		responses = slices.Delete(responses, i, i+1)
 	}
 	if !p.idle() {
