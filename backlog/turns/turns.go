@@ -51,7 +51,7 @@ func (t *Token) takeTurn(wakes []func()) (left []func()) {
 	callAll(wakes[:n])
 	if t.woken += n; t.woken >= size {
 		t.woken = 0
-		runtime.Gosched()
+		yield()
 	}
 	return wakes[n:]
 }

@@ -66,6 +66,8 @@ func allNeighbors() []neighbor {
 		{name: "12 readers from disk, 50 missed", start: coldReaders(12), reader: resumeAfter(50)},
 		{name: "3 readers from disk, 200 missed", start: coldReaders(3), reader: resumeAfter(200)},
 		{name: "3 readers from disk, short stream", start: coldReaders(3), reader: readShortStream},
+		audiences(1, neighbor{name: "1 audience, gRPC"}),
+		audiences(1, neighbor{name: "1 audience, SSE", overSSE: true}),
 		audiences(20, neighbor{name: "20 audiences, gRPC"}),
 		audiences(20, neighbor{name: "20 audiences, SSE", overSSE: true}),
 		audiences(100, neighbor{name: "100 audiences, gRPC"}),

@@ -1,0 +1,7 @@
+//go:build !unix
+
+package turns
+
+import "runtime"
+
+func yield() { runtime.Gosched() }
