@@ -70,7 +70,8 @@ func TestLifecycle_Enumeration(t *testing.T) {
 				scripts := expandScripts(testenv.Scale(tt.pattern, tt.longPattern))
 				t.Logf("%d scripts", len(scripts))
 				fx := newLifecycleFixture(t, servicetest.NewDatabase(t, store.Kind))
-				for batch := range slices.Chunk(scripts, testenv.Scale(400, 100)) {
+				// Each script of a batch has its own sockets. "make test" must fit in 1,024 open files.
+				for batch := range slices.Chunk(scripts, testenv.Scale(13, 100)) {
 					fx.run(batch, testenv.Long())
 				}
 			})
