@@ -82,6 +82,23 @@ func TestLinks(t *testing.T) {
 	}
 }
 
+// The table "Follow one frame" in ARCHITECTURE.md names functions and their files.
+func TestArchitectureNamesExistingFunctions(t *testing.T) {
+	_, section, _ := strings.Cut(readDocs(t)["ARCHITECTURE.md"], "\n## Follow one frame\n")
+	section, _, _ = strings.Cut(section, "\n## ")
+	require.NotEmpty(t, codePattern.FindString(section))
+	for row := range strings.Lines(section) {
+		for _, name := range codePattern.FindAllString(row, -1) {
+			link := linkPattern.FindStringSubmatch(row)
+			require.NotNil(t, link, "no file for %s", name)
+			source, err := fs.ReadFile(repo, link[1])
+			require.NoError(t, err)
+			definition := regexp.MustCompile(`(?m)^(func (\([^)]*\) )?|create or replace function )` + strings.Trim(name, "`") + `\(`)
+			assert.True(t, definition.Match(source), "%s does not define %s", link[1], name)
+		}
+	}
+}
+
 func TestExampleFlagsExist(t *testing.T) {
 	docs := readDocs(t)
 	knownFlags := flagPattern.FindAllString(docs["docs/reference/cli.md"], -1)
