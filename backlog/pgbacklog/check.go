@@ -337,6 +337,8 @@ func wrapConnectError(err error) error {
 		return fmt.Errorf("PostgreSQL lacks the TLS support that the URL requires; check its sslmode and channel_binding: %w", err)
 	case errors.As(err, new(x509.HostnameError)):
 		return fmt.Errorf("%w: PostgreSQL's certificate names another host; use that name in the URL, or sslmode=verify-ca with sslrootcert: %w", backlog.ErrUnavailable, err)
+	case errors.As(err, new(x509.UnknownAuthorityError)):
+		return fmt.Errorf("%w: PostgreSQL's certificate comes from an unknown CA; set sslrootcert in the URL to the file of the database's CA: %w", backlog.ErrUnavailable, err)
 	case isTLSAlert(err):
 		return fmt.Errorf("PostgreSQL rejected the TLS handshake; check the URL's sslcert and sslkey: %w", err)
 	}

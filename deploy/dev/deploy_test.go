@@ -68,6 +68,18 @@ func directiveValue(t *testing.T, text, prefix string) string {
 	return matches[len(matches)-1][1]
 }
 
+// codeBlock returns the first code block of a document that has the language and contains text.
+func codeBlock(t *testing.T, document, language, text string) string {
+	t.Helper()
+	for _, match := range regexp.MustCompile("(?s)```(\\w*)\n(.*?)```").FindAllStringSubmatch(readFile(t, "../"+document), -1) {
+		if match[1] == language && strings.Contains(match[2], text) {
+			return match[2]
+		}
+	}
+	require.FailNow(t, "example not found", "%s has no %s block that contains %q", document, language, text)
+	return ""
+}
+
 // httpGet returns the body of a response, and whether its status is 200.
 func httpGet(url string) (string, bool) {
 	response, err := (&http.Client{Timeout: testenv.Timeout}).Get(url)

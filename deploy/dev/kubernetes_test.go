@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -85,6 +86,28 @@ func (n namespace) admitPod() error {
 	return nil
 }
 
+// checkIngress checks which paths the Ingress "fanfare" routes to the HTTP port. No controller runs,
+// so it matches paths itself, by the rules of the Ingress API.
+func (n namespace) checkIngress() {
+	public := []string{"/v1/events", "/v1/events/orders/7", "/v1/presence", "/fanfare.js"}
+	private := []string{"/", "/console/", "/healthz", "/metrics", "/v1/streams", "/fanfare.v1.FanfareService/Publish"}
+	rules := n.kubectl("get", "ingress/fanfare", "--output",
+		`jsonpath={range .spec.rules[*].http.paths[*]}{.path} {.pathType} {.backend.service.name} {.backend.service.port.name}{"\n"}{end}`)
+	var routed []string
+	for rule := range strings.Lines(rules) {
+		var rulePath, pathType, service, port string
+		_, err := fmt.Sscan(rule, &rulePath, &pathType, &service, &port)
+		require.NoError(n.t, err)
+		require.Equal(n.t, "7480", n.kubectl("get", "service", service, "--output", `jsonpath={.spec.ports[?(@.name=="`+port+`")].port}`))
+		for _, path := range slices.Concat(public, private) {
+			if path == rulePath || pathType != "Exact" && strings.HasPrefix(path, strings.TrimSuffix(rulePath, "/")+"/") {
+				routed = append(routed, path)
+			}
+		}
+	}
+	require.ElementsMatch(n.t, public, routed)
+}
+
 func TestKubernetes(t *testing.T) {
 	t.Parallel()
 	kubeconfig := startKubernetes(t)
@@ -144,6 +167,18 @@ func TestKubernetes(t *testing.T) {
 			require.Equal(t, "65532", n.deployment(".spec.template.spec.containers[0].securityContext.runAsGroup"), name)
 			require.Equal(t, before, after, name)
 		}
+	})
+
+	t.Run("examples of the installation guide", func(t *testing.T) {
+		example := func(text string) string {
+			return writeFile(t, t.TempDir()+"/example.yaml", codeBlock(t, "docs/operations/installation.md", "yaml", text))
+		}
+		n := newNamespace(t, kubeconfig, "guide")
+		n.deploy(chart, "--values", example("extraVolumes"))
+		require.NoError(t, n.admitPod())
+		require.Contains(t, n.deployment("..volumeMounts[*].mountPath"), "/etc/database-ca")
+		n.kubectl("apply", "--filename", example("kind: Ingress"))
+		n.checkIngress()
 	})
 
 	t.Run("pod settings", func(t *testing.T) {

@@ -59,16 +59,10 @@ func (s *sandbox) await(command, pattern string) *servicetest.Process {
 	return process
 }
 
-// example returns the first code block of a document that has the language and contains text.
+// example is like codeBlock, but uses the sandbox's address.
 func (s *sandbox) example(document, language, text string) string {
 	s.t.Helper()
-	for _, match := range regexp.MustCompile("(?s)```(\\w*)\n(.*?)```").FindAllStringSubmatch(readFile(s.t, "../"+document), -1) {
-		if match[1] == language && strings.Contains(match[2], text) {
-			return strings.ReplaceAll(match[2], "127.0.0.1", s.ip)
-		}
-	}
-	require.FailNow(s.t, "example not found", "%s has no %s block that contains %q", document, language, text)
-	return ""
+	return strings.ReplaceAll(codeBlock(s.t, document, language, text), "127.0.0.1", s.ip)
 }
 
 // checkLicense checks that exactly one file matches pattern, and that it is the project's license.

@@ -109,6 +109,8 @@ func TestCredentials_ClientCertificate(t *testing.T) {
 				pgtest.Exec(t, admin, "select pg_terminate_backend(pid, 60000) from pg_stat_activity where usename = 'tls.crt'")
 			}
 			rotateCertificates()
+			withoutCA := strings.Replace(db.URL, "&sslrootcert="+certs.CA, "", 1)
+			require.ErrorContains(t, pgbacklog.Migrate(t.Context(), withoutCA, "", nil), "set sslrootcert")
 			fx := newFixture(t, db, noPeriodicResync)
 			sub := fx.subscribe(live(testStream))
 
