@@ -83,7 +83,7 @@ tokens and allow other addresses. gRPC clients on a Unix socket need no token; t
 socket's file permissions control access.
 
 If your database or connection pooler does not support LISTEN, use
---poll-interval. Frames are then delayed by about that interval, and ephemeral
+--poll-interval. Frames are then delayed by up to two intervals, and ephemeral
 frames are rejected.
 
 Set OTEL_EXPORTER_OTLP_ENDPOINT to export OpenTelemetry traces. The other standard
