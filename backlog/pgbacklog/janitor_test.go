@@ -149,6 +149,27 @@ func TestJanitor_LimitsTimePerStep(t *testing.T) {
 	require.NoError(t, j.sweep(t.Context()))
 	require.Equal(t, 2*sweepStreamBatch-1, s.countRows(t, "streams where cleanup_at is not null"))
 	require.True(t, j.unfinished.Load())
+	require.NoError(t, j.sweep(t.Context()))
+	require.Equal(t, 2*sweepStreamBatch-3, s.countRows(t, "streams where cleanup_at is not null"), "the batch keeps growing")
+}
+
+func TestBatchSizer(t *testing.T) {
+	for name, test := range map[string]struct {
+		perStatement, perRow time.Duration
+		wantLargest          int
+	}{
+		"small rows":      {time.Millisecond, time.Microsecond, sweepDeleteBatch},
+		"slow statements": {3 * time.Second, time.Microsecond, sweepDeleteBatch},
+		"large rows":      {time.Millisecond, 10 * time.Millisecond, 128},
+		"huge rows":       {time.Millisecond, 16 * time.Second, 1},
+	} {
+		sizer, largest := batchSizer{size: 1, timeout: janitorTxTimeout}, 0
+		for range 20 {
+			sizer.adapt(test.perStatement+time.Duration(sizer.size)*test.perRow, sweepDeleteBatch)
+			largest = max(largest, sizer.size)
+		}
+		require.Equal(t, test.wantLargest, largest, name)
+	}
 }
 
 // The trigger makes each row as slow to delete as a large payload, so that a full batch times out.
