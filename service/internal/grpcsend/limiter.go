@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -142,33 +143,44 @@ func (l *Limiter) enforce() {
 }
 
 // Listener returns a listener that applies the limit on anonymous connections.
-func (l *Limiter) Listener(lis net.Listener) net.Listener { return limitedListener{lis, l} }
+func (l *Limiter) Listener(lis net.Listener) net.Listener {
+	return &limitedListener{Listener: lis, limiter: l}
+}
 
 type limitedListener struct {
 	net.Listener
 	limiter *Limiter
+	closed  atomic.Bool
 }
 
 // Accept does not wrap the connection, because grpc-go sets the TCP user timeout only on a
 // *net.TCPConn.
-func (l limitedListener) Accept() (net.Conn, error) {
+func (l *limitedListener) Accept() (net.Conn, error) {
 	conn, err := l.Listener.Accept()
 	if err == nil && !isInProcess(conn) {
 		l.limiter.anonymousConns.Add(conn)
+		if l.closed.Load() { // Close may have missed this connection
+			l.closeHandshakes()
+		}
 	}
 	return conn, err
 }
 
 // Close also closes the server's connections that are still in their handshake. grpc-go would wait
 // for them before it stops or sends GOAWAY, so one silent client could delay that for everyone.
-func (l limitedListener) Close() error {
+func (l *limitedListener) Close() error {
+	l.closed.Store(true)
+	l.closeHandshakes()
+	return l.Listener.Close()
+}
+
+func (l *limitedListener) closeHandshakes() {
 	for _, conn := range l.limiter.anonymousConns.Conns() {
 		if m, ok := l.limiter.metered.Load(conn); !ok || !m.(*meteredConn).established.Load() {
 			_ = conn.Close()
 			l.limiter.anonymousConns.Remove(conn) // ends WaitHandshake
 		}
 	}
-	return l.Listener.Close()
 }
 
 func isInProcess(conn net.Conn) bool { return conn.LocalAddr().Network() == "bufconn" }

@@ -488,6 +488,27 @@ func TestLimiter_HandshakeDoesNotDelayStop(t *testing.T) {
 	}
 }
 
+// lateListener returns a connection even after Close, as an Accept that races with it can.
+type lateListener struct {
+	net.Listener
+	conn net.Conn
+}
+
+func (l lateListener) Accept() (net.Conn, error) { return l.conn, nil }
+
+func TestLimiter_ClosesConnectionAcceptedDuringClose(t *testing.T) {
+	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+		client, server := net.Pipe()
+		lis := s.Listener(lateListener{bufconn.Listen(1), server})
+		require.NoError(t, client.SetReadDeadline(time.Now().Add(time.Second)))
+		require.NoError(t, lis.Close())
+		_, err := lis.Accept()
+		require.NoError(t, err)
+		_, err = client.Read(make([]byte, 1))
+		require.ErrorIs(t, err, io.EOF)
+	})
+}
+
 func TestLimiter_ThrottlesAnonymousConnections(t *testing.T) {
 	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
 		c, healthClient := s.dial(""), s.dial("")
