@@ -19,6 +19,10 @@ COPY --from=build /out/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build --chown=65532:65532 /out/lib/ /var/lib/
 COPY --from=build /out/THIRD_PARTY_LICENSES /usr/share/doc/fanfare/
 COPY LICENSE /usr/share/doc/fanfare/
+# Create /run. The server refuses a FANFARE_JWT_SECRET that starts with an existing directory, so
+# no path in /run/secrets can become the signing key, even if nothing is mounted there.
+WORKDIR /run
+WORKDIR /
 # Kubernetes can verify runAsNonRoot only for a numeric user.
 USER 65532:65532
 ENV PATH=/usr/local/bin

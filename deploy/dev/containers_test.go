@@ -64,6 +64,10 @@ func TestContainers_Image(t *testing.T) {
 	require.Error(t, err, "the server must not start without authentication")
 	require.Contains(t, string(out), "--insecure-allow-remote")
 
+	out, err = exec.Command(engine, "run", "--rm", "--env", "FANFARE_JWT_SECRET=/run/secrets/jwtSigningKeyProduction", name, "token").CombinedOutput()
+	require.Error(t, err, "a path must not become the signing key, even if it is valid Base64")
+	require.Contains(t, string(out), "FANFARE_JWT_SECRET_FILE")
+
 	// The second container finds the first one's frame in the volume.
 	for _, payload := range []string{"first", "second"} {
 		docker("run", "--detach", "--name", name, "--read-only", "--cap-drop", "ALL", "--volume", name+":/var/lib/fanfare",
