@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"strings"
 	"time"
@@ -286,6 +287,9 @@ func urlError(url string, err error) error {
 	isURL := strings.HasPrefix(url, "postgres://") || strings.HasPrefix(url, "postgresql://")
 	if reason == nil || !isURL {
 		return errors.New(advice)
+	}
+	if errors.As(reason, new(*fs.PathError)) {
+		return fmt.Errorf("database URL names a file that cannot be read: %w", reason)
 	}
 	return fmt.Errorf("%s: %w", advice, reason)
 }

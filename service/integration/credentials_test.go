@@ -111,6 +111,7 @@ func TestCredentials_ClientCertificate(t *testing.T) {
 			rotateCertificates()
 			withoutCA := strings.Replace(db.URL, "&sslrootcert="+certs.CA, "", 1)
 			require.ErrorContains(t, pgbacklog.Migrate(t.Context(), withoutCA, "", nil), "set sslrootcert")
+			require.ErrorContains(t, pgbacklog.Migrate(t.Context(), withoutCA+"&sslrootcert=missing.pem", "", nil), "a file that cannot be read")
 			fx := newFixture(t, db, noPeriodicResync)
 			sub := fx.subscribe(live(testStream))
 
