@@ -444,6 +444,19 @@ func TestProxy_ClientCannotMarkAllReplicasDown(t *testing.T) {
 	}
 }
 
+// Two replicas have stopped, and nginx considers the third one down too.
+func TestProxy_ReachesLastReplicaAsBackup(t *testing.T) {
+	t.Parallel()
+	replica := newReplica(t)
+	server := newSSEServer(t, replica, sse.Config{})
+	stopped := pgtest.FreeAddress(t)
+	nginx := startNginx(t, upstreams{http: []string{stopped, stopped, server.address}, grpc: []string{stopped, stopped, replica.Addr}},
+		server.address+" max_fails=1", server.address+" down", replica.Addr+" max_fails=1", replica.Addr+" down")
+	openStream(t, nginx.http, "s").expectSubscribed()
+	_, err := healthpb.NewHealthClient(dial(t, nginx.grpc)).Check(testContext(t), &healthpb.HealthCheckRequest{})
+	require.NoError(t, err)
+}
+
 func TestSSE_ForwardsRejection(t *testing.T) {
 	t.Parallel()
 	server := newSSEServer(t, newReplica(t), sse.Config{Authorize: func(*http.Request, []clientlib.Stream) (sse.Grant, error) {
