@@ -224,7 +224,7 @@ func testTenTabs(t *testing.T, s *site) {
 func testContinuity(t *testing.T, s *site) {
 	// A token must outlast its renewal, so on a busy machine the lifetime grows with the
 	// time that the slowest step has taken.
-	lifetime := 4 * time.Second
+	lifetime := testenv.Scale(4*time.Second, 12*time.Second) // the long suite runs load tests meanwhile
 	step := func(f func()) {
 		start := time.Now()
 		f()
@@ -243,6 +243,8 @@ func testContinuity(t *testing.T, s *site) {
 	awaitTexts(t, page, "output", "Laptop,Printer")
 	var snapshots int
 	s.locked(func() { snapshots = s.snapshots })
+	// The hooks hide ephemeral gaps, which tell a late renewal from a silent loss.
+	page.Run(`window.gaps = []; void client.subscribe({channel: 'comments', scope: 'acme/steady'}, {from: 'live', onframe() {}, ongap: (gap) => gaps.push(gap.requested)})`)
 	page.Run(`render({stream: {channel: 'comments', scope: 'acme/steady'}, options: {from: 'live', limit: 0}})`)
 	page.Wait("the subscription", `!renders.at(-1).loading`)
 	// Every version of the page must show consecutive comments of the selected ticket.
@@ -311,7 +313,8 @@ func testContinuity(t *testing.T, s *site) {
 	// Ephemeral frames may repeat while two connections overlap, and are lost in a restart.
 	last := awaitNext() - 1
 	ephemeral := slices.Compact(slices.Sorted(slices.Values(received(true))))
-	require.Equal(t, oneTo(last), slices.DeleteFunc(ephemeral, func(n int64) bool { return n > last }), "ephemeral frames")
+	require.Equal(t, oneTo(last), slices.DeleteFunc(ephemeral, func(n int64) bool { return n > last }),
+		"ephemeral frames; gaps were reported after %v", browsertest.Eval[[]string](page, "gaps"))
 
 	s.awaitMetric("fanfare_sse_connections", 1)
 	page.Allow(`net::ERR_`)
