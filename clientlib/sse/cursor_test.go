@@ -400,6 +400,25 @@ func TestCursor_NoEphemeralGapAfterMissingOnlyDurableFrames(t *testing.T) {
 	})
 }
 
+// A browser arrives after a failover has lost a reopened stream's only frame, which the relay has
+// yet to receive.
+func TestCursor_GapFollowsLostFirstFrame(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{})
+		u.publishEphemeral()
+		u.closeStream()
+		f.openCaughtUp(streamPath)
+		u.setDeliveryPaused(true)
+		u.publish(1)
+		u.loseCommits(1)
+		b := f.openCaughtUp(streamPath)
+		u.setDeliveryPaused(false)
+		u.publish(1)
+		b.await("3-1")
+		require.Regexp(t, `"position":"3-0".*2-1.*"reason":"AHEAD".*3-1`, b.seen)
+	})
+}
+
 func TestCursor_ReportsRecoveryAfterFallingBehind(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{RelayBytes: 1})

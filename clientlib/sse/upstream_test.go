@@ -460,6 +460,14 @@ func (u *upstream) loseCommits(n int) {
 	u.lastEpoch++
 	u.epoch = u.lastEpoch
 	if len(u.frames) == 0 {
+		// The start of the stream gets a new position. A lagging relay can still deliver the lost
+		// frames after it, and then the Gap, as it can after any other position that has survived.
+		for key, e := range u.history {
+			if slices.Contains(e.after, fmt.Sprint(u.firstEpoch, "-0")) {
+				e.after = append(e.after, fmt.Sprint(u.epoch, "-0"))
+				u.history[key] = e
+			}
+		}
 		u.firstEpoch = u.epoch
 	}
 	after := u.positionAt(u.head())
