@@ -9,8 +9,9 @@ import (
 )
 
 // All HTTP clients share one connection to the server, which these requests must not get closed.
+// The test does not run in parallel: beside the flood tests, its 1,000 round trips can outlast the
+// subscriber's timeout.
 func TestGateway_FailedRequestsSpareOtherCalls(t *testing.T) {
-	t.Parallel()
 	f := newFixture(t, Config{})
 	sub := f.subscribe(t, rpcProtocol{}, "c", "s", "")
 	check := func(name, value string) {
