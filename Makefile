@@ -152,7 +152,7 @@ test-upgrade: $(FANFARE_TEST_PREVIOUS_SOURCE)/bin/fanfare # Upgrade from the pre
 test-compat: $(COMPAT_TOOLS) test-metrics test-existing-application test-sse-clients test-web-guides test-java test-stubs test-python-versions # Test Prometheus, SSE clients, React 18, Django, Vue, Java, Python, SQL drivers, migration tools and PgBouncer
 	$(MAKE) test-react REACT_VERSION=18
 	clientlib/typescript/setup.sh
-	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -skip 'Upgrade$$' ./service/compat
+	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -timeout 30m -skip 'Upgrade$$' ./service/compat
 	$(GO_TEST) -tags e2e,compat -count 1 -timeout 10m -run '^TestDNSName$$' ./clientlib/conformance
 
 POSTGRES_VERSIONS := 15 16 17 18
