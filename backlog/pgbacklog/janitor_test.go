@@ -159,7 +159,7 @@ func TestBatchSizer(t *testing.T) {
 		wantLargest          int
 	}{
 		"small rows":      {time.Millisecond, time.Microsecond, sweepDeleteBatch},
-		"slow statements": {3 * time.Second, time.Microsecond, sweepDeleteBatch},
+		"slow statements": {10 * time.Second, time.Microsecond, sweepDeleteBatch},
 		"large rows":      {time.Millisecond, 10 * time.Millisecond, 128},
 		"huge rows":       {time.Millisecond, 16 * time.Second, 1},
 	} {
