@@ -509,10 +509,6 @@ var Connection = class {
   get signal() {
     return this.#controller.signal;
   }
-  /** True if there is a sign that the connection has died without an error. */
-  get suspect() {
-    return this.#abandonTimer.pending || (this.#idleTime?.() ?? 0) >= this.#heartbeatMs + heartbeatMarginMs;
-  }
   close() {
     this.#controller.abort();
     [this.closeTimer, this.#idleTimer, this.#abandonTimer, this.#renewalTimer].forEach((timer) => timer.clear());
@@ -1717,6 +1713,9 @@ var Subscriber = class {
   #sawEphemeral = false;
   // Maps the ephemeral frames received during an overlap to the entry that delivered them.
   #overlapFrames = /* @__PURE__ */ new Map();
+  // True from a replacement until the same ephemeral frame has arrived on both connections.
+  // These frames have no sequence numbers, so nothing else shows that none is still in flight.
+  #overlapUnconfirmed = false;
   #protocolErrors = 0;
   #backoff;
   #retryTimer;
@@ -1796,6 +1795,14 @@ var Subscriber = class {
     this.#caughtUp = false;
     this.#retryTimer.clear();
   }
+  /** Records that a replaced connection delivers no more frames, and reports a possible loss. */
+  endOverlap() {
+    this.ephemeralGapDue ||= this.#overlapUnconfirmed;
+    this.#overlapUnconfirmed = false;
+    if (this.#sawEphemeral) {
+      this.#reportEphemeralGap();
+    }
+  }
   /** @param {FanfareError} [error] */
   end(error) {
     if (this.ended) {
@@ -1850,6 +1857,7 @@ var Subscriber = class {
       this.position = start;
     }
     this.entry = entry;
+    this.#overlapUnconfirmed = seamless;
     this.#repeating = entry.position !== void 0 && entry.position.sequence < this.position.sequence;
     this.#retryTimer.clear();
     this.setStatus(statuses.open);
@@ -1878,6 +1886,7 @@ var Subscriber = class {
         break;
       case "fanfare.closed":
         this.#checkNotAhead(type, body.last);
+        this.endOverlap();
         this.position = Position.parse(body.last);
         this.#emit("onclosed", { stream: this.stream, last: body.last, sealed: Boolean(body.sealed) });
         this.end();
@@ -1906,7 +1915,11 @@ var Subscriber = class {
   #handleEphemeral(entry, body, overlap) {
     this.#sawEphemeral = true;
     const key = (overlap || this.#overlapFrames.size > 0) && JSON.stringify({ ...body, index: void 0 });
-    if ((this.#overlapFrames.get(key) ?? entry) !== entry) {
+    const firstEntry = this.#overlapFrames.get(key) ?? entry;
+    if (firstEntry !== entry) {
+      if (this.entry === entry || this.entry === firstEntry) {
+        this.#overlapUnconfirmed = false;
+      }
       return;
     }
     if (overlap) {
@@ -2584,7 +2597,7 @@ var Client = class {
   /** @param {Connection} connection */
   #promote(connection) {
     [this.#draining, this.#current, this.#next] = [this.#current, connection, void 0];
-    this.#draining?.closeTimer.set(maxDrainMs, () => this.#endDrain(false));
+    this.#draining?.closeTimer.set(maxDrainMs, () => this.#endDrain());
     this.#credentials.accepted = true;
     this.#backoff.reset();
     this.#rejected = false;
@@ -2622,19 +2635,18 @@ var Client = class {
   #checkDrain() {
     const moved = this.#moved;
     if (!this.#draining || moved.length === 0) {
-      this.#endDrain(true);
+      this.#endDrain();
     } else if (!this.#draining.overtaken && moved.every(({ entry }) => entry?.caughtUp)) {
       this.#draining.overtaken = true;
-      this.#draining.closeTimer.set(overlapMs, () => this.#endDrain(true));
+      this.#draining.closeTimer.set(overlapMs, () => this.#endDrain());
     }
   }
-  /** @param {boolean} complete */
-  #endDrain(complete) {
+  #endDrain() {
     if (this.#draining) {
-      const missed = !complete || this.#draining.suspect;
-      this.#moved.forEach((subscriber) => subscriber.ephemeralGapDue ||= missed);
+      const moved = this.#moved;
       this.#draining.close();
       this.#draining = void 0;
+      moved.forEach((subscriber) => subscriber.endOverlap());
       this.#queueReconcile();
     }
   }
@@ -2658,7 +2670,7 @@ var Client = class {
    */
   #handleFailure(connection, error) {
     if (connection === this.#draining) {
-      this.#endDrain(connection.overtaken && error.reason === "TOKEN_EXPIRED");
+      this.#endDrain();
       return;
     }
     if (error.status === 401 || error.reason === "TOKEN_EXPIRED") {
@@ -2686,10 +2698,10 @@ var Client = class {
     this.#next = void 0;
   }
   #dropCurrent() {
-    this.#endDrain(false);
     this.#current?.close();
     this.#current = void 0;
     this.#subscribers.forEach((subscriber) => subscriber.entry && subscriber.detach());
+    this.#endDrain();
   }
   /**
    * Closes all connections and forgets earlier failures.

@@ -46,7 +46,8 @@ func startEmbeddingGuide(t *testing.T, database string) string {
 }
 
 // watchTwice subscribes twice to a tenant's stream. Each element of window.watches records the
-// ephemeral frames of one subscription, and whatever interrupts it after it has opened.
+// ephemeral frames of one subscription, and whatever interrupts it after it has opened. It ignores
+// EPHEMERAL_MAYBE_MISSED, which a renewal reports if the publisher happens to pause during it.
 const watchTwice = `import('/fanfare.js').then(({ Client }) => {
   const client = new Client();
   window.watches = [0, 1].map(() => {
@@ -54,7 +55,7 @@ const watchTwice = `import('/fanfare.js').then(({ Client }) => {
     client.subscribe({ channel: 'orders', scope: %q }, {
       from: 'live',
       onframe: (frame) => frame.ephemeral && watch.frames.push(Number(frame.text)),
-      ongap: (gap) => watch.interruptions.push(gap.reason),
+      ongap: (gap) => gap.reason === 'EPHEMERAL_MAYBE_MISSED' || watch.interruptions.push(gap.reason),
       onstatus: ({ state }) => state === 'open' ? (watch.open = true) : watch.open && watch.interruptions.push(state),
     });
     return watch;

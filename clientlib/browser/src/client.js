@@ -337,7 +337,7 @@ export class Client {
   /** @param {Connection} connection */
   #promote(connection) {
     [this.#draining, this.#current, this.#next] = [this.#current, connection, undefined];
-    this.#draining?.closeTimer.set(maxDrainMs, () => this.#endDrain(false));
+    this.#draining?.closeTimer.set(maxDrainMs, () => this.#endDrain());
     this.#credentials.accepted = true;
     this.#backoff.reset();
     this.#rejected = false;
@@ -382,20 +382,19 @@ export class Client {
   #checkDrain() {
     const moved = this.#moved;
     if (!this.#draining || moved.length === 0) {
-      this.#endDrain(true);
+      this.#endDrain();
     } else if (!this.#draining.overtaken && moved.every(({ entry }) => entry?.caughtUp)) {
       this.#draining.overtaken = true;
-      this.#draining.closeTimer.set(overlapMs, () => this.#endDrain(true));
+      this.#draining.closeTimer.set(overlapMs, () => this.#endDrain());
     }
   }
 
-  /** @param {boolean} complete */
-  #endDrain(complete) {
+  #endDrain() {
     if (this.#draining) {
-      const missed = !complete || this.#draining.suspect;
-      this.#moved.forEach((subscriber) => (subscriber.ephemeralGapDue ||= missed));
+      const moved = this.#moved;
       this.#draining.close();
       this.#draining = undefined;
+      moved.forEach((subscriber) => subscriber.endOverlap());
       this.#queueReconcile();
     }
   }
@@ -422,8 +421,7 @@ export class Client {
    */
   #handleFailure(connection, error) {
     if (connection === this.#draining) {
-      // An expiry ends the response in order, so everything that was in flight has arrived.
-      this.#endDrain(connection.overtaken && error.reason === 'TOKEN_EXPIRED');
+      this.#endDrain();
       return;
     }
     if (error.status === 401 || error.reason === 'TOKEN_EXPIRED') {
@@ -454,10 +452,10 @@ export class Client {
   }
 
   #dropCurrent() {
-    this.#endDrain(false);
     this.#current?.close();
     this.#current = undefined;
     this.#subscribers.forEach((subscriber) => subscriber.entry && subscriber.detach());
+    this.#endDrain();
   }
 
   /**

@@ -45,6 +45,9 @@ export class Subscriber {
   #sawEphemeral = false;
   // Maps the ephemeral frames received during an overlap to the entry that delivered them.
   #overlapFrames = new Map();
+  // True from a replacement until the same ephemeral frame has arrived on both connections.
+  // These frames have no sequence numbers, so nothing else shows that none is still in flight.
+  #overlapUnconfirmed = false;
   #protocolErrors = 0;
   #backoff;
   #retryTimer;
@@ -130,6 +133,15 @@ export class Subscriber {
     this.#retryTimer.clear();
   }
 
+  /** Records that a replaced connection delivers no more frames, and reports a possible loss. */
+  endOverlap() {
+    this.ephemeralGapDue ||= this.#overlapUnconfirmed;
+    this.#overlapUnconfirmed = false;
+    if (this.#sawEphemeral) {
+      this.#reportEphemeralGap();
+    }
+  }
+
   /** @param {FanfareError} [error] */
   end(error) {
     if (this.ended) {
@@ -188,6 +200,7 @@ export class Subscriber {
       this.position = start;
     }
     this.entry = entry;
+    this.#overlapUnconfirmed = seamless;
     this.#repeating = entry.position !== undefined && entry.position.sequence < this.position.sequence;
     this.#retryTimer.clear();
     this.setStatus(statuses.open);
@@ -217,6 +230,7 @@ export class Subscriber {
         break;
       case 'fanfare.closed':
         this.#checkNotAhead(type, body.last);
+        this.endOverlap();
         this.position = Position.parse(body.last);
         this.#emit('onclosed', { stream: this.stream, last: body.last, sealed: Boolean(body.sealed) });
         this.end();
@@ -250,7 +264,11 @@ export class Subscriber {
     this.#sawEphemeral = true;
     // A repeat may arrive just after the overlap, so the frames are kept until a new one does.
     const key = (overlap || this.#overlapFrames.size > 0) && JSON.stringify({ ...body, index: undefined });
-    if ((this.#overlapFrames.get(key) ?? entry) !== entry) {
+    const firstEntry = this.#overlapFrames.get(key) ?? entry;
+    if (firstEntry !== entry) {
+      if (this.entry === entry || this.entry === firstEntry) {
+        this.#overlapUnconfirmed = false;
+      }
       return;
     }
     if (overlap) {

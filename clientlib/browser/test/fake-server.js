@@ -90,6 +90,11 @@ class FakeConnection {
     this.channels = this.query.getAll('stream').map((name) => decodeURIComponent(name.split('/')[0]));
   }
 
+  /** Discards the events that have not been delivered, as if the replica had not sent them yet. */
+  dropInFlight() {
+    this.#inFlight = [];
+  }
+
   start() {
     const server = this.#server;
     const rejection = server.reject?.(this.request);

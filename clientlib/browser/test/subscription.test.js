@@ -161,17 +161,43 @@ test('stops draining if the replacement does not catch up, and reports a possibl
   assert.deepEqual(a.takeEvents(), ['gap EPHEMERAL_MAYBE_MISSED', 'x']);
 });
 
-test('the end of a replaced connection is a possible loss unless its token expired', async () => {
-  for (const [reason, want] of [['TOKEN_EXPIRED', ['x']], ['UNAVAILABLE', ['gap EPHEMERAL_MAYBE_MISSED', 'x']]]) {
-    const { env, server, a, old, next, deliver } = await startReplacement();
-    next.start();
-    await deliver(next);
-    old.send('fanfare.reconnect', { reason });
-    await env.settle();
-    server.ephemeral('a', 'x');
-    await deliver(next);
-    assert.deepEqual(a.takeEvents(), want);
-  }
+const overlapEnds = {
+  'its time is up': ({ env }) => env.advance(250),
+  'its token expires': ({ old }) => old.send('fanfare.reconnect', { reason: 'TOKEN_EXPIRED' }),
+  'it fails': ({ old }) => old.send('fanfare.reconnect', { reason: 'UNAVAILABLE' }),
+  'the stream closes': ({ server }) => server.emit('a', 'fanfare.closed', { last: '7-0' }),
+};
+
+for (const [name, end] of Object.entries(overlapEnds)) {
+  test(`reports a gap only if the old connection is still behind when ${name}`, async () => {
+    for (const [behind, want] of [[false, 'only old'], [true, 'gap EPHEMERAL_MAYBE_MISSED']]) {
+      const fixture = await startReplacement();
+      const { env, server, a, old, next, deliver } = fixture;
+      server.ephemeral('a', 'only old');
+      next.start();
+      server.ephemeral('a', 'both');
+      await deliver(next);
+      if (behind) {
+        old.dropInFlight();
+      }
+      await deliver(old);
+      await end(fixture);
+      await deliver(next);
+      await env.advance(5000);
+      assert.deepEqual(a.takeEvents().filter((event) => !/closed|ended/.test(event)), ['both', want]);
+    }
+  });
+}
+
+test('reports the loss of the last ephemeral frame before a replacement', async () => {
+  const { env, server, a, b, old, next, deliver } = await startReplacement();
+  server.ephemeral('a', 'typing');
+  await deliver(old);
+  server.ephemeral('a', 'delayed');
+  next.start();
+  await deliver(next);
+  await env.advance(250);
+  assert.deepEqual([a.takeEvents(), b.takeEvents()], [['typing', 'gap EPHEMERAL_MAYBE_MISSED'], [...started, 'caught up']]);
 });
 
 test('unsubscribing removes the stream from the connection', async () => {
