@@ -12,6 +12,11 @@
   <artifactId>example</artifactId>
   <version>1.0-SNAPSHOT</version>
 
+  <properties>
+    <!-- Fixes hash collisions in property names. Remove this once Spring Boot has this version. -->
+    <jackson-bom.version>3.1.10</jackson-bom.version>
+  </properties>
+
   <dependencies>
     <dependency>
       <groupId>org.springframework.boot</groupId>
