@@ -1371,6 +1371,7 @@ var StatusTracker = class {
 
 // src/query.js
 var firstFetchMs = 300;
+var ephemeralGapIntervalMs = 3e4;
 var statesByPriority = (
   /** @type {const} */
   ["ended", "paused", "waiting", "connecting", "open"]
@@ -1396,6 +1397,9 @@ var Query = class {
   #timer;
   // The earliest time for the next fetch, unless refetch() asks for it.
   #notBefore = 0;
+  // Marks the result as dirty after an ephemeral gap, no earlier than #gapNotBefore.
+  #gapTimer;
+  #gapNotBefore = 0;
   /**
    * Resolves the promises of refetch(). Each call aborts the running fetch, so the next fetch
    * to finish has started after all of them.
@@ -1425,6 +1429,7 @@ var Query = class {
     this.#options = checkQueryOptions(fetch2, options);
     this.#subscribe = subscribe;
     this.#timer = new Timer(env);
+    this.#gapTimer = new Timer(env);
     this.#backoff = new Backoff(env);
     this.#trackers = names.map(() => new StatusTracker());
     this.#unanswered = new Set(this.#trackers);
@@ -1456,26 +1461,19 @@ var Query = class {
    */
   #follow(stream, tracker) {
     let closed = false;
-    let sawEphemeral = false;
     this.#subscribe(stream, {
       from: "live",
       waitForCapacity: true,
       signal: this.#controller.signal,
       onsubscribed: ({ resumed }) => {
+        this.#gapNotBefore = 0;
         if (!resumed) {
           this.#markDirty();
         }
         this.#handleAnswer(tracker);
       },
-      onframe: ({ ephemeral }) => {
-        sawEphemeral ||= ephemeral;
-        this.#markDirty();
-      },
-      ongap: ({ reason }) => {
-        if (reason !== "EPHEMERAL_MAYBE_MISSED" || sawEphemeral) {
-          this.#markDirty();
-        }
-      },
+      onframe: () => this.#markDirty(),
+      ongap: ({ reason }) => reason === "EPHEMERAL_MAYBE_MISSED" ? this.#handleEphemeralGap() : this.#markDirty(),
       onclosed: ({ sealed }) => {
         closed = true;
         this.#markDirty();
@@ -1515,6 +1513,12 @@ var Query = class {
       this.#controller.abort();
     }
   }
+  #handleEphemeralGap() {
+    this.#gapTimer.set(Math.max(0, this.#gapNotBefore - this.#clock.now()), () => {
+      this.#gapNotBefore = this.#clock.now() + ephemeralGapIntervalMs;
+      this.#markDirty();
+    });
+  }
   #markDirty() {
     this.#dirty = true;
     this.#schedule();
@@ -1546,6 +1550,7 @@ var Query = class {
   }
   #cancel() {
     this.#timer.clear();
+    this.#gapTimer.clear();
     this.#running?.abort();
     this.#running = void 0;
   }
@@ -1553,6 +1558,7 @@ var Query = class {
     this.#running = request;
     this.#unanswered = void 0;
     this.#dirty = false;
+    this.#gapTimer.clear();
     const [start, wakes] = [this.#clock.now(), this.#clock.countWakes()];
     let data, error;
     try {
@@ -1710,7 +1716,7 @@ var Subscriber = class {
   #caughtUp = false;
   // True while a replacement connection repeats frames that its predecessor has delivered.
   #repeating = false;
-  #sawEphemeral = false;
+  #carriesEphemeral = false;
   // Maps the ephemeral frames received during an overlap to the entry that delivered them.
   #overlapFrames = /* @__PURE__ */ new Map();
   // True from a replacement until the same ephemeral frame has arrived on both connections.
@@ -1799,7 +1805,7 @@ var Subscriber = class {
   endOverlap() {
     this.ephemeralGapDue ||= this.#overlapUnconfirmed;
     this.#overlapUnconfirmed = false;
-    if (this.#sawEphemeral) {
+    if (this.#carriesEphemeral) {
       this.#reportEphemeralGap();
     }
   }
@@ -1851,13 +1857,14 @@ var Subscriber = class {
    * @param {Entry} entry
    * @param {EventBody} body
    */
-  #attach(entry, { position: text, resumed, trimmed }) {
+  #attach(entry, { position: text, resumed, trimmed, ephemeral }) {
     const [start, seamless] = [Position.parse(text), Boolean(this.entry)];
     if (!this.position || resumed && start.sequence === this.position.sequence) {
       this.position = start;
     }
     this.entry = entry;
     this.#overlapUnconfirmed = seamless;
+    this.#carriesEphemeral ||= Boolean(ephemeral);
     this.#repeating = entry.position !== void 0 && entry.position.sequence < this.position.sequence;
     this.#retryTimer.clear();
     this.setStatus(statuses.open);
@@ -1913,7 +1920,7 @@ var Subscriber = class {
    * @param {boolean} overlap
    */
   #handleEphemeral(entry, body, overlap) {
-    this.#sawEphemeral = true;
+    this.#carriesEphemeral = true;
     const key = (overlap || this.#overlapFrames.size > 0) && JSON.stringify({ ...body, index: void 0 });
     const firstEntry = this.#overlapFrames.get(key) ?? entry;
     if (firstEntry !== entry) {
@@ -1953,7 +1960,7 @@ var Subscriber = class {
   }
   #handleCaughtUp() {
     this.#backoff.reset();
-    if (this.#sawEphemeral) {
+    if (this.#carriesEphemeral) {
       this.#reportEphemeralGap();
     }
     if (!this.#caughtUp) {

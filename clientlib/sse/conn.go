@@ -382,10 +382,9 @@ func (c *conn) open() bool {
 	b := appendRetry(nil, c.retry)
 	for i, cursor := range c.cursors {
 		c.log.stream(cursor.index).Advance(backlog.Position(cursor.position))
+		b = append(b, encodeSubscribed(cursor, c.request.perStream)...)
 		if c.request.perStream {
-			b = insertIndex(append(b, encodeSubscribed(cursor, &cursor.position)...), cursor.index)
-		} else {
-			b = append(b, encodeSubscribed(cursor, nil)...)
+			b = insertIndex(b, cursor.index)
 		}
 		if i == 0 {
 			b = insertID(b, c.id)

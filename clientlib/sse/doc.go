@@ -100,8 +100,11 @@
 //
 // With per_stream=true, a stream may be listed more than once, the format is JSON, and every
 // event that has "stream" also has "index", the stream's place in the URL. fanfare.subscribed
-// also has "position", the resolved start. A stream that is invalid or forbidden, or that
-// fails at any time, ends with this event while the others continue:
+// also has "position", the resolved start, and "ephemeral": true if the stream has carried
+// ephemeral frames.
+//
+// A stream that is invalid or forbidden, or that fails at any time, ends with this event
+// while the others continue:
 //
 //	fanfare.error      {"stream", "index", "code", "reason", "message", "field"}
 //	                   The reasons PERMISSION_DENIED and INVALID_FIELD are permanent. After

@@ -137,14 +137,18 @@ func jsonLine(v any) []byte {
 	return bytes.TrimSuffix(b.Bytes(), []byte{'\n'})
 }
 
-// encodeSubscribed omits the position if it is nil.
-func encodeSubscribed(c *cursor, position *clientlib.Position) []byte {
-	return encodeEvent(eventSubscribed, jsonLine(struct {
-		Stream   streamJSON          `json:"stream"`
-		Resumed  bool                `json:"resumed"`
-		Trimmed  bool                `json:"trimmed"`
-		Position *clientlib.Position `json:"position,omitempty"`
-	}{streamJSON(c.relay.stream), c.resumed(), c.trimmed, position}))
+func encodeSubscribed(c *cursor, perStream bool) []byte {
+	v := struct {
+		Stream    streamJSON          `json:"stream"`
+		Resumed   bool                `json:"resumed"`
+		Trimmed   bool                `json:"trimmed"`
+		Position  *clientlib.Position `json:"position,omitempty"`
+		Ephemeral bool                `json:"ephemeral,omitempty"`
+	}{Stream: streamJSON(c.relay.stream), Resumed: c.resumed(), Trimmed: c.trimmed}
+	if perStream {
+		v.Position, v.Ephemeral = &c.position, c.relay.carriesEphemeral()
+	}
+	return encodeEvent(eventSubscribed, jsonLine(v))
 }
 
 func encodeError(stream clientlib.Stream, body errorBody) []byte {

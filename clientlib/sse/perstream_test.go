@@ -185,3 +185,16 @@ func TestPerStream_ReplacementGetsOnlyNewEphemeralFrames(t *testing.T) {
 		})
 	}
 }
+
+// A client that has missed every ephemeral frame needs the flag to report a gap.
+func TestPerStream_ReportsEphemeralStream(t *testing.T) {
+	for _, ephemeral := range []bool{false, true} {
+		f, u := newFakeFixture(t, sse.Config{})
+		u.publish(1)
+		if ephemeral {
+			u.publishEphemeral()
+		}
+		subscribed := f.openCaughtUp(streamPath + "?per_stream=true").subscribed[0]
+		require.Equal(t, ephemeral, strings.Contains(subscribed, `"ephemeral":true`), subscribed)
+	}
+}

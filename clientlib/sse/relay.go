@@ -116,13 +116,16 @@ func (r *relay) run(ctx context.Context) {
 	}
 }
 
+func (r *relay) carriesEphemeral() bool {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return r.ephemeral
+}
+
 // awaitRounds keeps the relay from evicting events that its watchers have not been woken for.
 // Meanwhile the server's larger window absorbs the burst. Ephemeral frames beyond it would be lost.
 func (r *relay) awaitRounds(ctx context.Context) {
-	r.mu.RLock()
-	ephemeral := r.ephemeral
-	r.mu.RUnlock()
-	if ephemeral {
+	if r.carriesEphemeral() {
 		r.rounds.Hurry()
 	}
 	r.rounds.Wait(ctx)

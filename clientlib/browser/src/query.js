@@ -11,6 +11,10 @@ import { StatusTracker } from './status.js';
 // How long the first fetch waits for the subscriptions, so that a page loads while Fanfare is down.
 const firstFetchMs = 300;
 
+// The minimum time between fetches for ephemeral gaps while connected. A change of the page's
+// streams can report such a gap, and rendering the result may change the streams again.
+const ephemeralGapIntervalMs = 30_000;
+
 // A query reports the first of these states that any of its streams is in.
 const statesByPriority = /** @type {const} */ (['ended', 'paused', 'waiting', 'connecting', 'open']);
 
@@ -36,6 +40,9 @@ export class Query {
   #timer;
   // The earliest time for the next fetch, unless refetch() asks for it.
   #notBefore = 0;
+  // Marks the result as dirty after an ephemeral gap, no earlier than #gapNotBefore.
+  #gapTimer;
+  #gapNotBefore = 0;
   /**
    * Resolves the promises of refetch(). Each call aborts the running fetch, so the next fetch
    * to finish has started after all of them.
@@ -66,6 +73,7 @@ export class Query {
     this.#options = checkQueryOptions(fetch, options);
     this.#subscribe = subscribe;
     this.#timer = new Timer(env);
+    this.#gapTimer = new Timer(env);
     this.#backoff = new Backoff(env);
     this.#trackers = names.map(() => new StatusTracker());
     this.#unanswered = new Set(this.#trackers);
@@ -99,28 +107,20 @@ export class Query {
    */
   #follow(stream, tracker) {
     let closed = false;
-    let sawEphemeral = false;
     this.#subscribe(stream, {
       from: 'live',
       waitForCapacity: true,
       signal: this.#controller.signal,
       onsubscribed: ({ resumed }) => {
+        this.#gapNotBefore = 0;
         // A resumed subscription replays the frames that it missed.
         if (!resumed) {
           this.#markDirty();
         }
         this.#handleAnswer(tracker);
       },
-      onframe: ({ ephemeral }) => {
-        sawEphemeral ||= ephemeral;
-        this.#markDirty();
-      },
-      ongap: ({ reason }) => {
-        // Every reconnect reports this reason, even on a stream that has only durable frames.
-        if (reason !== 'EPHEMERAL_MAYBE_MISSED' || sawEphemeral) {
-          this.#markDirty();
-        }
-      },
+      onframe: () => this.#markDirty(),
+      ongap: ({ reason }) => (reason === 'EPHEMERAL_MAYBE_MISSED' ? this.#handleEphemeralGap() : this.#markDirty()),
       onclosed: ({ sealed }) => {
         closed = true;
         this.#markDirty();
@@ -163,6 +163,13 @@ export class Query {
     }
   }
 
+  #handleEphemeralGap() {
+    this.#gapTimer.set(Math.max(0, this.#gapNotBefore - this.#clock.now()), () => {
+      this.#gapNotBefore = this.#clock.now() + ephemeralGapIntervalMs;
+      this.#markDirty();
+    });
+  }
+
   #markDirty() {
     this.#dirty = true;
     this.#schedule();
@@ -199,6 +206,7 @@ export class Query {
 
   #cancel() {
     this.#timer.clear();
+    this.#gapTimer.clear();
     this.#running?.abort();
     this.#running = undefined;
   }
@@ -208,6 +216,7 @@ export class Query {
     this.#unanswered = undefined;
     // The mark is cleared first, because the fetch may miss a change that is signaled while it runs.
     this.#dirty = false;
+    this.#gapTimer.clear();
     const [start, wakes] = [this.#clock.now(), this.#clock.countWakes()];
     let data, error;
     try {

@@ -42,7 +42,7 @@ export class Subscriber {
   #caughtUp = false;
   // True while a replacement connection repeats frames that its predecessor has delivered.
   #repeating = false;
-  #sawEphemeral = false;
+  #carriesEphemeral = false;
   // Maps the ephemeral frames received during an overlap to the entry that delivered them.
   #overlapFrames = new Map();
   // True from a replacement until the same ephemeral frame has arrived on both connections.
@@ -137,7 +137,7 @@ export class Subscriber {
   endOverlap() {
     this.ephemeralGapDue ||= this.#overlapUnconfirmed;
     this.#overlapUnconfirmed = false;
-    if (this.#sawEphemeral) {
+    if (this.#carriesEphemeral) {
       this.#reportEphemeralGap();
     }
   }
@@ -192,7 +192,7 @@ export class Subscriber {
    * @param {Entry} entry
    * @param {EventBody} body
    */
-  #attach(entry, { position: text, resumed, trimmed }) {
+  #attach(entry, { position: text, resumed, trimmed, ephemeral }) {
     const [start, seamless] = [Position.parse(text), Boolean(this.entry)];
     // The start may change the epoch of a known position. It never advances the sequence,
     // because that could hide a skipped frame.
@@ -201,6 +201,7 @@ export class Subscriber {
     }
     this.entry = entry;
     this.#overlapUnconfirmed = seamless;
+    this.#carriesEphemeral ||= Boolean(ephemeral);
     this.#repeating = entry.position !== undefined && entry.position.sequence < this.position.sequence;
     this.#retryTimer.clear();
     this.setStatus(statuses.open);
@@ -261,7 +262,7 @@ export class Subscriber {
    * @param {boolean} overlap
    */
   #handleEphemeral(entry, body, overlap) {
-    this.#sawEphemeral = true;
+    this.#carriesEphemeral = true;
     // A repeat may arrive just after the overlap, so the frames are kept until a new one does.
     const key = (overlap || this.#overlapFrames.size > 0) && JSON.stringify({ ...body, index: undefined });
     const firstEntry = this.#overlapFrames.get(key) ?? entry;
@@ -304,7 +305,7 @@ export class Subscriber {
 
   #handleCaughtUp() {
     this.#backoff.reset();
-    if (this.#sawEphemeral) {
+    if (this.#carriesEphemeral) {
       this.#reportEphemeralGap();
     }
     if (!this.#caughtUp) {

@@ -56,6 +56,7 @@ export class FakeServer {
   }
 
   ephemeral(channel, payload) {
+    this.stream(channel).ephemeral = true;
     this.emit(channel, 'message', { ephemeral: true, payload });
   }
 
@@ -105,7 +106,7 @@ class FakeConnection {
     this.started = true;
     this.request.open();
     this.entries = this.channels.map((channel, index) => {
-      const { frames, trimmed } = server.stream(channel);
+      const { frames, trimmed, ephemeral } = server.stream(channel);
       const [after, last, from, join] = ['after', 'last', 'from', 'join'].map((name) => this.query.get(`${name}.${index}`));
       const sequence = after ? Number(after.split('-')[1]) : from === 'live' ? frames.length : Math.max(trimmed, last ? frames.length - last : 0);
       const entry = { channel, index, sequence };
@@ -114,7 +115,7 @@ class FakeConnection {
         this.queue('fanfare.error', { code: 'unknown', reason, message: reason }, entry);
       } else {
         const [stream, position] = [{ channel, scope: decodeURIComponent(this.query.getAll('stream')[index].split('/')[1]) }, after ?? server.position(channel, sequence)];
-        this.queue('fanfare.subscribed', { stream, position, resumed: Boolean(after) && sequence >= trimmed, trimmed: trimmed > 0 }, entry);
+        this.queue('fanfare.subscribed', { stream, position, resumed: Boolean(after) && sequence >= trimmed, trimmed: trimmed > 0, ephemeral }, entry);
       }
       return entry;
     });

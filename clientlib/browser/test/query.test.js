@@ -34,7 +34,8 @@ test('refetches after a frame, gap or close, but not after a resume', async () =
     [[(server) => server.publish('b')], 2],
     [[gap('AHEAD')], 2],
     [[(server) => server.emit('b', 'fanfare.closed', { last: '7-0' }), (server) => server.publish('b')], 3],
-    [[reconnect, gap('EPHEMERAL_MAYBE_MISSED')], 1],
+    [[reconnect], 1],
+    [[reconnect, gap('EPHEMERAL_MAYBE_MISSED'), reconnect, gap('EPHEMERAL_MAYBE_MISSED')], 3],
     [[(server) => server.ephemeral('b', ''), gap('EPHEMERAL_MAYBE_MISSED')], 3],
   ]) {
     const { env, server, query } = await startQuery({ prepare: (server) => server.publish('a') });
@@ -45,6 +46,26 @@ test('refetches after a frame, gap or close, but not after a resume', async () =
     }
     assert.deepEqual(query.state, { data: fetches, loading: false, status: 'open', error: undefined }, String(actions));
   }
+});
+
+test('a result that changes the streams causes one fetch in 30 s for ephemeral gaps', async () => {
+  const { env, server, client, subscribe } = setup({ maxSilence: Infinity });
+  let [fetches, child] = [0, undefined];
+  const onchange = () => {
+    child?.close();
+    child = subscribe('child');
+  };
+  const query = client.liveQuery({ channel: 'a' }, () => ++fetches, { onchange });
+  await env.advance(5000);
+  server.ephemeral('a', '');
+  await env.advance(5000);
+  const before = fetches;
+  await env.advance(60_000);
+  assert.equal(fetches - before, 2);
+  query.close();
+  child.close();
+  await env.settle();
+  assert.equal(env.pendingTimers, 0);
 });
 
 test('the first fetch waits for all acknowledgements, for at most 300 ms', async () => {

@@ -189,15 +189,13 @@ for (const [name, end] of Object.entries(overlapEnds)) {
   });
 }
 
-test('reports the loss of the last ephemeral frame before a replacement', async () => {
-  const { env, server, a, b, old, next, deliver } = await startReplacement();
-  server.ephemeral('a', 'typing');
-  await deliver(old);
+test("reports the loss of a stream's only ephemeral frame during a replacement", async () => {
+  const { env, server, a, b, next, deliver } = await startReplacement();
   server.ephemeral('a', 'delayed');
   next.start();
   await deliver(next);
   await env.advance(250);
-  assert.deepEqual([a.takeEvents(), b.takeEvents()], [['typing', 'gap EPHEMERAL_MAYBE_MISSED'], [...started, 'caught up']]);
+  assert.deepEqual([a.takeEvents(), b.takeEvents()], [['gap EPHEMERAL_MAYBE_MISSED'], [...started, 'caught up']]);
 });
 
 test('unsubscribing removes the stream from the connection', async () => {
