@@ -1371,7 +1371,6 @@ var StatusTracker = class {
 
 // src/query.js
 var firstFetchMs = 300;
-var ephemeralGapIntervalMs = 3e4;
 var statesByPriority = (
   /** @type {const} */
   ["ended", "paused", "waiting", "connecting", "open"]
@@ -1397,9 +1396,6 @@ var Query = class {
   #timer;
   // The earliest time for the next fetch, unless refetch() asks for it.
   #notBefore = 0;
-  // Marks the result as dirty after an ephemeral gap, no earlier than #gapNotBefore.
-  #gapTimer;
-  #gapNotBefore = 0;
   /**
    * Resolves the promises of refetch(). Each call aborts the running fetch, so the next fetch
    * to finish has started after all of them.
@@ -1429,7 +1425,6 @@ var Query = class {
     this.#options = checkQueryOptions(fetch2, options);
     this.#subscribe = subscribe;
     this.#timer = new Timer(env);
-    this.#gapTimer = new Timer(env);
     this.#backoff = new Backoff(env);
     this.#trackers = names.map(() => new StatusTracker());
     this.#unanswered = new Set(this.#trackers);
@@ -1466,14 +1461,13 @@ var Query = class {
       waitForCapacity: true,
       signal: this.#controller.signal,
       onsubscribed: ({ resumed }) => {
-        this.#gapNotBefore = 0;
         if (!resumed) {
           this.#markDirty();
         }
         this.#handleAnswer(tracker);
       },
       onframe: () => this.#markDirty(),
-      ongap: ({ reason }) => reason === "EPHEMERAL_MAYBE_MISSED" ? this.#handleEphemeralGap() : this.#markDirty(),
+      ongap: () => this.#markDirty(),
       onclosed: ({ sealed }) => {
         closed = true;
         this.#markDirty();
@@ -1513,12 +1507,6 @@ var Query = class {
       this.#controller.abort();
     }
   }
-  #handleEphemeralGap() {
-    this.#gapTimer.set(Math.max(0, this.#gapNotBefore - this.#clock.now()), () => {
-      this.#gapNotBefore = this.#clock.now() + ephemeralGapIntervalMs;
-      this.#markDirty();
-    });
-  }
   #markDirty() {
     this.#dirty = true;
     this.#schedule();
@@ -1550,7 +1538,6 @@ var Query = class {
   }
   #cancel() {
     this.#timer.clear();
-    this.#gapTimer.clear();
     this.#running?.abort();
     this.#running = void 0;
   }
@@ -1558,7 +1545,6 @@ var Query = class {
     this.#running = request;
     this.#unanswered = void 0;
     this.#dirty = false;
-    this.#gapTimer.clear();
     const [start, wakes] = [this.#clock.now(), this.#clock.countWakes()];
     let data, error;
     try {
@@ -1685,6 +1671,7 @@ function decodeBase64(base64) {
 
 // src/subscriber.js
 var maxProtocolErrors = 5;
+var overlapGapDelayMs = 1e4;
 var Subscriber = class {
   stream;
   join;
@@ -1725,6 +1712,7 @@ var Subscriber = class {
   #protocolErrors = 0;
   #backoff;
   #retryTimer;
+  #overlapGapTimer;
   #stopListening;
   /**
    * @param {Env} env
@@ -1738,6 +1726,7 @@ var Subscriber = class {
     this.#onChange = onChange;
     this.#backoff = new Backoff(env, 1e3, 3e4);
     this.#retryTimer = new Timer(env);
+    this.#overlapGapTimer = new Timer(env);
     this.stream = toStream(stream);
     this.join = options.join;
     this.member = options.join === void 0 ? void 0 : options.member;
@@ -1800,13 +1789,14 @@ var Subscriber = class {
     this.entry = void 0;
     this.#caughtUp = false;
     this.#retryTimer.clear();
+    this.#overlapGapTimer.clear();
   }
-  /** Records that a replaced connection delivers no more frames, and reports a possible loss. */
+  /** Records that a replaced connection delivers no more frames, and schedules any gap. */
   endOverlap() {
     this.ephemeralGapDue ||= this.#overlapUnconfirmed;
     this.#overlapUnconfirmed = false;
-    if (this.#carriesEphemeral) {
-      this.#reportEphemeralGap();
+    if (this.ephemeralGapDue && this.#carriesEphemeral && !this.#overlapGapTimer.pending) {
+      this.#overlapGapTimer.set(overlapGapDelayMs, () => this.#reportEphemeralGap());
     }
   }
   /** @param {FanfareError} [error] */
@@ -1894,6 +1884,7 @@ var Subscriber = class {
       case "fanfare.closed":
         this.#checkNotAhead(type, body.last);
         this.endOverlap();
+        this.#reportEphemeralGap();
         this.position = Position.parse(body.last);
         this.#emit("onclosed", { stream: this.stream, last: body.last, sealed: Boolean(body.sealed) });
         this.end();
@@ -1960,7 +1951,7 @@ var Subscriber = class {
   }
   #handleCaughtUp() {
     this.#backoff.reset();
-    if (this.#carriesEphemeral) {
+    if (!this.#overlapGapTimer.pending) {
       this.#reportEphemeralGap();
     }
     if (!this.#caughtUp) {
@@ -1970,7 +1961,7 @@ var Subscriber = class {
   }
   // Reports an interruption that the server has not reported; see resumeHeaders.
   #reportEphemeralGap() {
-    if (this.ephemeralGapDue) {
+    if (this.ephemeralGapDue && this.#carriesEphemeral) {
       const { text } = this.#reached;
       this.#handleGap({ reason: "EPHEMERAL_MAYBE_MISSED", requested: text, oldest: 0, head: text, resume_after: text });
     }

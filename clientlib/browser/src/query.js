@@ -11,10 +11,6 @@ import { StatusTracker } from './status.js';
 // How long the first fetch waits for the subscriptions, so that a page loads while Fanfare is down.
 const firstFetchMs = 300;
 
-// The minimum time between fetches for ephemeral gaps while connected. A change of the page's
-// streams can report such a gap, and rendering the result may change the streams again.
-const ephemeralGapIntervalMs = 30_000;
-
 // A query reports the first of these states that any of its streams is in.
 const statesByPriority = /** @type {const} */ (['ended', 'paused', 'waiting', 'connecting', 'open']);
 
@@ -40,9 +36,6 @@ export class Query {
   #timer;
   // The earliest time for the next fetch, unless refetch() asks for it.
   #notBefore = 0;
-  // Marks the result as dirty after an ephemeral gap, no earlier than #gapNotBefore.
-  #gapTimer;
-  #gapNotBefore = 0;
   /**
    * Resolves the promises of refetch(). Each call aborts the running fetch, so the next fetch
    * to finish has started after all of them.
@@ -73,7 +66,6 @@ export class Query {
     this.#options = checkQueryOptions(fetch, options);
     this.#subscribe = subscribe;
     this.#timer = new Timer(env);
-    this.#gapTimer = new Timer(env);
     this.#backoff = new Backoff(env);
     this.#trackers = names.map(() => new StatusTracker());
     this.#unanswered = new Set(this.#trackers);
@@ -112,7 +104,6 @@ export class Query {
       waitForCapacity: true,
       signal: this.#controller.signal,
       onsubscribed: ({ resumed }) => {
-        this.#gapNotBefore = 0;
         // A resumed subscription replays the frames that it missed.
         if (!resumed) {
           this.#markDirty();
@@ -120,7 +111,7 @@ export class Query {
         this.#handleAnswer(tracker);
       },
       onframe: () => this.#markDirty(),
-      ongap: ({ reason }) => (reason === 'EPHEMERAL_MAYBE_MISSED' ? this.#handleEphemeralGap() : this.#markDirty()),
+      ongap: () => this.#markDirty(),
       onclosed: ({ sealed }) => {
         closed = true;
         this.#markDirty();
@@ -163,13 +154,6 @@ export class Query {
     }
   }
 
-  #handleEphemeralGap() {
-    this.#gapTimer.set(Math.max(0, this.#gapNotBefore - this.#clock.now()), () => {
-      this.#gapNotBefore = this.#clock.now() + ephemeralGapIntervalMs;
-      this.#markDirty();
-    });
-  }
-
   #markDirty() {
     this.#dirty = true;
     this.#schedule();
@@ -206,7 +190,6 @@ export class Query {
 
   #cancel() {
     this.#timer.clear();
-    this.#gapTimer.clear();
     this.#running?.abort();
     this.#running = undefined;
   }
@@ -216,7 +199,6 @@ export class Query {
     this.#unanswered = undefined;
     // The mark is cleared first, because the fetch may miss a change that is signaled while it runs.
     this.#dirty = false;
-    this.#gapTimer.clear();
     const [start, wakes] = [this.#clock.now(), this.#clock.countWakes()];
     let data, error;
     try {

@@ -10,6 +10,10 @@ import { newStatus, statuses } from './status.js';
 // A subscription fails after this many consecutive skipped frames or malformed events.
 const maxProtocolErrors = 5;
 
+// The longest wait before reporting that a replacement may have lost ephemeral frames. Without
+// it, a page that changes its streams after each gap would replace the connection in a tight loop.
+const overlapGapDelayMs = 10_000;
+
 /** The state of one subscription, which outlasts connections. Applications see only `handle`. */
 export class Subscriber {
   stream;
@@ -51,6 +55,7 @@ export class Subscriber {
   #protocolErrors = 0;
   #backoff;
   #retryTimer;
+  #overlapGapTimer;
   #stopListening;
 
   /**
@@ -66,6 +71,7 @@ export class Subscriber {
     // Each retry replaces the connection of all subscribers, so retries are less frequent.
     this.#backoff = new Backoff(env, 1_000, 30_000);
     this.#retryTimer = new Timer(env);
+    this.#overlapGapTimer = new Timer(env);
     this.stream = toStream(stream);
     this.join = options.join;
     this.member = options.join === undefined ? undefined : options.member;
@@ -131,14 +137,15 @@ export class Subscriber {
     this.entry = undefined;
     this.#caughtUp = false;
     this.#retryTimer.clear();
+    this.#overlapGapTimer.clear();
   }
 
-  /** Records that a replaced connection delivers no more frames, and reports a possible loss. */
+  /** Records that a replaced connection delivers no more frames, and schedules any gap. */
   endOverlap() {
     this.ephemeralGapDue ||= this.#overlapUnconfirmed;
     this.#overlapUnconfirmed = false;
-    if (this.#carriesEphemeral) {
-      this.#reportEphemeralGap();
+    if (this.ephemeralGapDue && this.#carriesEphemeral && !this.#overlapGapTimer.pending) {
+      this.#overlapGapTimer.set(overlapGapDelayMs, () => this.#reportEphemeralGap());
     }
   }
 
@@ -232,6 +239,7 @@ export class Subscriber {
       case 'fanfare.closed':
         this.#checkNotAhead(type, body.last);
         this.endOverlap();
+        this.#reportEphemeralGap();
         this.position = Position.parse(body.last);
         this.#emit('onclosed', { stream: this.stream, last: body.last, sealed: Boolean(body.sealed) });
         this.end();
@@ -305,7 +313,7 @@ export class Subscriber {
 
   #handleCaughtUp() {
     this.#backoff.reset();
-    if (this.#carriesEphemeral) {
+    if (!this.#overlapGapTimer.pending) {
       this.#reportEphemeralGap();
     }
     if (!this.#caughtUp) {
@@ -316,7 +324,7 @@ export class Subscriber {
 
   // Reports an interruption that the server has not reported; see resumeHeaders.
   #reportEphemeralGap() {
-    if (this.ephemeralGapDue) {
+    if (this.ephemeralGapDue && this.#carriesEphemeral) {
       const { text } = this.#reached;
       this.#handleGap({ reason: 'EPHEMERAL_MAYBE_MISSED', requested: text, oldest: 0, head: text, resume_after: text });
     }

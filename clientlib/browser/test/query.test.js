@@ -35,7 +35,7 @@ test('refetches after a frame, gap or close, but not after a resume', async () =
     [[gap('AHEAD')], 2],
     [[(server) => server.emit('b', 'fanfare.closed', { last: '7-0' }), (server) => server.publish('b')], 3],
     [[reconnect], 1],
-    [[reconnect, gap('EPHEMERAL_MAYBE_MISSED'), reconnect, gap('EPHEMERAL_MAYBE_MISSED')], 3],
+    [[reconnect, gap('EPHEMERAL_MAYBE_MISSED'), gap('EPHEMERAL_MAYBE_MISSED')], 3],
     [[(server) => server.ephemeral('b', ''), gap('EPHEMERAL_MAYBE_MISSED')], 3],
   ]) {
     const { env, server, query } = await startQuery({ prepare: (server) => server.publish('a') });
@@ -48,7 +48,7 @@ test('refetches after a frame, gap or close, but not after a resume', async () =
   }
 });
 
-test('a result that changes the streams causes one fetch in 30 s for ephemeral gaps', async () => {
+test('a result that changes the streams causes one fetch in 10 s for ephemeral gaps', async () => {
   const { env, server, client, subscribe } = setup({ maxSilence: Infinity });
   let [fetches, child] = [0, undefined];
   const onchange = () => {
@@ -61,7 +61,7 @@ test('a result that changes the streams causes one fetch in 30 s for ephemeral g
   await env.advance(5000);
   const before = fetches;
   await env.advance(60_000);
-  assert.equal(fetches - before, 2);
+  assert.equal(fetches - before, 6);
   query.close();
   child.close();
   await env.settle();

@@ -183,7 +183,7 @@ for (const [name, end] of Object.entries(overlapEnds)) {
       await deliver(old);
       await end(fixture);
       await deliver(next);
-      await env.advance(5000);
+      await env.advance(10_000);
       assert.deepEqual(a.takeEvents().filter((event) => !/closed|ended/.test(event)), ['both', want]);
     }
   });
@@ -194,8 +194,26 @@ test("reports the loss of a stream's only ephemeral frame during a replacement",
   server.ephemeral('a', 'delayed');
   next.start();
   await deliver(next);
-  await env.advance(250);
+  await env.advance(10_250);
   assert.deepEqual([a.takeEvents(), b.takeEvents()], [['gap EPHEMERAL_MAYBE_MISSED'], [...started, 'caught up']]);
+});
+
+test('subscriptions that restart after each gap replace the connection only every 10 s', async () => {
+  const { env, server, subscribe } = setup({ maxSilence: Infinity });
+  const follow = (channel) =>
+    subscribe(channel, {
+      ongap: (_, subscription) => {
+        subscription.close();
+        follow(channel);
+      },
+    });
+  for (const channel of ['a', 'b']) {
+    server.ephemeral(channel, '');
+    follow(channel);
+    await env.settle();
+  }
+  await env.advance(35_000);
+  assert.equal(server.connections.length, 2 + 3);
 });
 
 test('unsubscribing removes the stream from the connection', async () => {
