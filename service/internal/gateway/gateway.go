@@ -145,8 +145,8 @@ type Gateway struct {
 	limiter *limits.ConnLimiter
 	handler atomic.Pointer[http.Handler]
 
-	// connQuotas maps each open net.Conn to its *connQuota.
-	connQuotas sync.Map
+	// conns maps each open net.Conn to its *openConn.
+	conns sync.Map
 
 	// Set by AttachServer and AttachEdge.
 	health   http.Handler
@@ -209,7 +209,7 @@ func New(lis net.Listener, config Config) *Gateway {
 		ReadHeaderTimeout: timeouts.header,
 		ReadTimeout:       timeouts.read,
 		WriteTimeout:      timeouts.write,
-		IdleTimeout:       timeouts.idle,
+		IdleTimeout:       -1, // see openConn.idleTimer
 		MaxHeaderBytes:    maxHeaderBytes,
 		ConnState:         g.onConnState,
 		ConnContext: func(ctx context.Context, conn net.Conn) context.Context {
@@ -251,22 +251,40 @@ const (
 	limitUpstreamSubscriptions limits.Limit = "sse_upstream_subscriptions"
 )
 
+// openConn is the gateway's state for one connection.
+type openConn struct {
+	quota connQuota
+	// idleTimer closes the connection after the idle timeout. It replaces http.Server.IdleTimeout,
+	// whose timer net/http restarts when an HTTP/2 connection closes with requests in progress.
+	// That timer keeps the closed connection's buffers in memory, where no limit counts them.
+	idleTimer *time.Timer
+}
+
 // onConnState implements [http.Server.ConnState].
 func (g *Gateway) onConnState(conn net.Conn, state http.ConnState) {
 	switch state {
 	case http.StateNew:
 		g.limiter.Add(conn)
-		g.connQuotas.Store(conn, new(connQuota))
-	case http.StateActive, http.StateIdle:
+		g.conns.Store(conn, &openConn{idleTimer: time.AfterFunc(g.config.timeouts.idle, func() { _ = conn.Close() })})
+	case http.StateActive:
 		g.limiter.Touch(conn)
-		if c := asMeteredConn(conn); c != nil && !c.authenticated.Load() && state == http.StateIdle {
+		if c, open := g.conns.Load(conn); open {
+			c.(*openConn).idleTimer.Stop()
+		}
+	case http.StateIdle:
+		g.limiter.Touch(conn)
+		if c, open := g.conns.Load(conn); open {
+			c.(*openConn).idleTimer.Reset(g.config.timeouts.idle)
+		}
+		if c := asMeteredConn(conn); c != nil && !c.authenticated.Load() {
 			c.onIdle()
 		}
 	case http.StateHijacked: // still counts until the SSE handler reports StateClosed
 	case http.StateClosed:
 		g.limiter.Remove(conn)
-		if quota, open := g.connQuotas.LoadAndDelete(conn); open {
-			quota.(*connQuota).close()
+		if c, open := g.conns.LoadAndDelete(conn); open {
+			c.(*openConn).idleTimer.Stop()
+			c.(*openConn).quota.close()
 		}
 	}
 }

@@ -14,9 +14,11 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+	"weak"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/fanfare-io/fanfare/backlog/sqlitebacklog"
 	webconsole "github.com/fanfare-io/fanfare/service/internal/gateway/console"
@@ -95,6 +97,82 @@ func testTimeoutsCloseSlowClientsButNotStreams(t *testing.T) {
 	require.NoError(t, readUntil(http1Call, base64.StdEncoding.EncodeToString([]byte("marker"))))
 	for len(http2Call.Msg().GetFrames()) == 0 {
 		require.True(t, http2Call.Receive(), "the HTTP/2 call ended")
+	}
+}
+
+// weakListener keeps a weak pointer to each connection that it accepts.
+type weakListener struct {
+	net.Listener
+	mu    sync.Mutex
+	conns []weak.Pointer[struct{ net.Conn }]
+}
+
+func (l *weakListener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	wrapper := &struct{ net.Conn }{conn}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.conns = append(l.conns, weak.Make(wrapper))
+	return wrapper, nil
+}
+
+// reachable returns the number of connections that survive a garbage collection.
+func (l *weakListener) reachable() (n int) {
+	runtime.GC()
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, conn := range l.conns {
+		if conn.Value() != nil {
+			n++
+		}
+	}
+	return n
+}
+
+// No limit counts a closed connection, so no timer may keep one in memory. The runtime removes
+// stopped timers only once they are a quarter of all timers. The test therefore allows a few
+// connections to remain, and does not run beside the timers of other tests.
+func TestGateway_FreesClosedConnections(t *testing.T) {
+	const conns = 100
+	const emptyMessage = "\x00\x00\x00\x00\x00"
+	for _, c := range []struct {
+		name, path, body   string
+		http1, cancelFirst bool
+	}{
+		{name: "idle HTTP1", path: "/livez", http1: true},
+		{name: "idle HTTP2", path: "/livez"},
+		{name: "HTTP1 event stream", path: "/v1/events/c/s", http1: true},
+		{name: "HTTP2 event stream", path: "/v1/events/c/s"},
+		{name: "canceled HTTP2 event stream", path: "/v1/events/c/s", cancelFirst: true},
+		{name: "HTTP2 call", path: healthpb.Health_Watch_FullMethodName, body: emptyMessage},
+		{name: "canceled HTTP2 call", path: healthpb.Health_Watch_FullMethodName, body: emptyMessage, cancelFirst: true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			lis := &weakListener{Listener: listen(t)}
+			f := newFixtureOn(t, lis, sqlitebacklog.MemoryPath, Config{timeouts: longTimeouts})
+			transport := &http.Transport{Protocols: new(http.Protocols)}
+			transport.Protocols.SetHTTP1(c.http1)
+			transport.Protocols.SetUnencryptedHTTP2(!c.http1)
+			var clients []*http.ClientConn
+			for range conns {
+				conn, err := transport.NewClientConn(t.Context(), "http", lis.Addr().String())
+				require.NoError(t, err)
+				clients = append(clients, conn)
+				r := roundTrip(t, &http.Client{Transport: conn}, f.url+c.path, c.body, withHeader("Content-Type", "application/connect+proto"))
+				require.Equal(t, http.StatusOK, r.StatusCode)
+				if c.cancelFirst {
+					require.NoError(t, r.Body.Close())
+				}
+			}
+			require.GreaterOrEqual(t, lis.reachable(), conns)
+			for _, client := range clients {
+				require.NoError(t, client.Close())
+			}
+			testenv.Eventually(t, "the connections are freed", func() bool { return lis.reachable() < conns/2 })
+		})
 	}
 }
 

@@ -44,11 +44,11 @@ type connLimitFuncKey struct{}
 // On HTTP/2, net/http sends GOAWAY and lets the connection's other requests finish.
 func (g *Gateway) withIdentityConnLimit(w http.ResponseWriter, r *http.Request) *http.Request {
 	return r.WithContext(context.WithValue(r.Context(), connLimitFuncKey{}, func(caller limits.Caller) {
-		quota, open := g.connQuotas.Load(requestConn(r))
+		c, open := g.conns.Load(requestConn(r))
 		if !open {
 			return
 		}
-		if err := quota.(*connQuota).assign(g.config.Quotas, caller, g.config.MaxConnections); err != nil {
+		if err := c.(*openConn).quota.assign(g.config.Quotas, caller, g.config.MaxConnections); err != nil {
 			w.Header().Set("Connection", "close")
 			transcode.RecordLimit(g.config.Rejections, r, caller, err)
 		}

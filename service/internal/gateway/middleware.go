@@ -12,6 +12,7 @@ import (
 	"runtime/debug"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/rs/cors"
 
@@ -94,6 +95,20 @@ func (w *trackingWriter) FlushError() error {
 	w.started = true
 	return http.NewResponseController(w.ResponseWriter).Flush()
 }
+
+// SetWriteDeadline supports [http.ResponseController]. On HTTP/2, it postpones a deadline instead of
+// removing it. Otherwise net/http would start a new timer for the next deadline even if the client
+// has canceled the request, and that timer would keep the request and its connection in memory.
+//
+// This relies on http.Server.WriteTimeout, which gives every request its first timer.
+func (w *trackingWriter) SetWriteDeadline(deadline time.Time) error {
+	if deadline.IsZero() && w.isHTTP2() {
+		deadline = time.Now().Add(distantFuture)
+	}
+	return http.NewResponseController(w.ResponseWriter).SetWriteDeadline(deadline)
+}
+
+const distantFuture = 100 * 365 * 24 * time.Hour
 
 // Unwrap supports [http.ResponseController].
 func (w *trackingWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
