@@ -47,11 +47,21 @@ export class Subscriber {
   // True while a replacement connection repeats frames that its predecessor has delivered.
   #repeating = false;
   #carriesEphemeral = false;
-  // Maps the ephemeral frames received during an overlap to the entry that delivered them.
+  /**
+   * Counts how often each entry has delivered each ephemeral frame during an overlap. A batch
+   * can contain equal frames.
+   * @type {Map<string, Map<Entry, number>>}
+   */
   #overlapFrames = new Map();
-  // True from a replacement until the same ephemeral frame has arrived on both connections.
+  // True from a replacement until ephemeral frames of two batches have arrived on both connections.
   // These frames have no sequence numbers, so nothing else shows that none is still in flight.
+  // One batch is not enough, because the new connection may have started between its equal frames.
   #overlapUnconfirmed = false;
+  /**
+   * The creation time of the first such batch.
+   * @type {string | undefined}
+   */
+  #firstSharedBatch;
   #protocolErrors = 0;
   #backoff;
   #retryTimer;
@@ -208,6 +218,7 @@ export class Subscriber {
     }
     this.entry = entry;
     this.#overlapUnconfirmed = seamless;
+    this.#firstSharedBatch = undefined;
     this.#carriesEphemeral ||= Boolean(ephemeral);
     this.#repeating = entry.position !== undefined && entry.position.sequence < this.position.sequence;
     this.#retryTimer.clear();
@@ -272,21 +283,32 @@ export class Subscriber {
   #handleEphemeral(entry, body, overlap) {
     this.#carriesEphemeral = true;
     // A repeat may arrive just after the overlap, so the frames are kept until a new one does.
-    const key = (overlap || this.#overlapFrames.size > 0) && JSON.stringify({ ...body, index: undefined });
-    const firstEntry = this.#overlapFrames.get(key) ?? entry;
-    if (firstEntry !== entry) {
-      if (this.entry === entry || this.entry === firstEntry) {
-        this.#overlapUnconfirmed = false;
-      }
+    if ((overlap || this.#overlapFrames.size > 0) && this.#recordEphemeral(entry, body)) {
       return;
     }
-    if (overlap) {
-      this.#overlapFrames.set(key, entry);
-    } else {
+    if (!overlap) {
       this.#overlapFrames.clear();
     }
     this.#reportEphemeralGap();
     this.#emit('onframe', new Frame(body));
+  }
+
+  /**
+   * Counts an ephemeral frame, and returns true if another connection has already delivered it.
+   * @param {Entry} entry
+   * @param {EventBody} body
+   */
+  #recordEphemeral(entry, body) {
+    const key = JSON.stringify({ ...body, index: undefined });
+    const counts = this.#overlapFrames.get(key) ?? new Map();
+    const count = (counts.get(entry) ?? 0) + 1;
+    const [other] = [...counts].find(([, n]) => n >= count) ?? [];
+    this.#overlapFrames.set(key, counts.set(entry, count));
+    if (other && (this.entry === entry || this.entry === other)) {
+      this.#firstSharedBatch ??= body.created;
+      this.#overlapUnconfirmed &&= body.created === this.#firstSharedBatch;
+    }
+    return Boolean(other);
   }
 
   /** @param {EventBody} body */

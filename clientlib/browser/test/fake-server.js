@@ -6,6 +6,7 @@ import { FakeBrowser } from './fake-browser.js';
  * requests stay pending for the test to answer.
  */
 export class FakeServer {
+  #batches = 0;
   /** If true, connections start and deliver only when the test says so. */
   manual = false;
   /** Maps a channel, or "CHANNEL join", to the reason with which it is refused. */
@@ -55,9 +56,11 @@ export class FakeServer {
     this.#wake();
   }
 
-  ephemeral(channel, payload) {
+  // Pass the result as `created` to continue the same batch, whose frames share one time.
+  ephemeral(channel, payload, created = new Date(++this.#batches).toISOString()) {
     this.stream(channel).ephemeral = true;
-    this.emit(channel, 'message', { ephemeral: true, payload });
+    this.emit(channel, 'message', { ephemeral: true, payload, created });
+    return created;
   }
 
   seal(channel) {

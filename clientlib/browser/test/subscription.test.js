@@ -176,6 +176,7 @@ for (const [name, end] of Object.entries(overlapEnds)) {
       server.ephemeral('a', 'only old');
       next.start();
       server.ephemeral('a', 'both');
+      server.ephemeral('a', 'both');
       await deliver(next);
       if (behind) {
         old.dropInFlight();
@@ -184,7 +185,7 @@ for (const [name, end] of Object.entries(overlapEnds)) {
       await end(fixture);
       await deliver(next);
       await env.advance(10_000);
-      assert.deepEqual(a.takeEvents().filter((event) => !/closed|ended/.test(event)), ['both', want]);
+      assert.deepEqual(a.takeEvents().filter((event) => !/closed|ended/.test(event)), ['both', 'both', want]);
     }
   });
 }
@@ -196,6 +197,39 @@ test("reports the loss of a stream's only ephemeral frame during a replacement",
   await deliver(next);
   await env.advance(10_250);
   assert.deepEqual([a.takeEvents(), b.takeEvents()], [['gap EPHEMERAL_MAYBE_MISSED'], [...started, 'caught up']]);
+});
+
+test('equal frames of one batch are not mistaken for repeats', async () => {
+  // The replacement starts before or within the batch, and the old connection stalls within it.
+  for (const [start, want] of [[0, ['the', 'cat', 'the', 'dog']], [2, ['the', 'cat', 'dog']]]) {
+    const { env, server, a, old, next, deliver } = await startReplacement();
+    let created;
+    for (const [i, payload] of ['the', 'cat', 'the', 'dog'].entries()) {
+      if (i === start) {
+        next.start();
+      }
+      created = server.ephemeral('a', payload, created);
+    }
+    old.deliver(2);
+    await env.settle();
+    await deliver(next);
+    await env.advance(10_250);
+    assert.deepEqual(a.takeEvents(), [...want, 'gap EPHEMERAL_MAYBE_MISSED']);
+  }
+});
+
+// A page may close its subscription after any frame, and would then miss a later gap.
+test('the gap precedes the next ephemeral frame even if replacements are frequent', async () => {
+  const { env, server, open } = setup();
+  server.ephemeral('a', '');
+  const a = await open('a');
+  for (const channel of ['b', 'c', 'd']) {
+    await open(channel);
+    await env.advance(1000);
+    server.ephemeral('a', channel);
+    await env.settle();
+    assert.deepEqual(a.takeEvents(), ['gap EPHEMERAL_MAYBE_MISSED', channel]);
+  }
 });
 
 test('subscriptions that restart after each gap replace the connection only every 10 s', async () => {
