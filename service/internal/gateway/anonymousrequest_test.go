@@ -5,6 +5,7 @@ import (
 	"io"
 	"net/http"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -49,6 +50,26 @@ func TestMeteredRequest_EvictionKeepsConnectionOpen(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestMeteredRequest_CountsWaitingScrapes(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var waiting atomic.Int64
+		f := newAuthFixtureWithMetrics(t, listenInMemory(t), http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			waiting.Add(1)
+			defer waiting.Add(-1)
+			<-r.Context().Done()
+		}))
+		request := f.dialWithoutReading(t, false)
+		request("HEAD", "/v1/events/c/room-1") // authenticates the connection
+		synctest.Wait()
+		for range maxHTTP2Streams - 1 {
+			request("GET", "/metrics")
+			synctest.Wait()
+		}
+		require.EqualValues(t, maxAnonymousMemory/memoryPerRequest, waiting.Load())
+	})
 }
 
 // No quota counts these requests, and net/http holds them until the client reads.

@@ -53,13 +53,18 @@ func newAuthFixture(t *testing.T) *authFixture {
 
 func newAuthFixtureOn(t *testing.T, lis net.Listener) *authFixture {
 	t.Helper()
+	return newAuthFixtureWithMetrics(t, lis, nil)
+}
+
+func newAuthFixtureWithMetrics(t *testing.T, lis net.Listener, metrics http.Handler) *authFixture {
+	t.Helper()
 	key, err := auth.ParseSecret("", []byte(strings.Repeat("0123456789abcdef", 4)))
 	require.NoError(t, err)
 	verifier, err := auth.NewVerifier(t.Context(), auth.Config{Keys: []auth.Key{key}, Leeway: -1})
 	require.NoError(t, err)
 	signer, err := sse.NewSigner([]byte(strings.Repeat("k", 40)))
 	require.NoError(t, err)
-	config := Config{Verifier: verifier, Signer: signer, Cookie: "session", Quotas: limits.NewQuotas(limits.Quota{Subscriptions: 20, Calls: 20})}
+	config := Config{Verifier: verifier, Signer: signer, Cookie: "session", Metrics: metrics, Quotas: limits.NewQuotas(limits.Quota{Subscriptions: 20, Calls: 20})}
 	f := &authFixture{fixture: newFixtureOn(t, lis, sqlitebacklog.MemoryPath, config), key: key}
 	f.readerToken, f.writerToken = f.newToken(t, time.Hour, subscribePermissions), f.newToken(t, time.Hour, publishPermissions)
 	return f

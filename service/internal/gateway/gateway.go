@@ -193,6 +193,9 @@ func New(lis net.Listener, config Config) *Gateway {
 		Handler: withSecurityAndRecovery(withAnonymousLimits(func(response http.ResponseWriter, request *http.Request) {
 			isRead := request.Method == http.MethodGet || request.Method == http.MethodHead
 			if config.Metrics != nil && isRead && request.URL.Path == "/metrics" {
+				if metered, ok := response.(*meteredRequest); ok {
+					metered.charge() // a scrape waits before its first write, and never authenticates
+				}
 				config.Metrics.ServeHTTP(response, request)
 				return
 			}

@@ -52,16 +52,28 @@ func (r *Registry) ServeHTTP(w http.ResponseWriter, request *http.Request) {
 	if slices.Contains(strings.Split(strings.ReplaceAll(request.Header.Get("Accept-Encoding"), " ", ""), ","), "gzip") {
 		encoding = "gzip"
 	}
-	body, err, _ := r.scrapes.Do(encoding, func() (any, error) { return r.render(encoding == "gzip") })
-	if err != nil {
-		http.Error(w, "cannot gather metrics: "+err.Error(), http.StatusInternalServerError)
+	// One HTTP/2 connection can have hundreds of scrapes, so a canceled one does not wait for the
+	// result. Over HTTP/1, net/http also cancels a request whose client has only finished sending.
+	var aborted <-chan struct{}
+	if request.ProtoMajor == 2 {
+		aborted = request.Context().Done()
+	}
+	var scrape singleflight.Result
+	select {
+	case scrape = <-r.scrapes.DoChan(encoding, func() (any, error) { return r.render(encoding == "gzip") }):
+	case <-aborted:
+		http.Error(w, "scrape canceled", http.StatusServiceUnavailable)
+		return
+	}
+	if scrape.Err != nil {
+		http.Error(w, "cannot gather metrics: "+scrape.Err.Error(), http.StatusInternalServerError)
 		return
 	}
 	if encoding == "gzip" {
 		w.Header().Set("Content-Encoding", encoding)
 	}
 	w.Header().Set("Content-Type", string(expfmt.NewFormat(expfmt.TypeTextPlain)))
-	_, _ = w.Write(body.([]byte))
+	_, _ = w.Write(scrape.Val.([]byte))
 }
 
 func (r *Registry) render(compress bool) ([]byte, error) {
