@@ -321,7 +321,7 @@ func TestListener_HonorsSSLMode(t *testing.T) {
 	server.CopyFile(certs.Key)
 	pgtest.Exec(t, pgtest.Dial(t, server.URL("postgres")), "alter system set ssl = on")
 	server.Restart("fast")
-	require.ErrorIs(t, awaitEnsureError(t, start("verify-full&sslrootcert="+tlstest.New(t).CA), "unknown authority"), ErrNotListening)
+	require.ErrorIs(t, awaitEnsureError(t, start("verify-full&sslrootcert="+tlstest.New(t).CA), "set sslrootcert"), ErrNotListening)
 	l := start("verify-full&sslrootcert=" + certs.CA)
 	testenv.Eventually(t, "a session", func() bool { return l.Current().ID != 0 })
 	require.True(t, pgtest.Query[bool](t, pgtest.Dial(t, server.URL("postgres")), "select ssl from pg_stat_ssl where pid = $1", l.State().BackendPID))

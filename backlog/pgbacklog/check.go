@@ -336,7 +336,7 @@ func wrapConnectError(err error) error {
 	case lacksRequiredTLS(err):
 		return fmt.Errorf("PostgreSQL lacks the TLS support that the URL requires; check its sslmode and channel_binding: %w", err)
 	case errors.As(err, new(x509.HostnameError)):
-		return fmt.Errorf("%w: PostgreSQL's certificate names another host; use that name in the URL, or sslmode=verify-ca with sslrootcert: %w", backlog.ErrUnavailable, err)
+		return fmt.Errorf("%w: PostgreSQL's certificate names another host; use the certificate's host name in the URL, or sslmode=verify-ca with sslrootcert: %w", backlog.ErrUnavailable, err)
 	case errors.As(err, new(x509.UnknownAuthorityError)):
 		return fmt.Errorf("%w: PostgreSQL's certificate comes from an unknown CA; set sslrootcert in the URL to the file of the database's CA: %w", backlog.ErrUnavailable, err)
 	case isTLSAlert(err):
