@@ -85,7 +85,7 @@ func startNginx(t *testing.T, replicas upstreams, edits ...string) *proxy {
 		}
 		require.True(t, found, "%q not found in configuration", replacements[i])
 	}
-	p.run(t, map[string]string{
+	runNginx(t, map[string]string{
 		"conf.d/fanfare.conf":             text["fanfare.conf"],
 		"snippets/fanfare-locations.conf": text["fanfare-locations.conf"],
 		"snippets/fanfare-events.conf":    text["fanfare-events.conf"],
@@ -98,7 +98,7 @@ func startNginx(t *testing.T, replicas upstreams, edits ...string) *proxy {
 func startCustomNginx(t *testing.T, siteConfig string) *proxy {
 	t.Helper()
 	p := &proxy{http: pgtest.FreeAddress(t)}
-	p.run(t, map[string]string{"conf.d/site.conf": strings.ReplaceAll(siteConfig, "LISTEN", p.http)})
+	runNginx(t, map[string]string{"conf.d/site.conf": strings.ReplaceAll(siteConfig, "LISTEN", p.http)})
 	return p
 }
 
@@ -123,8 +123,8 @@ http {
 }
 `
 
-// run writes and validates the configuration, then runs nginx until the test ends.
-func (p *proxy) run(t *testing.T, files map[string]string) {
+// runNginx writes and validates the configuration, then runs nginx until the test ends.
+func runNginx(t *testing.T, files map[string]string) {
 	t.Helper()
 	binary := cmp.Or(os.Getenv("FANFARE_TEST_NGINX"), "nginx")
 	dir := t.TempDir()
@@ -154,13 +154,11 @@ func (p *proxy) run(t *testing.T, files map[string]string) {
 			t.Logf("nginx:\n%s", process.Log())
 		}
 	})
-	testenv.Eventually(t, "nginx listens", func() bool {
-		conn, err := net.Dial("tcp", p.http)
-		if err != nil {
-			return false
-		}
-		conn.Close()
-		return true
+	// nginx writes its PID after it has opened every port and installed its signal handlers.
+	// The file may already exist, because "nginx -t" leaves an empty one.
+	testenv.Eventually(t, "nginx has started", func() bool {
+		pid, _ := os.ReadFile(filepath.Join(dir, "nginx.pid"))
+		return len(pid) > 0
 	})
 }
 
