@@ -360,3 +360,12 @@ func createCaseInsensitiveCollation(t *testing.T, conn *pgx.Conn, name string) {
 	}
 	require.NoError(t, err)
 }
+
+// startWithLazyWALWriter starts a server on which a crash loses the latest asynchronous writes.
+// Run startWALPageSQL before those writes, because PostgreSQL writes a full WAL page early.
+func startWithLazyWALWriter(t *testing.T) *pgtest.Server {
+	t.Helper()
+	return pgtest.Start(t, "wal_writer_delay=10s", "bgwriter_delay=10s", "autovacuum=off")
+}
+
+const startWALPageSQL = "select pg_switch_wal(); checkpoint"

@@ -751,6 +751,31 @@ func TestSequencer_FindsRestoredRows(t *testing.T) {
 	require.Equal(t, []string{"sent", "new origin", "same origin"}, storedPayloads(t, fx.conn, "a"))
 }
 
+// The origin survives the crash of one backend, but the IDs in unwritten WAL are used again.
+func TestSequencer_KeepsOrderAfterBackendCrash(t *testing.T) {
+	t.Parallel()
+	server := startWithLazyWALWriter(t)
+	url := migrateDefaultSchema(t, server.URL("postgres"))
+	execute(t, url, `create role server login; grant usage on schema fanfare to server;
+		grant execute on all functions in schema fanfare to server;
+		grant select, insert, update, delete on all tables in schema fanfare to server`)
+	fx := newOutboxFixture(t, withUser(t, url, "server", "x"))
+	fx.send(fx.conn, "a", "0")
+	fx.runUntil(sequencerIdle)
+	execute(t, url, startWALPageSQL)
+	pgtest.Exec(t, fx.conn, "begin; select fanfare.send('c', 'a', 'rolled back'); rollback")
+	fx.runRound()
+
+	server.CrashBackend()
+	fx.publishPool.conns.Reset() // as behind a pooler, no round fails
+	fx.conn = pgtest.Dial(t, fx.url)
+	for _, payload := range []string{"1", "2", "3", "4"} {
+		fx.send(fx.conn, "a", payload)
+	}
+	fx.runRound()
+	require.Equal(t, []string{"0", "1", "2", "3", "4"}, storedPayloads(t, fx.conn, "a"))
+}
+
 func TestSequencer_DeadLetters(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))

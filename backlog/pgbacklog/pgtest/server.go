@@ -101,6 +101,16 @@ func (s *Server) StartAgain() {
 	require.NoError(s.t, s.start())
 }
 
+// CrashBackend kills one backend, and waits until the server has recovered. Unlike a restart, that
+// keeps the postmaster and its start time. All sessions end, and unwritten WAL is lost.
+func (s *Server) CrashBackend() {
+	s.t.Helper()
+	victim, witness := Dial(s.t, s.URL("postgres")), Dial(s.t, s.URL("postgres"))
+	require.NoError(s.t, syscall.Kill(int(victim.PgConn().PID()), syscall.SIGKILL))
+	testenv.Eventually(s.t, "the crash", func() bool { return witness.Ping(s.t.Context()) != nil })
+	testenv.Eventually(s.t, "recovery", func() bool { return execute(s.URL("postgres"), "select") == nil })
+}
+
 // CopyFile copies a file into the data directory, with the owner and mode that PostgreSQL
 // requires of a private key. The copy has the same base name.
 func (s *Server) CopyFile(path string) {
