@@ -129,6 +129,8 @@ func TestUsageErrors_NameTheInvalidValue(t *testing.T) {
 		{"streams --channel", "\xff", "--channel"},
 		{"health", "\xff", "SERVICE"},
 		{"policy get", "", "channel"},
+		{"policy set --backlog 0 --prefix", "", "--default"},
+		{"policy remove --prefix", "", "--default"},
 		{"policy get", "fanfare.x", "reserved"},
 		{"policy set c --backlog", "9223372036854775808", "--backlog"},
 		{"policy set c --retention-age", "-1h", "--retention-age"},

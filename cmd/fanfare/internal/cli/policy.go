@@ -200,6 +200,8 @@ func (o *policyOptions) target(args []string) (policyTarget, error) {
 		return policyTarget{}, usagef("--default cannot be used with a CHANNEL, got %q", args[0])
 	case len(args) != 1:
 		return policyTarget{}, usagef("expected one CHANNEL or --default, got %s", pluralize(len(args), "argument"))
+	case o.prefix && args[0] == "": // probably an unset shell variable
+		return policyTarget{}, usagef("the prefix is empty; to select every channel, use --default")
 	}
 	t := policyTarget{args[0], o.prefix}
 	return t, checkPolicy(backlog.Policy{Channel: t.channel, Prefix: t.prefix})
