@@ -275,6 +275,9 @@ func TestSend_PreparedTransactions(t *testing.T) {
 	fx := newOutboxFixture(t, migrateDefaultSchema(t, pgtest.Start(t, "max_prepared_transactions=2").URL("postgres")))
 	fx.runUntil(sequencerIdle)
 	conns := []*pgx.Conn{fx.begin("serializable"), fx.begin("serializable")}
+	if pgtest.AllowsNonstandardStrings(t, conns[1]) {
+		pgtest.Exec(t, conns[1], "set standard_conforming_strings = off")
+	}
 	for i := range 4 {
 		pgtest.Exec(t, conns[i%2], "set constraints all "+[]string{"immediate", "deferred"}[i/2])
 		fx.send(conns[i%2], "a", strconv.Itoa(i))

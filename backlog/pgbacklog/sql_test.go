@@ -381,6 +381,42 @@ func TestSQLPublish_ForcesSynchronousCommit(t *testing.T) {
 	require.Equal(t, "on", pgtest.Query[string](t, appConn, "show synchronous_commit"))
 	pgtest.Exec(t, appConn, "commit")
 	require.Equal(t, "off", pgtest.Query[string](t, appConn, "show synchronous_commit"))
+
+	// SET CONSTRAINTS runs the deferred triggers, as COMMIT would.
+	const settingAtCommit = "set constraints all immediate; select current_setting('synchronous_commit')"
+	for sql, want := range map[string]string{
+		"select fanfare.send('c', '', 'x')":                                    "off",
+		"select fanfare.publish('c', '', 'x'); set synchronous_commit = local": "local",
+	} {
+		results, err := appConn.PgConn().Exec(t.Context(), "begin;"+sql+";"+settingAtCommit).ReadAll()
+		require.NoError(t, err)
+		assert.Equal(t, want, string(results[len(results)-1].Rows[0][0]), sql)
+		pgtest.Exec(t, appConn, "rollback")
+	}
+}
+
+// Subscribers hear of a commit at once, so a crash that keeps the origin must not undo it.
+func TestSQLPublish_SurvivesCrashAfterSynchronousCommitIsTurnedOff(t *testing.T) {
+	t.Parallel()
+	server := startWithLazyWALWriter(t)
+	url := migrateDefaultSchema(t, server.URL("postgres"))
+	execute(t, url, `select fanfare.publish('c', 's', 'first');
+		create function publish_durably() returns void language sql set synchronous_commit = on
+		as $$ select fanfare.publish('c', 's', 'x') $$`)
+	const turnOff = "; set local synchronous_commit = off"
+	const stateSQL = "select concat_ws(' ', head, sealed, closed) from fanfare.streams"
+	for _, step := range []struct{ sql, want string }{
+		{"select fanfare.publish('c', 's', 'x')" + turnOff, "2 f f"},
+		{"select fanfare.publish_batch('{c,c}', '{s,s}', '{x,y}'::text[])" + turnOff, "4 f f"},
+		{"set synchronous_commit = off; select publish_durably()", "5 f f"},
+		{"select fanfare.seal_stream('c', 's')" + turnOff, "5 t f"},
+		{"select fanfare.close_stream('c', 's')" + turnOff, "5 f t"},
+	} {
+		execute(t, url, startWALPageSQL)
+		execute(t, url, "begin;"+step.sql+"; commit")
+		server.CrashBackend()
+		assert.Equal(t, step.want, query[string](t, url, stateSQL), step.sql)
+	}
 }
 
 func TestSQLPublish_PayloadsArriveUnchanged(t *testing.T) {

@@ -3,7 +3,9 @@ package pgbacklog
 import (
 	"crypto/sha256"
 	"fmt"
+	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -370,6 +372,33 @@ func TestStreamTable_ConcurrentCallsCannotMix(t *testing.T) {
 	testenv.Eventually(t, "the second call to wait", func() bool { return query[bool](t, url, "select pg_blocking_pids($1) <> '{}'", second.PID()) })
 	pgtest.Exec(t, first, "commit")
 	requireCode(t, result.Close(), "22023") // invalid_parameter_value
+}
+
+// stream_table blocks the table's writes, so it must not wait for other work meanwhile.
+func TestStreamTable_DoesNotWaitForOtherRelations(t *testing.T) {
+	t.Parallel()
+	url := newMigratedDatabase(t)
+	conn, maintenance := pgtest.Dial(t, url), pgtest.Dial(t, url)
+	pgtest.Exec(t, conn, `create table t (id int); create table other (id int); create view v as select * from other;
+		create materialized view related as select * from t; create materialized view unrelated as select * from other`)
+	pgtest.Exec(t, maintenance, "begin; refresh materialized view related; refresh materialized view unrelated; lock v")
+	pgtest.Exec(t, conn, "set lock_timeout = '1s'; select fanfare.stream_table('t')")
+}
+
+// The guide's migration must keep both channels that the guide gives its table.
+func TestStreamTable_DocumentedMigration(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	pgtest.Exec(t, conn, "create table orders (id int primary key, customer_id int, state text)")
+	guide, err := os.ReadFile("../../docs/guides/tables.md")
+	require.NoError(t, err)
+	for _, block := range regexp.MustCompile("(?s)```sql\n(.*?)```").FindAllStringSubmatch(string(guide), -1) {
+		if strings.Contains(block[1], "stream_table('orders'") {
+			pgtest.Exec(t, conn, block[1])
+		}
+	}
+	pgtest.Exec(t, conn, "insert into orders values (1, 5000000000, 'new')")
+	require.ElementsMatch(t, []string{"orders", "order_rows"}, pgtest.Query[[]string](t, conn, "select array_agg(channel) from fanfare.outbox"))
 }
 
 func TestSnapshot_MatchesFrames(t *testing.T) {

@@ -316,8 +316,12 @@ func TestTableCheck_SubscribedPartitionNeedsTruncateTrigger(t *testing.T) {
 // One table's owner must not be able to hide the problems of other tables.
 func TestTableCheck_ToleratesMalformedCatalogEntries(t *testing.T) {
 	t.Parallel()
-	store := openStore(t)
-	conn := pgtest.Dial(t, store.url)
+	url := newMigratedDatabase(t)
+	conn := pgtest.Dial(t, url)
+	if pgtest.AllowsNonstandardStrings(t, conn) { // for the store's sessions, which start later
+		pgtest.Exec(t, conn, "alter database "+conn.Config().Database+" set standard_conforming_strings = off")
+	}
+	store := openStoreOn(t, Config{URL: url})
 	requireProblems := func(want ...string) {
 		t.Helper()
 		problems, err := store.readTableProblems(t.Context())

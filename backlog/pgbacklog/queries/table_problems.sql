@@ -42,7 +42,7 @@ channels as (
 recorded as materialized (
   select s.relation, s.channel, s.scope_columns,
          substring(s.comment from '"table": (' || string || ')')::jsonb #>> '{}' as table_name,
-         substring(s.comment from '"scope": (\[' || string || '(, ' || string || ')*\])')::jsonb as scope_names
+         substring(s.comment from '"scope": ([[]' || string || '(, ' || string || ')*])')::jsonb as scope_names
     from streamed s, (values ($s$"([^"\\\x01-\x1f]|\\["\\bfnrt])*"$s$)) pattern(string)),
 problems(relation, channel, fatal, problem, remedy) as (
   select relation, channel, true, format('trigger %I is neither AFTER ... FOR EACH ROW nor BEFORE TRUNCATE', name),

@@ -1,0 +1,1 @@
+-- Version 9 is the schema of release 0.10.0. It changes only functions.
