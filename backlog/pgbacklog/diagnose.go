@@ -307,8 +307,8 @@ func (d *diagnosis) checkPrimary(ctx context.Context) (Finding, error) {
 // catalogs, so those locks cannot block it. The column holder identifies the holder across calls.
 //
 // pg_locks omits row locks. Their holder has a RowShareLock or RowExclusiveLock on the table, and
-// their first waiter has a tuple lock. A prepared transaction has no pid, which pg_blocking_pids
-// reports as 0.
+// their first waiter has a tuple lock. pg_blocking_pids reports every prepared transaction as 0, so
+// awaited_prepared finds those that have locked the object for which a session waits.
 //
 // A holder that is itself waiting is not the cause, so it is replaced by the end of its chain of
 // blockers. Otherwise the list would include replicas that wait for a locked stream.
@@ -317,7 +317,12 @@ func (d *diagnosis) checkPrimary(ctx context.Context) (Finding, error) {
 const blockingLocksSQL = `
 with recursive locks as (select * from pg_locks),
 held as (select * from locks where granted and database = (select oid from pg_database where datname = current_database())),
-awaited as materialized (select relation, pg_blocking_pids(pid) as blockers from locks where not granted or locktype = 'tuple'),
+awaited as materialized (select pid, relation, pg_blocking_pids(pid) as blockers from locks where not granted or locktype = 'tuple'),
+awaited_prepared as (
+  select w.pid, l.virtualtransaction from locks w join locks l using (locktype)
+   where not w.granted and l.pid is null and 0 = any (pg_blocking_pids(w.pid))
+     and (w.database, w.relation, w.transactionid, w.classid, w.objid)
+         is not distinct from (l.database, l.relation, l.transactionid, l.classid, l.objid)),
 blocking as (
   select l.pid, l.virtualtransaction, l.virtualtransaction as holder,
          case when l.mode ~ '^Row' then 'rows of ' else '' end || c.relname as object
@@ -326,7 +331,8 @@ blocking as (
      and (l.mode in ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
           or l.mode = 'ShareUpdateExclusiveLock' and c.relkind = 'v'
           or l.mode ~ '^Row' and c.relname = 'streams'
-          or exists (select from awaited w where w.relation = l.relation and coalesce(l.pid, 0) = any (w.blockers)))
+          or exists (select from awaited w where w.relation = l.relation
+                        and (l.pid = any (w.blockers) or (w.pid, l.virtualtransaction) in (select * from awaited_prepared))))
   union
   select pid, virtualtransaction, coalesce(pid::text, virtualtransaction), 'the advisory lock for migrations'
     from held where locktype = 'advisory' and objsubid = 1 and (classid::bigint << 32 | objid::bigint) = hashtextextended($1::text, 2)),
@@ -338,8 +344,11 @@ root as (
   select * from blocking where pid is null or pg_blocking_pids(pid) = '{}'
   union
   select l.pid, l.virtualtransaction, l.virtualtransaction, 'a lock that blocks the holder of ' || c.object
-    from chain c join locks l on coalesce(l.pid, 0) = c.pid
-   where pg_blocking_pids(c.pid) = '{}' and l.virtualtransaction not in (select virtualtransaction from blocking))
+    from chain c join locks l using (pid)
+   where pg_blocking_pids(c.pid) = '{}' and l.virtualtransaction not in (select virtualtransaction from blocking)
+  union
+  select null, p.virtualtransaction, p.virtualtransaction, 'a lock that blocks the holder of ' || c.object
+    from chain c join awaited_prepared p using (pid) where p.virtualtransaction not in (select virtualtransaction from blocking))
 select b.holder, format('%s holds %s', coalesce(
          (select format('session %s of role %s (%s)', pid, usename, concat_ws('; ', format('application %L', application_name), state,
                         'transaction age ' || round(extract(epoch from clock_timestamp() - xact_start)) || ' s'))
@@ -355,6 +364,9 @@ select format('%s %s', coalesce('session ' || l.pid, 'a prepared transaction'), 
  where l.database = (select oid from pg_database where datname = current_database())
    and n.nspname = $1 and c.relname = 'outbox' and l.locktype = 'relation' and l.mode = 'AccessExclusiveLock'
  order by 1`
+
+// preparedRemedy does not advise a rollback, because the other participants may have committed.
+const preparedRemedy = "; commit or roll back a prepared transaction only as its coordinator decides"
 
 // checkLocks reports the holders that appear in two samples, a second apart. Reading the age of
 // another role's transaction instead would need pg_read_all_stats.
@@ -376,9 +388,9 @@ func (d *diagnosis) checkLocks(ctx context.Context) (Finding, error) {
 	sessions, err := d.queryCommaSeparated(ctx, outboxLockSQL, schema)
 	if sessions != "" {
 		return newFinding("%s; an exclusive lock on the outbox hides revocations, so authentication fails closed after 10 s: %s", locks, sessions).
-			warn("end that transaction with pg_terminate_backend or ROLLBACK PREPARED; set lock_timeout before VACUUM FULL or DDL on the outbox"), err
+			warn("end that transaction with pg_terminate_backend; set lock_timeout before VACUUM FULL or DDL on the outbox" + preparedRemedy), err
 	}
-	return newFinding("%s", locks).warn("unless this is a migration, a restore or a bulk write, end the holder with pg_terminate_backend or ROLLBACK PREPARED"), err
+	return newFinding("%s", locks).warn("unless this is a migration, a restore or a bulk write, end the holder with pg_terminate_backend" + preparedRemedy), err
 }
 
 func (d *diagnosis) checkSchema(ctx context.Context) (Finding, error) {
@@ -638,7 +650,7 @@ func (d *diagnosis) checkSnapshots(ctx context.Context) (Finding, error) {
 	}
 	if holders != "" {
 		return newFinding("VACUUM is held back by %s", holders).
-			warn("old snapshots slow down publishes and task claims; if they are not needed, end them with pg_terminate_backend, ROLLBACK PREPARED or pg_drop_replication_slot"), nil
+			warn("old snapshots slow down publishes and task claims; if they are not needed, end them with pg_terminate_backend or pg_drop_replication_slot" + preparedRemedy), nil
 	}
 	var canReadAllStats bool
 	err = d.pool.QueryRow(ctx, `select pg_has_role('pg_read_all_stats', 'usage')`).Scan(&canReadAllStats)
@@ -755,7 +767,8 @@ func (d *diagnosis) checkPayloadVisibility(ctx context.Context) (Finding, error)
 	var ephemeral bool
 	err = d.pool.QueryRow(ctx, qualify(schema, `select quote_ident(current_database()), inline_bytes, exists (select from fanfare.streams where ephemeral) from fanfare.settings`)).
 		Scan(&database, &inlineBytes, &ephemeral)
-	revokeRemedy := "run REVOKE CONNECT ON DATABASE " + database + " FROM PUBLIC and grant CONNECT only to trusted roles"
+	revokeRemedy := "unless you trust these roles, first grant CONNECT to every role that needs the database, including those of replicas and backups, " +
+		"and then run REVOKE CONNECT ON DATABASE " + database + " FROM PUBLIC"
 	switch {
 	case inlineBytes > 0:
 		return newFinding("these roles can read ephemeral payloads, and durable ones of up to %d bytes, through LISTEN: %s", inlineBytes, roles).
@@ -787,6 +800,6 @@ func (d *diagnosis) checkAnnouncementKey(ctx context.Context) (Finding, error) {
 		return newFinding("only superusers, the schema's owner and this role can read the announcement key"), err
 	}
 	return newFinding("these roles can read the announcement key, and so forge frames with NOTIFY: %s", roles).
-		warn(qualify(schema, "unless replicas use them, revoke their SELECT on fanfare.announcement_keys and fanfare.announcement_config, ") +
+		warn(qualify(schema, "unless replicas, backups or logical replication use them, revoke their SELECT on fanfare.announcement_keys and fanfare.announcement_config, ") +
 			"which may come from a group role or pg_read_all_data, and replace the key (see docs/reference/sql.md)"), err
 }

@@ -212,6 +212,30 @@ func TestDiagnose_NamesOnlyRootBlocker(t *testing.T) {
 	requireRoot(application.PgConn().PID(), "a lock that blocks the holder of rows of streams")
 }
 
+// pg_blocking_pids does not say which prepared transaction blocks a session.
+func TestDiagnose_NamesOnlyBlockingPreparedTransactions(t *testing.T) {
+	t.Parallel()
+	url := migrateDefaultSchema(t, pgtest.Start(t, "max_prepared_transactions=3").URL("postgres"))
+	execute(t, url, "create table orders (); select fanfare.enqueue('c', 'g', '')")
+	for name, sql := range map[string]string{
+		"unrelated": "select fanfare.enqueue('c', 'g', '', notify => false)",
+		"orders":    "lock orders",
+		"task":      "select from fanfare.tasks for update",
+	} {
+		execute(t, url, "begin;"+sql+"; prepare transaction '"+name+"'")
+	}
+	for _, sql := range []string{"select fanfare.publish('c', 's', ''); select from orders", "update fanfare.tasks set attempt = 1"} {
+		waiter := pgtest.Dial(t, url).PgConn()
+		waiter.Exec(t.Context(), sql)
+		testenv.Eventually(t, "the session to wait", func() bool { return query[bool](t, url, "select pg_blocking_pids($1) <> '{}'", waiter.PID()) })
+	}
+	f := requireFinding(t, DiagnoseConfig{Store: Config{URL: url}}, "locks", VerdictWarn, "")
+	require.ElementsMatch(t, []string{
+		"prepared transaction 'orders' holds a lock that blocks the holder of rows of streams",
+		"prepared transaction 'task' holds rows of tasks",
+	}, strings.Split(f.Evidence, ", "))
+}
+
 func TestDiagnose_RemedyMatchesError(t *testing.T) {
 	t.Parallel()
 	url := migrateDefaultSchema(t, pgtest.NewDatabase(t))
