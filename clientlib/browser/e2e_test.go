@@ -141,6 +141,59 @@ func TestSubscribe_EphemeralFramesDoNotMovePosition(t *testing.T) {
 	}
 }
 
+// Reopening a subscription replaces the connection. If that caused a gap, the widgets would
+// reopen in turn forever, and drop every frame.
+func TestSubscribe_WidgetsThatReopenAfterGapsReceiveFrames(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	publishEphemeral := func(scope, payload string) {
+		publishFrame(t, f.client, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "widget", Scope: scope}, Payload: []byte(payload), Ephemeral: true})
+	}
+	publishEphemeral("0", "")
+	publishEphemeral("1", "")
+	page := openPage(t, f.url)
+	page.Allow(disconnectErrors)
+	page.Run(`client = new fanfare.Client(); frameTexts = []; events = []; widgets = [];
+		reopen = (scope) => {
+			widgets[scope]?.close();
+			widgets[scope] = client.subscribe({channel: "widget", scope}, {
+				from: "live",
+				onframe: ({text}) => frameTexts.push(text),
+				ongap: () => { events.push("gap"); reopen(scope) },
+			});
+		};
+		["0", "1"].forEach(reopen)`)
+	const bothOpen = `widgets.every(({status}) => status.state === "open")`
+	page.Wait("both widgets", bothOpen)
+	f.server.CloseClientConnections()
+	page.Wait("both gaps", "events.length >= 2 && "+bothOpen, "events")
+	page.Run(`reopen("0")`)
+	page.Wait("the replacement", bothOpen)
+	f.awaitConnections(1)
+	for i, payload := range numbers(1, 20) {
+		publishEphemeral(strconv.Itoa((i+1)%2), payload)
+		awaitPayloadsThrough(page, payload)
+	}
+	require.Equal(t, numbers(1, 20), browsertest.Eval[[]string](page, "frameTexts"))
+	require.Equal(t, []string{"gap", "gap"}, browsertest.Eval[[]string](page, "events"))
+}
+
+// Each result replaces the connection. If that caused a gap, the query would never stop fetching.
+func TestLiveQuery_WithSubscribingChildrenStaysIdle(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	publishFrame(t, f.client, clientlib.FrameInput{Stream: lobby, Ephemeral: true})
+	page := openPage(t, f.url)
+	page.Run(`client = new fanfare.Client(); fetches = 0; child = undefined;
+		query = client.liveQuery(` + lobbyJS + `, () => ++fetches, {onchange() {
+			child?.close();
+			child = client.subscribe({channel: "child"});
+		}})`)
+	page.Wait("the first result", `!query.state.loading && query.state.status === "open" && child.status.state === "open"`, "query.state")
+	time.Sleep(12 * time.Second) // a marker frame would itself cause a fetch
+	require.Equal(t, 1, browsertest.Eval[int](page, "fetches"))
+}
+
 func TestSubscribe_PreservesPayloadBytes(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)

@@ -509,6 +509,10 @@ var Connection = class {
   get signal() {
     return this.#controller.signal;
   }
+  /** True if there is a sign that the connection has died without an error. */
+  get suspect() {
+    return this.#abandonTimer.pending || (this.#idleTime?.() ?? 0) >= this.#heartbeatMs + heartbeatMarginMs;
+  }
   close() {
     this.#controller.abort();
     [this.closeTimer, this.#idleTimer, this.#abandonTimer, this.#renewalTimer].forEach((timer) => timer.clear());
@@ -1671,7 +1675,6 @@ function decodeBase64(base64) {
 
 // src/subscriber.js
 var maxProtocolErrors = 5;
-var overlapGapDelayMs = 1e4;
 var Subscriber = class {
   stream;
   join;
@@ -1719,10 +1722,14 @@ var Subscriber = class {
    * @type {string | undefined}
    */
   #firstSharedBatch;
+  /**
+   * The values of #overlapFrames that awaitRepeats has noted.
+   * @type {Map<Entry, number>[]}
+   */
+  #awaitedRepeats = [];
   #protocolErrors = 0;
   #backoff;
   #retryTimer;
-  #overlapGapTimer;
   #stopListening;
   /**
    * @param {Env} env
@@ -1736,7 +1743,6 @@ var Subscriber = class {
     this.#onChange = onChange;
     this.#backoff = new Backoff(env, 1e3, 3e4);
     this.#retryTimer = new Timer(env);
-    this.#overlapGapTimer = new Timer(env);
     this.stream = toStream(stream);
     this.join = options.join;
     this.member = options.join === void 0 ? void 0 : options.member;
@@ -1799,15 +1805,29 @@ var Subscriber = class {
     this.entry = void 0;
     this.#caughtUp = false;
     this.#retryTimer.clear();
-    this.#overlapGapTimer.clear();
   }
-  /** Records that a replaced connection delivers no more frames, and schedules any gap. */
-  endOverlap() {
-    this.ephemeralGapDue ||= this.#overlapUnconfirmed;
+  /**
+   * Notes the ephemeral frames that only the replacement has delivered so far. Returns true if the
+   * old connection must still deliver them to show that it is not lagging.
+   */
+  awaitRepeats() {
+    const { entry } = this;
+    this.#awaitedRepeats = [...this.#overlapFrames.values()].filter((counts) => entry && counts.has(entry));
+    return this.#overlapUnconfirmed && this.#lacksRepeats;
+  }
+  get #lacksRepeats() {
+    return this.#awaitedRepeats.some((counts) => counts.size === 1);
+  }
+  /**
+   * Records that a replaced connection delivers no more frames. A gap needs a sign of trouble, or
+   * else a page that changes its streams after a gap would cause the next one.
+   * @param {boolean} suspect whether that connection has failed, gone silent or been cut short
+   */
+  endOverlap(suspect) {
+    this.ephemeralGapDue ||= this.#overlapUnconfirmed && (suspect || this.#lacksRepeats);
     this.#overlapUnconfirmed = false;
-    if (this.ephemeralGapDue && this.#carriesEphemeral && !this.#overlapGapTimer.pending) {
-      this.#overlapGapTimer.set(overlapGapDelayMs, () => this.#reportEphemeralGap());
-    }
+    this.#awaitedRepeats = [];
+    this.#reportEphemeralGap();
   }
   /** @param {FanfareError} [error] */
   end(error) {
@@ -1894,8 +1914,7 @@ var Subscriber = class {
         break;
       case "fanfare.closed":
         this.#checkNotAhead(type, body.last);
-        this.endOverlap();
-        this.#reportEphemeralGap();
+        this.endOverlap(true);
         this.position = Position.parse(body.last);
         this.#emit("onclosed", { stream: this.stream, last: body.last, sealed: Boolean(body.sealed) });
         this.end();
@@ -1911,6 +1930,9 @@ var Subscriber = class {
     }
     if (position.sequence !== previous.sequence + 1n) {
       throw new FanfareError(`received frame ${position} after ${previous} without a gap notice`);
+    }
+    if (this.#lacksRepeats) {
+      this.endOverlap(true);
     }
     this.position = position;
     this.#protocolErrors = 0;
@@ -1972,9 +1994,7 @@ var Subscriber = class {
   }
   #handleCaughtUp() {
     this.#backoff.reset();
-    if (!this.#overlapGapTimer.pending) {
-      this.#reportEphemeralGap();
-    }
+    this.#reportEphemeralGap();
     if (!this.#caughtUp) {
       this.#caughtUp = true;
       this.#emit("oncaughtup", { stream: this.stream, position: this.#reached.text });
@@ -2657,15 +2677,25 @@ var Client = class {
       this.#endDrain();
     } else if (!this.#draining.overtaken && moved.every(({ entry }) => entry?.caughtUp)) {
       this.#draining.overtaken = true;
-      this.#draining.closeTimer.set(overlapMs, () => this.#endDrain());
+      this.#draining.closeTimer.set(overlapMs, () => this.#completeDrain());
     }
   }
-  #endDrain() {
+  // The replacement may have delivered an ephemeral frame just now, a moment before the old
+  // connection does. That is no sign of a lag unless it lasts for another overlapMs.
+  #completeDrain() {
+    if (this.#moved.filter((subscriber) => subscriber.awaitRepeats()).length > 0) {
+      this.#draining?.closeTimer.set(overlapMs, () => this.#endDrain(true));
+    } else {
+      this.#endDrain(true);
+    }
+  }
+  /** @param {boolean} complete whether the old connection was read for as long as planned */
+  #endDrain(complete = false) {
     if (this.#draining) {
-      const moved = this.#moved;
+      const [moved, suspect] = [this.#moved, !complete || this.#draining.suspect];
       this.#draining.close();
       this.#draining = void 0;
-      moved.forEach((subscriber) => subscriber.endOverlap());
+      moved.forEach((subscriber) => subscriber.endOverlap(suspect));
       this.#queueReconcile();
     }
   }

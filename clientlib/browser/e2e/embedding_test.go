@@ -47,7 +47,7 @@ func startEmbeddingGuide(t *testing.T, database string) string {
 
 // watchTwice subscribes twice to a tenant's stream. Each element of window.watches records the
 // ephemeral frames of one subscription, and whatever interrupts it after it has opened. It ignores
-// EPHEMERAL_MAYBE_MISSED, which a renewal reports if the publisher happens to pause during it.
+// EPHEMERAL_MAYBE_MISSED, which a renewal reports if the old connection happens to lag.
 const watchTwice = `import('/fanfare.js').then(({ Client }) => {
   const client = new Client();
   window.watches = [0, 1].map(() => {

@@ -385,16 +385,27 @@ export class Client {
       this.#endDrain();
     } else if (!this.#draining.overtaken && moved.every(({ entry }) => entry?.caughtUp)) {
       this.#draining.overtaken = true;
-      this.#draining.closeTimer.set(overlapMs, () => this.#endDrain());
+      this.#draining.closeTimer.set(overlapMs, () => this.#completeDrain());
     }
   }
 
-  #endDrain() {
+  // The replacement may have delivered an ephemeral frame just now, a moment before the old
+  // connection does. That is no sign of a lag unless it lasts for another overlapMs.
+  #completeDrain() {
+    if (this.#moved.filter((subscriber) => subscriber.awaitRepeats()).length > 0) {
+      this.#draining?.closeTimer.set(overlapMs, () => this.#endDrain(true));
+    } else {
+      this.#endDrain(true);
+    }
+  }
+
+  /** @param {boolean} complete whether the old connection was read for as long as planned */
+  #endDrain(complete = false) {
     if (this.#draining) {
-      const moved = this.#moved;
+      const [moved, suspect] = [this.#moved, !complete || this.#draining.suspect];
       this.#draining.close();
       this.#draining = undefined;
-      moved.forEach((subscriber) => subscriber.endOverlap());
+      moved.forEach((subscriber) => subscriber.endOverlap(suspect));
       this.#queueReconcile();
     }
   }

@@ -87,6 +87,11 @@ export class Connection {
     return this.#controller.signal;
   }
 
+  /** True if there is a sign that the connection has died without an error. */
+  get suspect() {
+    return this.#abandonTimer.pending || (this.#idleTime?.() ?? 0) >= this.#heartbeatMs + heartbeatMarginMs;
+  }
+
   close() {
     this.#controller.abort();
     [this.closeTimer, this.#idleTimer, this.#abandonTimer, this.#renewalTimer].forEach((timer) => timer.clear());

@@ -10,10 +10,6 @@ import { newStatus, statuses } from './status.js';
 // A subscription fails after this many consecutive skipped frames or malformed events.
 const maxProtocolErrors = 5;
 
-// The longest wait before reporting that a replacement may have lost ephemeral frames. Without
-// it, a page that changes its streams after each gap would replace the connection in a tight loop.
-const overlapGapDelayMs = 10_000;
-
 /** The state of one subscription, which outlasts connections. Applications see only `handle`. */
 export class Subscriber {
   stream;
@@ -62,10 +58,14 @@ export class Subscriber {
    * @type {string | undefined}
    */
   #firstSharedBatch;
+  /**
+   * The values of #overlapFrames that awaitRepeats has noted.
+   * @type {Map<Entry, number>[]}
+   */
+  #awaitedRepeats = [];
   #protocolErrors = 0;
   #backoff;
   #retryTimer;
-  #overlapGapTimer;
   #stopListening;
 
   /**
@@ -81,7 +81,6 @@ export class Subscriber {
     // Each retry replaces the connection of all subscribers, so retries are less frequent.
     this.#backoff = new Backoff(env, 1_000, 30_000);
     this.#retryTimer = new Timer(env);
-    this.#overlapGapTimer = new Timer(env);
     this.stream = toStream(stream);
     this.join = options.join;
     this.member = options.join === undefined ? undefined : options.member;
@@ -147,16 +146,32 @@ export class Subscriber {
     this.entry = undefined;
     this.#caughtUp = false;
     this.#retryTimer.clear();
-    this.#overlapGapTimer.clear();
   }
 
-  /** Records that a replaced connection delivers no more frames, and schedules any gap. */
-  endOverlap() {
-    this.ephemeralGapDue ||= this.#overlapUnconfirmed;
+  /**
+   * Notes the ephemeral frames that only the replacement has delivered so far. Returns true if the
+   * old connection must still deliver them to show that it is not lagging.
+   */
+  awaitRepeats() {
+    const { entry } = this;
+    this.#awaitedRepeats = [...this.#overlapFrames.values()].filter((counts) => entry && counts.has(entry));
+    return this.#overlapUnconfirmed && this.#lacksRepeats;
+  }
+
+  get #lacksRepeats() {
+    return this.#awaitedRepeats.some((counts) => counts.size === 1);
+  }
+
+  /**
+   * Records that a replaced connection delivers no more frames. A gap needs a sign of trouble, or
+   * else a page that changes its streams after a gap would cause the next one.
+   * @param {boolean} suspect whether that connection has failed, gone silent or been cut short
+   */
+  endOverlap(suspect) {
+    this.ephemeralGapDue ||= this.#overlapUnconfirmed && (suspect || this.#lacksRepeats);
     this.#overlapUnconfirmed = false;
-    if (this.ephemeralGapDue && this.#carriesEphemeral && !this.#overlapGapTimer.pending) {
-      this.#overlapGapTimer.set(overlapGapDelayMs, () => this.#reportEphemeralGap());
-    }
+    this.#awaitedRepeats = [];
+    this.#reportEphemeralGap();
   }
 
   /** @param {FanfareError} [error] */
@@ -249,8 +264,7 @@ export class Subscriber {
         break;
       case 'fanfare.closed':
         this.#checkNotAhead(type, body.last);
-        this.endOverlap();
-        this.#reportEphemeralGap();
+        this.endOverlap(true);
         this.position = Position.parse(body.last);
         this.#emit('onclosed', { stream: this.stream, last: body.last, sealed: Boolean(body.sealed) });
         this.end();
@@ -269,6 +283,9 @@ export class Subscriber {
     }
     if (position.sequence !== previous.sequence + 1n) {
       throw new FanfareError(`received frame ${position} after ${previous} without a gap notice`);
+    }
+    if (this.#lacksRepeats) {
+      this.endOverlap(true); // the page may close its subscription at this frame, and miss a later gap
     }
     this.position = position;
     this.#protocolErrors = 0;
@@ -335,9 +352,7 @@ export class Subscriber {
 
   #handleCaughtUp() {
     this.#backoff.reset();
-    if (!this.#overlapGapTimer.pending) {
-      this.#reportEphemeralGap();
-    }
+    this.#reportEphemeralGap();
     if (!this.#caughtUp) {
       this.#caughtUp = true;
       this.#emit('oncaughtup', { stream: this.stream, position: this.#reached.text });

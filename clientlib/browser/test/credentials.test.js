@@ -39,6 +39,24 @@ test('renews a token before it expires, without an interruption', async () => {
   }
 });
 
+test('only a renewal that comes too late causes a gap', async () => {
+  for (const [late, gaps] of [[false, []], [true, ['gap EPHEMERAL_MAYBE_MISSED']]]) {
+    const { env, server, calls, open } = setupTokens();
+    server.expiresIn = () => 12_000;
+    server.ephemeral('a', '');
+    const a = await open('a');
+    const [old] = server.open;
+    while (calls.length < 2) {
+      await env.advance(100);
+    }
+    if (late) {
+      old.send('fanfare.reconnect', { reason: 'TOKEN_EXPIRED' });
+    }
+    await env.advance(60_000);
+    assert.deepEqual(a.takeEvents(), gaps);
+  }
+});
+
 test('frequent replacements do not postpone the renewal', async () => {
   const { env, server, calls, open } = setupTokens();
   const expiry = env.time + 3000;

@@ -174,6 +174,17 @@ test('presence follows the members, and stays joined through reloads and updates
   assert.deepEqual([server.open.length, env.pendingTimers], [0, 0]);
 });
 
+// Presence subscribes once it has the members, which replaces the connection on every page load.
+test('loading presence beside a room with ephemeral frames causes no gap', async () => {
+  const { env, server, client, open } = setup({ maxSilence: Infinity });
+  server.ephemeral('room', 'typing');
+  client.presence({ channel: 'room' }, { join: '' });
+  const room = await open('room');
+  await answerSnapshot(env, 'ann');
+  await env.advance(60_000);
+  assert.deepEqual([server.connections.length, room.takeEvents()], [2, []]);
+});
+
 test('a full room can be watched, and the join is retried', async () => {
   const { env, server, client } = setup();
   server.refusals.set(`${changes} join`, 'LIMIT_REACHED');

@@ -48,7 +48,7 @@ test('refetches after a frame, gap or close, but not after a resume', async () =
   }
 });
 
-test('a result that changes the streams causes one fetch in 10 s for ephemeral gaps', async () => {
+test('a result that changes the streams causes no further fetch', async () => {
   const { env, server, client, subscribe } = setup({ maxSilence: Infinity });
   let [fetches, child] = [0, undefined];
   const onchange = () => {
@@ -61,7 +61,7 @@ test('a result that changes the streams causes one fetch in 10 s for ephemeral g
   await env.advance(5000);
   const before = fetches;
   await env.advance(60_000);
-  assert.equal(fetches - before, 6);
+  assert.equal(fetches, before);
   query.close();
   child.close();
   await env.settle();

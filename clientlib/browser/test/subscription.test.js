@@ -162,7 +162,7 @@ test('stops draining if the replacement does not catch up, and reports a possibl
 });
 
 const overlapEnds = {
-  'its time is up': ({ env }) => env.advance(250),
+  'its time is up': ({ env }) => env.advance(500),
   'its token expires': ({ old }) => old.send('fanfare.reconnect', { reason: 'TOKEN_EXPIRED' }),
   'it fails': ({ old }) => old.send('fanfare.reconnect', { reason: 'UNAVAILABLE' }),
   'the stream closes': ({ server }) => server.emit('a', 'fanfare.closed', { last: '7-0' }),
@@ -172,7 +172,7 @@ for (const [name, end] of Object.entries(overlapEnds)) {
   test(`reports a gap only if the old connection is still behind when ${name}`, async () => {
     for (const [behind, want] of [[false, 'only old'], [true, 'gap EPHEMERAL_MAYBE_MISSED']]) {
       const fixture = await startReplacement();
-      const { env, server, a, old, next, deliver } = fixture;
+      const { server, a, old, next, deliver } = fixture;
       server.ephemeral('a', 'only old');
       next.start();
       server.ephemeral('a', 'both');
@@ -184,18 +184,18 @@ for (const [name, end] of Object.entries(overlapEnds)) {
       await deliver(old);
       await end(fixture);
       await deliver(next);
-      await env.advance(10_000);
       assert.deepEqual(a.takeEvents().filter((event) => !/closed|ended/.test(event)), ['both', 'both', want]);
     }
   });
 }
 
-test("reports the loss of a stream's only ephemeral frame during a replacement", async () => {
+test("reports the loss of a stream's only ephemeral frame if the old connection has missed a heartbeat", async () => {
   const { env, server, a, b, next, deliver } = await startReplacement();
   server.ephemeral('a', 'delayed');
+  await env.advance(16_000);
   next.start();
   await deliver(next);
-  await env.advance(10_250);
+  await env.advance(250);
   assert.deepEqual([a.takeEvents(), b.takeEvents()], [['gap EPHEMERAL_MAYBE_MISSED'], [...started, 'caught up']]);
 });
 
@@ -213,30 +213,62 @@ test('equal frames of one batch are not mistaken for repeats', async () => {
     old.deliver(2);
     await env.settle();
     await deliver(next);
-    await env.advance(10_250);
+    await env.advance(500);
     assert.deepEqual(a.takeEvents(), [...want, 'gap EPHEMERAL_MAYBE_MISSED']);
   }
 });
 
-// A page may close its subscription after any frame, and would then miss a later gap.
-test('the gap precedes the next ephemeral frame even if replacements are frequent', async () => {
-  const { env, server, open } = setup();
-  server.ephemeral('a', '');
-  const a = await open('a');
-  for (const channel of ['b', 'c', 'd']) {
-    await open(channel);
+test('a lag is reported before the durable frame at which the page closes its subscription', async () => {
+  const { env, server, a, next, deliver } = await startReplacement();
+  server.ephemeral('a', 'lost');
+  next.start();
+  server.ephemeral('a', 'token');
+  await deliver(next);
+  await env.advance(250);
+  server.publish('a');
+  await deliver(next);
+  a.close();
+  assert.deepEqual(a.takeEvents(), ['token', 'gap EPHEMERAL_MAYBE_MISSED', '7-1', 'ended']);
+});
+
+test('a frame that the replacement delivers a moment earlier is no sign of a lag', async () => {
+  const { env, server, a, old, next, deliver } = await startReplacement();
+  next.start();
+  await deliver(next);
+  await env.advance(249);
+  for (const payload of ['first', 'second']) {
+    server.ephemeral('a', payload);
+    await deliver(next);
+    await env.advance(2);
+    await deliver(old);
+    await env.advance(248);
+  }
+  assert.deepEqual([server.open, a.takeEvents()], [[next], ['first', 'second']]);
+});
+
+test('route changes beside a stream with ephemeral frames cause no gap', async () => {
+  const { env, server, open } = setup({ maxSilence: Infinity });
+  server.ephemeral('typing', '');
+  const typing = await open('typing');
+  let route;
+  for (let i = 0; i < 10; i++) {
+    route?.close();
+    route = await open(`route${i}`);
     await env.advance(1000);
-    server.ephemeral('a', channel);
+    server.ephemeral('typing', 'key');
     await env.settle();
-    assert.deepEqual(a.takeEvents(), ['gap EPHEMERAL_MAYBE_MISSED', channel]);
+    assert.deepEqual(typing.takeEvents(), ['key']);
   }
 });
 
-test('subscriptions that restart after each gap replace the connection only every 10 s', async () => {
+test('subscriptions that restart after each gap cause no further gap', async () => {
   const { env, server, subscribe } = setup({ maxSilence: Infinity });
+  const events = [];
   const follow = (channel) =>
     subscribe(channel, {
+      onframe: ({ text }) => events.push(text),
       ongap: (_, subscription) => {
+        events.push('gap');
         subscription.close();
         follow(channel);
       },
@@ -244,10 +276,15 @@ test('subscriptions that restart after each gap replace the connection only ever
   for (const channel of ['a', 'b']) {
     server.ephemeral(channel, '');
     follow(channel);
-    await env.settle();
+    await env.advance(1000);
+  }
+  server.emit('a', 'fanfare.gap', { reason: 'EPHEMERAL_MAYBE_MISSED', oldest: '1' });
+  for (const channel of ['b', 'a', 'b', 'a']) {
+    await env.advance(1000);
+    server.ephemeral(channel, channel);
   }
   await env.advance(35_000);
-  assert.equal(server.connections.length, 2 + 3);
+  assert.deepEqual([events, server.connections.length], [['gap', 'b', 'a', 'b', 'a'], 3]);
 });
 
 test('unsubscribing removes the stream from the connection', async () => {

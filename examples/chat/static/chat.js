@@ -39,7 +39,8 @@ function connect(name) {
       addMessage(message);
       stopTyping(message.author);
     },
-    ongap() {
+    ongap({ reason }) {
+      if (reason === 'EPHEMERAL_MAYBE_MISSED') return; // no message is missing
       clearOutage();
       reloadHistory();
     },
