@@ -767,14 +767,14 @@ func (d *diagnosis) checkPayloadVisibility(ctx context.Context) (Finding, error)
 	var ephemeral bool
 	err = d.pool.QueryRow(ctx, qualify(schema, `select quote_ident(current_database()), inline_bytes, exists (select from fanfare.streams where ephemeral) from fanfare.settings`)).
 		Scan(&database, &inlineBytes, &ephemeral)
-	revokeRemedy := "unless you trust these roles, first grant CONNECT to every role that needs the database, including those of replicas and backups, " +
-		"and then run REVOKE CONNECT ON DATABASE " + database + " FROM PUBLIC"
+	revokeRemedy := "to exclude roles that you do not trust, grant CONNECT to every role that needs the database, including those of replicas, " +
+		"migrations and backups, and only then run REVOKE CONNECT ON DATABASE " + database + " FROM PUBLIC"
 	switch {
 	case inlineBytes > 0:
 		return newFinding("these roles can read ephemeral payloads, and durable ones of up to %d bytes, through LISTEN: %s", inlineBytes, roles).
-			warn(revokeRemedy + qualify(schema, ", or hide durable payloads with UPDATE fanfare.settings SET inline_bytes = 0 WHERE only_row")), err
+			warn(revokeRemedy + qualify(schema, "; alternatively, hide durable payloads with UPDATE fanfare.settings SET inline_bytes = 0 WHERE only_row")), err
 	case ephemeral:
-		return newFinding("these roles can read ephemeral payloads through LISTEN: %s", roles).warn(revokeRemedy + ", or publish only durable frames"), err
+		return newFinding("these roles can read ephemeral payloads through LISTEN: %s", roles).warn(revokeRemedy + "; alternatively, publish only durable frames"), err
 	}
 	return newFinding("inline_bytes is 0 and no stream has ephemeral frames, so these roles see stream names but no payloads: %s", roles), err
 }
