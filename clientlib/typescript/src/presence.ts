@@ -39,8 +39,7 @@ export interface WatchDeps {
 /** Info by name. */
 type MemberMap = ReadonlyMap<string, string>;
 
-export async function* watchPresence(options: WatchPresenceOptions, deps: WatchDeps): AsyncGenerator<PresenceUpdate, void, undefined> {
-  const controller = new AbortController();
+export async function* watchPresence(options: WatchPresenceOptions, controller: AbortController, deps: WatchDeps): AsyncGenerator<PresenceUpdate, void, undefined> {
   const unregister = [options.signal, deps.clientClosed].map((signal) => onAbort(signal, () => controller.abort()));
   try {
     let previous: MemberMap | undefined;

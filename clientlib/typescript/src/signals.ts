@@ -43,3 +43,19 @@ function unregister(signal: AbortSignal, key: symbol): void {
     listeners.delete(signal);
   }
 }
+
+/**
+ * Makes the generator's `return` and `throw` call `end` first. Otherwise they would wait behind a
+ * pending `next`, which never settles on a quiet stream. GraphQL servers unsubscribe with `return`,
+ * and `Readable.from` with `throw`.
+ */
+export function endOnReturn<T>(generator: AsyncGenerator<T, void, undefined>, end: () => void): AsyncGenerator<T, void, undefined> {
+  for (const method of ['return', 'throw'] as const) {
+    const finish = generator[method].bind(generator);
+    generator[method] = (value: void | PromiseLike<void>) => {
+      end();
+      return finish(value);
+    };
+  }
+  return generator;
+}

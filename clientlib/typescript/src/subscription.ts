@@ -7,7 +7,7 @@ import { SubscribeRequestSchema, type Frame as WireFrame, type SubscribeRequest,
 import { MovedError } from './health.js';
 import { Position } from './position.js';
 import { Backoff, backoffResetMs, isPermanent, sleep, type BackoffOptions } from './retry.js';
-import { onAbort } from './signals.js';
+import { endOnReturn, onAbort } from './signals.js';
 
 /**
  * The start point: the oldest retained frame, the next frame published, the frame after
@@ -126,7 +126,11 @@ export class Subscription implements AsyncIterableIterator<Event> {
    * Missed ephemeral frames are not an error. Neither are frames that were trimmed before a
    * subscription began at `'oldest'`.
    */
-  async *frames(): AsyncGenerator<Frame, void, undefined> {
+  frames(): AsyncGenerator<Frame, void, undefined> {
+    return endOnReturn(this.#frames(), () => this.#end());
+  }
+
+  async *#frames(): AsyncGenerator<Frame, void, undefined> {
     const log = interruptionLogger(this);
     for await (const event of this) {
       log(event);

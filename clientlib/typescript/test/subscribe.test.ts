@@ -1,6 +1,8 @@
 import assert from 'node:assert/strict';
 import { randomBytes } from 'node:crypto';
 import { getEventListeners } from 'node:events';
+import { Readable, Writable } from 'node:stream';
+import { pipeline } from 'node:stream/promises';
 import { test } from 'node:test';
 
 import { create } from '@bufbuild/protobuf';
@@ -373,4 +375,29 @@ test('the frames of a feed have a source', async (t) => {
   const copy = await nextEvent(client.subscribe({ channel: FEED_CHANNEL, scope: 'c' }), 'frame');
   assert.deepEqual(copy.source, { scope: 's', position });
   assert.equal((await nextEvent(client.subscribe(stream), 'frame')).source, undefined);
+});
+
+test('return ends frames and a presence watch while next is pending', async (t) => {
+  const client = newClient(t, (await Server.start(t)).address);
+  await publishRange(client, 1, 1);
+  const { signal } = new AbortController();
+  for (const iterator of [client.subscribe({ ...stream, signal }).frames(), client.watchPresence({ ...stream, signal })]) {
+    await iterator.next();
+    const pending = iterator.next();
+    const returned = iterator.return();
+    await waitUntil('the iterator has ended', () => getEventListeners(signal, 'abort').length === 0);
+    assert.ok((await pending).done);
+    assert.ok((await returned).done);
+  }
+});
+
+test('a pipeline whose destination closes ends frames and a presence watch', async (t) => {
+  const client = newClient(t, (await Server.start(t)).address);
+  await publishRange(client, 1, 1);
+  const { signal } = new AbortController();
+  for (const iterator of [client.subscribe({ ...stream, signal }).frames(), client.watchPresence({ ...stream, signal })]) {
+    const response: Writable = new Writable({ objectMode: true, write: () => setImmediate(() => response.destroy()) });
+    await assert.rejects(pipeline(Readable.from(iterator), response), { code: 'ERR_STREAM_PREMATURE_CLOSE' });
+    await waitUntil('the iterator has ended', () => getEventListeners(signal, 'abort').length === 0);
+  }
 });
