@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Optional, Union
+from typing import Any, Optional, Union
 
 import grpc
 
@@ -11,6 +11,15 @@ from .frames import Position, position_from_proto
 from .v1 import fanfare_pb2 as pb
 
 OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
+
+
+def reduce_exception(error: Exception) -> tuple[Any, ...]:
+    """Pickles an exception whose constructor does not take its ``args``, as process pools require."""
+    return _new_exception, (type(error), error.args), vars(error)
+
+
+def _new_exception(cls: type[Exception], args: tuple[Any, ...]) -> Exception:
+    return cls.__new__(cls, *args)
 
 
 class FanfareError(Exception):
@@ -45,6 +54,8 @@ class FanfareError(Exception):
     def __str__(self) -> str:
         reason = f" ({self.reason})" if self.reason else ""
         return f"{self.code.name}{reason}: {self.message}"
+
+    __reduce__ = reduce_exception
 
 
 class InvalidField(FanfareError):

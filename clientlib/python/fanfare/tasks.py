@@ -7,6 +7,8 @@ import threading
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from .errors import reduce_exception
+
 MAX_DELAY_SECONDS = 365 * 24 * 3600
 
 
@@ -65,3 +67,5 @@ class RetryAfter(Exception):
             raise ValueError(f"seconds must be from 0 to {MAX_DELAY_SECONDS}, got {seconds}")
         super().__init__(message or f"retry in {seconds:g} s")
         self.seconds = seconds
+
+    __reduce__ = reduce_exception
