@@ -497,7 +497,7 @@ class Publisher(PublisherBase):
     async def __aexit__(self, _type: object, error: Optional[BaseException], _traceback: object) -> None:
         # Skip the flush after CancelledError or KeyboardInterrupt, so that the task
         # exits promptly.
-        if error is None or isinstance(error, Exception):
+        if error is None or isinstance(error, (Exception, SystemExit)):
             await self.flush()
 
     def _start_sender(self) -> None:

@@ -605,7 +605,7 @@ class Publisher(PublisherBase):
         return self
 
     def __exit__(self, _type: object, error: Optional[BaseException], _traceback: object) -> None:
-        if error is None or isinstance(error, Exception):  # do not delay KeyboardInterrupt
+        if error is None or isinstance(error, (Exception, SystemExit)):  # do not delay KeyboardInterrupt
             self.flush()
 
     def _start_sender(self) -> None:

@@ -205,6 +205,20 @@ class PublisherTest(unittest.TestCase):
                 page = client.read_frames(channel)
                 self.assertEqual(([frame.payload for frame in page.frames], page.sealed), ([b"a"], False))
 
+    def test_context_manager_flushes_on_sys_exit(self) -> None:
+        async def run() -> None:
+            with self.assertRaises(SystemExit):
+                async with aio.Client(self.server.target) as client, client.publisher() as publisher:
+                    future = await publisher.publish(FrameInput("exit"))
+                    raise SystemExit
+            self.assertIsInstance(await future, Published)
+
+        asyncio.run(run())
+        with self.assertRaises(SystemExit), Client(self.server.target) as client, client.publisher() as publisher:
+            future = publisher.publish(FrameInput("exit"))
+            raise SystemExit
+        self.assertIsInstance(future.result(0), Published)
+
     def test_invalid_frame_does_not_affect_other_publishers(self) -> None:
         async def run() -> None:
             async with aio.Client(self.server.target) as client:
