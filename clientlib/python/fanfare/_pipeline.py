@@ -52,6 +52,9 @@ class Batch:
         """Whether any frame has failed, once the retries have ended."""
         return bool(self.unpublished or self._out_of_order)
 
+    def mark_maybe_stored(self) -> None:
+        self._maybe_stored.update(self.unpublished)
+
     def finish_attempt(self) -> None:
         """Records the attempt's results. Raises `AttemptFailed` if the retry policy should take over."""
         errors: dict[int, FanfareError] = {}

@@ -48,6 +48,7 @@ from ._requests import (
     work_start,
 )
 from ._resumption import Resumption
+from ._retry import logger
 from ._route import CHECK_TIMEOUT_SECONDS, STABLE_REQUEST, Outage
 from ._worker import Lease, WorkerBase
 from .errors import AttemptFailed, FanfareError, TokenError, from_rpc_error, should_fail_over
@@ -502,6 +503,14 @@ class Publisher(PublisherBase):
 
     def _start_sender(self) -> None:
         self._sender = asyncio.create_task(self._send())
+        self._sender.add_done_callback(self._fail_if_canceled)
+
+    def _fail_if_canceled(self, sender: asyncio.Task[None]) -> None:
+        """asyncio.run cancels every task when it ends. A flush in a ``finally`` clause must not hang then."""
+        while sender.cancelled() and (batch := self._next_batch()):  # includes the frames that were in flight
+            logger.warning("publisher canceled with %d unacknowledged frames, which may be lost", len(self._queue))
+            batch.mark_maybe_stored()
+            self._finish(batch, FanfareError(grpc.StatusCode.CANCELLED, "the publisher's task was canceled"))
 
     async def _send(self) -> None:
         while batch := self._next_batch():

@@ -124,10 +124,10 @@ class CloseTest(unittest.TestCase):
             for name, call in calls.items():
                 with self.assertRaisesRegex(RuntimeError, "create a new client", msg=name):
                     await asyncio.wait_for(call(), TIMEOUT)
-            with self.assertLogs("fanfare", "WARNING"):
-                await client.close()
+            await client.close()
 
-        asyncio.run(use_first_loop())
+        with self.assertLogs("fanfare", "WARNING"):
+            asyncio.run(use_first_loop())
         asyncio.run(use_second_loop())
 
     def test_rejects_calls_after_close(self) -> None:

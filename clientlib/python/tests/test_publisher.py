@@ -19,6 +19,7 @@ from fanfare import (
     FanfareError,
     FrameInput,
     InvalidField,
+    OutcomeUnknown,
     OutOfOrder,
     Position,
     Published,
@@ -227,6 +228,23 @@ class PublisherTest(unittest.TestCase):
                 self.assertEqual([type(result) for result in results], [Published, InvalidField, Published])
 
         asyncio.run(run())
+
+    def test_flush_raises_after_all_tasks_are_canceled(self) -> None:
+        async def run(started: bool) -> None:
+            async with aio.Client(self.server.target) as client:
+                publisher = client.publisher()
+                futures = [await publisher.publish(FrameInput("canceled")) for _ in range(2)]
+                if started:
+                    await asyncio.sleep(0)
+                for task in asyncio.all_tasks():
+                    if task is not asyncio.current_task():
+                        task.cancel()
+                with self.assertLogs("fanfare"), self.assertRaises(OutcomeUnknown):
+                    await asyncio.wait_for(publisher.flush(), TIMEOUT)
+                self.assertIsInstance(futures[1].exception(), OutcomeUnknown)
+
+        for started in (False, True):
+            asyncio.run(run(started))
 
     def test_splits_batches_and_applies_backpressure(self) -> None:
         frame_bytes = 512 * 1024
