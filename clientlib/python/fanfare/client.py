@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import datetime
 import importlib
 import inspect
@@ -709,10 +710,15 @@ class Subscription(SubscriptionBase[_Connection]):
         `position` stays before the gap. Missed ephemeral frames are not an error. Neither are
         frames that were trimmed before a subscription began with `Start.oldest`.
         """
-        for event in self:
-            self._fail_on_durable_gap(event)
-            if isinstance(event, Frame):
-                yield event
+
+        def next_frame() -> Optional[Frame]:
+            for event in self:
+                self._fail_on_durable_gap(event)
+                if isinstance(event, Frame):
+                    return event
+            return None
+
+        return iter(next_frame, None)  # an interrupted wait would end a generator
 
     def __iter__(self) -> Iterator[Event]:
         return self
@@ -725,7 +731,7 @@ class Subscription(SubscriptionBase[_Connection]):
             if self._finished:
                 break
             if self._call is not None:
-                self._receive()
+                self._receive_or_rewind()
             else:
                 self._start_call()
         raise StopIteration
@@ -754,6 +760,19 @@ class Subscription(SubscriptionBase[_Connection]):
             if not self._closing.is_set():
                 connection = self._route.connect()
                 self._call = connection.stub.subscribe_bidirectional(iter([request]), metadata=metadata)
+
+    def _receive_or_rewind(self) -> None:
+        call, before = self._call, copy.copy(self._resumption)
+        try:
+            self._receive()
+        except BaseException:
+            # After Ctrl-C or gevent.Timeout, grpc cannot read the call again, or a response is half handled.
+            call.cancel()
+            self._call, self._resumption = None, before
+            self._buffer.clear()
+            self._route.handle_end(None)
+            self._schedule_retry(FanfareError(grpc.StatusCode.CANCELLED, "the read was interrupted"), at_once=True)
+            raise
 
     def _receive(self) -> None:
         try:
