@@ -474,20 +474,31 @@ class Publisher(PublisherBase):
     def __init__(self, client: Client) -> None:
         super().__init__(client._active_publishers)
         self._client = client
+        self._turn: Optional[asyncio.Lock] = None
 
     async def publish(self, frame: FrameInput) -> asyncio.Future[Published]:
         """Queues a frame. See `fanfare.Publisher.publish`.
 
         Canceling the returned future does not remove the frame from the queue.
         """
-        self._client._check_loop()
-        if self._is_full():
-            await self.flush()
-        return _wrap_result(self._enqueue(frame))
+        async with self._call_order():
+            if self._is_full():
+                await self._wait_for_queue()
+            return _wrap_result(self._enqueue(frame))
 
     async def flush(self) -> None:
-        """Waits for the frames queued so far. Raises the error that stopped the publisher."""
+        """Waits for the frames of earlier `publish` calls. Raises the error that stopped the publisher."""
+        async with self._call_order():
+            pass  # those calls have now queued their frames
+        await self._wait_for_queue()
+
+    def _call_order(self) -> asyncio.Lock:
+        """Returns the lock that keeps a call from overtaking a publish that waits for room."""
         self._client._check_loop()
+        self._turn = self._turn or asyncio.Lock()  # created lazily so that it binds to the running loop
+        return self._turn
+
+    async def _wait_for_queue(self) -> None:
         if self._last_future is not None:
             await asyncio.wait((_wrap_result(self._last_future),))
         self._raise_if_failed()

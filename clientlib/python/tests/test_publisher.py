@@ -262,6 +262,30 @@ class PublisherTest(unittest.TestCase):
         with mock.patch("fanfare._publisher.MAX_QUEUED_BYTES", 9 * frame_bytes):
             asyncio.run(run())
 
+    def test_seal_does_not_overtake_a_publish_that_waits_for_room(self) -> None:
+        async def run() -> None:
+            async with aio.Client(self.server.target) as client, client.publisher() as publisher:
+                # Each frame is a batch of its own, because it has a key.
+                frames = [FrameInput("room", idempotency_key=key) for key in "abc"]
+                tasks = [asyncio.create_task(publisher.publish(frame)) for frame in frames]
+                await (await tasks[0])
+                await (await publisher.publish(FrameInput("room", seal=True)))
+                self.assertEqual((await client.get_stream("room")).head.sequence, 4)
+
+        with mock.patch("fanfare._publisher.MAX_QUEUED_FRAMES", 2):
+            asyncio.run(run())
+
+    def test_flush_waits_for_a_publish_that_waits_for_room(self) -> None:
+        async def run() -> None:
+            async with aio.Client(self.server.target) as client, client.publisher() as publisher:
+                tasks = [asyncio.create_task(publisher.publish(FrameInput("flush"))) for _ in range(7)]
+                await tasks[0]
+                await publisher.flush()
+                self.assertEqual((await client.get_stream("flush")).head.sequence, 7)
+
+        with mock.patch("fanfare._publisher.MAX_QUEUED_FRAMES", 2):
+            asyncio.run(run())
+
     def test_context_manager_raises_the_error_of_an_unawaited_publish(self) -> None:
         async def run() -> None:
             async with aio.Client(self.server.target) as client, client.publisher() as publisher:
