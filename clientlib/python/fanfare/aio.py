@@ -17,6 +17,7 @@ import time
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, Callable, NamedTuple, Optional, Union
 
 import grpc
@@ -49,7 +50,7 @@ from ._requests import (
 )
 from ._resumption import Resumption
 from ._retry import logger
-from ._route import CHECK_TIMEOUT_SECONDS, STABLE_REQUEST, Outage
+from ._route import CHECK_TIMEOUT_SECONDS, STABLE_REQUEST, Outage, Route
 from ._worker import Lease, WorkerBase
 from .errors import AttemptFailed, FanfareError, TokenError, from_rpc_error, should_fail_over
 from .events import Event
@@ -622,6 +623,13 @@ class Subscription(SubscriptionBase[_Connection]):
         if self._call is not None:
             self._call.cancel()
 
+    def __del__(self) -> None:
+        # grpc keeps an abandoned call open. The loop closes it, because that takes locks which
+        # the thread that runs the garbage collector may hold.
+        if self._call is not None and not self._closing.is_set():
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self.close)
+
     def frames(self) -> AsyncIterator[Frame]:
         """Iterates over the frames, and raises `GapError` if durable frames are missing.
 
@@ -672,6 +680,7 @@ class Subscription(SubscriptionBase[_Connection]):
             self._schedule_retry(error)
             return
         if not self._closing.is_set():
+            self._loop = asyncio.get_running_loop()
             self._call = self._route.connect().stub.Subscribe(request, metadata=metadata)
 
     async def _receive(self) -> None:
@@ -680,7 +689,7 @@ class Subscription(SubscriptionBase[_Connection]):
             self._route.reading = True
             # The idle timeout applies even while no task is awaiting the read.
             self._idle = _IdleTimer(self._client._idle_timeout, self._read.cancel)
-            self._read.add_done_callback(self._on_read_done)
+            self._read.add_done_callback(partial(self._on_read_done, self._route, self._idle))
         # Canceling a read would cancel the whole call. asyncio.wait leaves the read
         # running when this task is canceled.
         await asyncio.wait((self._read,))
@@ -701,9 +710,10 @@ class Subscription(SubscriptionBase[_Connection]):
         else:
             self._handle_response(response)
 
-    def _on_read_done(self, read: asyncio.Future[Any]) -> None:
-        self._route.reading = False
-        self._idle.cancel()
+    @staticmethod  # a pending read must not keep an abandoned subscription alive
+    def _on_read_done(route: Route[_Connection], idle: _IdleTimer, read: asyncio.Future[Any]) -> None:
+        route.reading = False
+        idle.cancel()
         if not read.cancelled():
             read.exception()  # avoids asyncio's "exception was never retrieved"
 

@@ -69,6 +69,18 @@ class AioTest(unittest.IsolatedAsyncioTestCase):
     async def publish(self, *payloads: bytes) -> None:
         await self.client.publish_batch(FrameInput("c", "s", payload) for payload in payloads)
 
+    async def test_abandoned_subscription_ends_its_call(self) -> None:
+        subscription = self.client.subscribe("c", "s")
+        await next_event(subscription, CaughtUp)
+        with self.assertRaises(asyncio.TimeoutError):
+            await asyncio.wait_for(subscription.__anext__(), 0.01)
+        call = subscription._call
+        del subscription
+        await asyncio.sleep(0)
+        gc.collect()
+        await asyncio.sleep(0)
+        self.assertTrue(call.cancelled())
+
     async def test_frames_survives_canceled_wait(self) -> None:
         frames = self.client.subscribe("c", "s").frames()
         with self.assertRaises(asyncio.TimeoutError):
