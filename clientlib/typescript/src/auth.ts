@@ -167,6 +167,11 @@ export class AuthState {
     return true;
   }
 
+  /** Reports whether the token in the latest metadata is near expiry. */
+  expiresSoon(): boolean {
+    return expiresSoon(this.#sentToken ?? '');
+  }
+
   /** Records that the server accepted the token. */
   markAccepted(): void {
     this.#refreshAttempted = false;

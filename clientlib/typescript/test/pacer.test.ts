@@ -1,0 +1,66 @@
+import assert from 'node:assert/strict';
+import { execFileSync } from 'node:child_process';
+import { writeFileSync } from 'node:fs';
+import { test } from 'node:test';
+import { setImmediate } from 'node:timers/promises';
+
+import { Client } from '@fanfare/client';
+
+import { FanfareError } from '../src/errors.js';
+import { Pacer, type Turn } from '../src/pacer.js';
+import { ackPublish, serve } from './grpc-server.js';
+import { newClient, Server, waitUntil } from './server.js';
+
+test("a burst that far exceeds the token's call quota is stored", async (t) => {
+  const server = new Server(t);
+  const secret = server.path('secret');
+  writeFileSync(secret, 'k'.repeat(32));
+  await server.start('--jwt-secret-file', secret, '--quota-calls', '32');
+  const token = execFileSync(process.env.FANFARE_BIN!, ['token', '--jwt-secret-file', secret, '--subject', 'ann', '--publish', 'c'], { encoding: 'utf8', env: {} });
+  const client = new Client({ targets: server.address, token, timeout: 120_000 });
+  t.after(() => client.close());
+  await Promise.all(Array.from({ length: 5000 }, () => client.publish({ channel: 'c' })));
+});
+
+test('calls that time out behind failing connections report that failure', async (t) => {
+  const server = await Server.start(t);
+  server.suspend();
+  const client = newClient(t, server.address, { connectTimeout: 50 });
+  const errors = await Promise.all(Array.from({ length: 2000 }, () => client.publish({ channel: 'c' }, { timeout: 2000 }).catch((error) => error)));
+  assert.equal(errors.at(-1).code, 'UNAVAILABLE');
+});
+
+test('the unsent calls of a canceled burst do not have an unknown outcome', async (t) => {
+  const controller = new AbortController();
+  const client = newClient(t, await serve(t, { publish: () => controller.abort() }));
+  const errors = await Promise.all(Array.from({ length: 1000 }, () => client.publish({ channel: 'c' }, controller).catch((error) => error)));
+  assert.ok(errors.filter(({ code }) => code === 'CANCELLED').length > 700);
+});
+
+test('stalled calls do not hold up others', async (t) => {
+  let stalled = 0;
+  const client = newClient(t, await serve(t, {
+    publish: (call, done) => (call.request.frame!.channel === 'locked' ? stalled++ : ackPublish(call, done)),
+  }, { 'grpc.max_concurrent_streams': 1000 }), { timeout: Infinity, attemptTimeout: Infinity });
+  for (let i = 0; i < 300; i++) {
+    client.publish({ channel: 'locked' }).catch(() => {});
+  }
+  await waitUntil('all are sent', () => stalled === 300);
+  await client.publish({ channel: 'free' });
+});
+
+test('after a refusal, an attempt starts only when another ends or the delay has passed', async () => {
+  let idle = 0;
+  const pacer = new Pacer(setImmediate, () => idle++);
+  const turns: Turn[] = [];
+  const start = async () => turns.push(await pacer.wait(new AbortController().signal));
+  await Promise.all([start(), start()]);
+  turns.pop()!.end(new FanfareError('RESOURCE_EXHAUSTED', 'quota', { reason: 'LIMIT_REACHED', retryIn: 10 }));
+  const [first, second] = [start(), start()];
+  turns.pop()!.end(undefined);
+  await first;
+  assert.equal(turns.length, 1);
+  await second;
+  turns.forEach((turn) => turn.end(undefined));
+  assert.equal(idle, 1);
+});
