@@ -95,7 +95,8 @@ export class Client {
   subscribe(stream: StreamName, options?: SubscribeOptions): Subscription;
   /**
    * Publishes a frame and resolves once it is committed. Transient errors are retried if
-   * the frame has an idempotency key or was definitely not published.
+   * the frame has an idempotency key or was definitely not published. At most 100 publishes
+   * are active at a time. Further ones wait in call order, which counts toward their timeout.
    *
    * @throws FanfareError If the reason is `OUTCOME_UNKNOWN`, the frame may have been
    * published. After any other failure, the frame was not published.

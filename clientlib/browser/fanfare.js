@@ -1200,7 +1200,56 @@ var PageMonitor = class {
 
 // src/publish.js
 var generatedKeyLifetimeMs = 6e5;
-async function publish(env, credentials, frame, { signal, timeout = 3e4 }, clientSignal) {
+var maxActivePublishes = 100;
+var abortPauseMs = 1e3;
+var PublishQueue = class {
+  #env;
+  #active = 0;
+  /** @type {Set<() => void>} */
+  #waiting = /* @__PURE__ */ new Set();
+  /** @param {Env} env */
+  constructor(env) {
+    this.#env = env;
+  }
+  /**
+   * Waits for the caller's turn, or until the signal is aborted. Returns a function that ends the turn.
+   * @param {AbortSignal} signal
+   * @returns {Promise<() => void>}
+   */
+  enter(signal) {
+    return new Promise((resolve) => {
+      const start = () => {
+        stopListening();
+        this.#active++;
+        resolve(() => this.#leave(signal.aborted));
+      };
+      this.#waiting.add(start);
+      const stopListening = onAbort([signal], () => {
+        this.#waiting.delete(start);
+        resolve(() => {
+        });
+      });
+      this.#admit();
+    });
+  }
+  /** @param {boolean} aborted */
+  #leave(aborted) {
+    if (aborted && this.#waiting.size > 0) {
+      new Timer(this.#env).set(abortPauseMs, () => this.#leave(false));
+    } else {
+      this.#active--;
+      this.#admit();
+    }
+  }
+  #admit() {
+    const [start] = this.#waiting;
+    if (start && this.#active < maxActivePublishes) {
+      this.#waiting.delete(start);
+      start();
+    }
+  }
+};
+async function publish(env, credentials, queue, frame, { signal, timeout = 3e4 }, clientSignal) {
   const body = buildPublishRequest(frame);
   const controller = new AbortController();
   const abort = () => controller.abort();
@@ -1213,6 +1262,7 @@ async function publish(env, credentials, frame, { signal, timeout = 3e4 }, clien
   let maybePublished = false;
   let rejected = false;
   const priorCredentials = credentials.requests;
+  const endTurn = await queue.enter(controller.signal);
   try {
     for (; ; ) {
       let credential;
@@ -1249,6 +1299,7 @@ async function publish(env, credentials, frame, { signal, timeout = 3e4 }, clien
   } finally {
     timer.clear();
     stopListening();
+    endTurn();
   }
 }
 function finalError(failure, maybePublished, timedOut) {
@@ -2364,6 +2415,7 @@ var Client = class {
   #env;
   #options;
   #credentials;
+  #publishQueue;
   /** @type {PageMonitor | undefined} */
   #page;
   /** @type {Set<Subscriber>} */
@@ -2396,6 +2448,7 @@ var Client = class {
     this.#env = env;
     this.#options = checkClientOptions(options);
     this.#credentials = new Credentials(env, options, this.#lifetime.signal, (error) => this.#finish(error));
+    this.#publishQueue = new PublishQueue(env);
     this.#backoff = new Backoff(env);
     this.#retryTimer = new Timer(env);
   }
@@ -2426,7 +2479,7 @@ var Client = class {
    * @param {PublishOptions} options
    */
   publish(frame, options = {}) {
-    return publish(this.#env, this.#credentials, frame, options, this.#lifetime.signal);
+    return publish(this.#env, this.#credentials, this.#publishQueue, frame, options, this.#lifetime.signal);
   }
   /**
    * @param {Streams} streams

@@ -5,7 +5,7 @@ import { browser } from './env.js';
 import { checkResult, FanfareError, isFatal } from './errors.js';
 import { checkClientOptions, checkQueryOptions, checkSubscribeOptions, presencePrefix, toStream } from './options.js';
 import { PageMonitor } from './page.js';
-import { publish } from './publish.js';
+import { publish, PublishQueue } from './publish.js';
 import { Query } from './query.js';
 import { planEntries, resumeHeaders, withStarts } from './request.js';
 import { newStatus, statuses } from './status.js';
@@ -36,6 +36,7 @@ export class Client {
   #env;
   #options;
   #credentials;
+  #publishQueue;
   /** @type {PageMonitor | undefined} */
   #page;
   /** @type {Set<Subscriber>} */
@@ -69,6 +70,7 @@ export class Client {
     this.#env = env;
     this.#options = checkClientOptions(options);
     this.#credentials = new Credentials(env, options, this.#lifetime.signal, (error) => this.#finish(error));
+    this.#publishQueue = new PublishQueue(env);
     this.#backoff = new Backoff(env);
     this.#retryTimer = new Timer(env);
   }
@@ -104,7 +106,7 @@ export class Client {
    * @param {PublishOptions} options
    */
   publish(frame, options = {}) {
-    return publish(this.#env, this.#credentials, frame, options, this.#lifetime.signal);
+    return publish(this.#env, this.#credentials, this.#publishQueue, frame, options, this.#lifetime.signal);
   }
 
   /**

@@ -10,16 +10,77 @@ import { FanfareError, requestLimitHint } from './errors.js';
 // the frame twice.
 const generatedKeyLifetimeMs = 600_000;
 
+// A browser queues or fails the requests beyond its own limits, and does not say which it has sent.
+// Proxies commonly allow 100 HTTP/2 streams on a connection.
+const maxActivePublishes = 100;
+
+// The publishes of a burst time out together. One that started just before its own timeout would
+// have an unknown outcome, so the place of an aborted publish stays empty for this long.
+const abortPauseMs = 1_000;
+
+/** Limits a client's active publishes. The others wait, in call order. */
+export class PublishQueue {
+  #env;
+  #active = 0;
+  /** @type {Set<() => void>} */
+  #waiting = new Set();
+
+  /** @param {Env} env */
+  constructor(env) {
+    this.#env = env;
+  }
+
+  /**
+   * Waits for the caller's turn, or until the signal is aborted. Returns a function that ends the turn.
+   * @param {AbortSignal} signal
+   * @returns {Promise<() => void>}
+   */
+  enter(signal) {
+    return new Promise((resolve) => {
+      const start = () => {
+        stopListening();
+        this.#active++;
+        resolve(() => this.#leave(signal.aborted));
+      };
+      this.#waiting.add(start);
+      const stopListening = onAbort([signal], () => {
+        this.#waiting.delete(start);
+        resolve(() => {});
+      });
+      this.#admit();
+    });
+  }
+
+  /** @param {boolean} aborted */
+  #leave(aborted) {
+    if (aborted && this.#waiting.size > 0) {
+      new Timer(this.#env).set(abortPauseMs, () => this.#leave(false));
+    } else {
+      this.#active--;
+      this.#admit();
+    }
+  }
+
+  #admit() {
+    const [start] = this.#waiting;
+    if (start && this.#active < maxActivePublishes) {
+      this.#waiting.delete(start);
+      start();
+    }
+  }
+}
+
 /**
  * Publishes a frame, and returns when it is committed.
  * @param {Env} env
  * @param {Credentials} credentials
+ * @param {PublishQueue} queue
  * @param {FrameInput} frame
  * @param {PublishOptions} options
  * @param {AbortSignal} clientSignal
  * @returns {Promise<PublishResult>}
  */
-export async function publish(env, credentials, frame, { signal, timeout = 30_000 }, clientSignal) {
+export async function publish(env, credentials, queue, frame, { signal, timeout = 30_000 }, clientSignal) {
   const body = buildPublishRequest(frame);
   const controller = new AbortController();
   const abort = () => controller.abort();
@@ -34,6 +95,7 @@ export async function publish(env, credentials, frame, { signal, timeout = 30_00
   // True if the latest request got a 401 without a retry time. A second one is final.
   let rejected = false;
   const priorCredentials = credentials.requests;
+  const endTurn = await queue.enter(controller.signal);
   try {
     for (;;) {
       let credential;
@@ -73,6 +135,7 @@ export async function publish(env, credentials, frame, { signal, timeout = 30_00
   } finally {
     timer.clear();
     stopListening();
+    endTurn();
   }
 }
 

@@ -282,3 +282,26 @@ test('aborts a pending request after 10 minutes only if its key is generated', a
     assert.equal(isPending(), idempotencyKey === 'k');
   }
 });
+
+test('a burst is sent 100 at a time, and its unsent publishes do not have an unknown outcome', async () => {
+  const env = new FakeBrowser();
+  const client = new Client({}, env);
+  const outcomes = [];
+  for (let i = 0; i < 500; i++) {
+    client.publish(frame).then(() => outcomes.push('stored'), ({ code }) => outcomes.push(code));
+    await env.advance(1); // so the timeouts are not all due at once
+  }
+  for (let i = 0; i < 150; i++) {
+    await env.requests[i].respond(200, successBody);
+  }
+  await env.advance(32_000);
+  const count = (outcome) => outcomes.filter((other) => other === outcome).length;
+  assert.deepEqual([env.requests.length, count('stored'), count('UNKNOWN'), count('DEADLINE_EXCEEDED')], [250, 150, 100, 250]);
+
+  const later = Array.from({ length: 100 }, () => client.publish(frame).catch(() => {}));
+  await env.settle();
+  assert.equal(env.requests.length, 350);
+  client.close();
+  await Promise.all(later);
+  assert.equal(env.pendingTimers, 0);
+});
