@@ -11,15 +11,17 @@ import { Pacer, type Turn } from '../src/pacer.js';
 import { ackPublish, serve } from './grpc-server.js';
 import { newClient, Server, waitUntil } from './server.js';
 
-test("a burst that far exceeds the token's call quota is stored", async (t) => {
+test("a burst that far exceeds the token's call quota is stored without a storm of retries", async (t) => {
   const server = new Server(t);
   const secret = server.path('secret');
   writeFileSync(secret, 'k'.repeat(32));
   await server.start('--jwt-secret-file', secret, '--quota-calls', '32');
   const token = execFileSync(process.env.FANFARE_BIN!, ['token', '--jwt-secret-file', secret, '--subject', 'ann', '--publish', 'c'], { encoding: 'utf8', env: {} });
-  const client = new Client({ targets: server.address, token, timeout: 120_000 });
+  let attempts = 0;
+  const client = new Client({ targets: server.address, timeout: 120_000, token: () => (attempts++, token) });
   t.after(() => client.close());
-  await Promise.all(Array.from({ length: 5000 }, () => client.publish({ channel: 'c' })));
+  await Promise.all(Array.from({ length: 2000 }, () => client.publish({ channel: 'c' })));
+  assert.ok(attempts < 3000, `${attempts} attempts`);
 });
 
 test('calls that time out behind failing connections report that failure', async (t) => {
