@@ -435,6 +435,20 @@ func TestLimiter_ClosesConnectionThatHoldsMemory(t *testing.T) {
 	}
 }
 
+// Left to grpc-go, such a connection would keep its calls for a second, and their sends could block.
+func TestLimiter_ClosesConnectionAtOnceAfterIllegalHeaders(t *testing.T) {
+	for name, id := range map[string]uint32{"older call": 1, "newest call": 3, "even ID": 4} {
+		withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+			c := s.dial("a")
+			c.open(subscribeMethod)
+			c.open(subscribeMethod)
+			require.False(t, c.closed(), name)
+			_ = c.framer.WriteHeaders(http2.HeadersFrameParam{StreamID: id, EndHeaders: true, EndStream: true})
+			require.True(t, c.closed(), name)
+		})
+	}
+}
+
 type closeHookConn struct {
 	net.Conn
 	onClose func()

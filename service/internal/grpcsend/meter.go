@@ -63,6 +63,7 @@ type meteredConn struct {
 	// pendingHeaders is the frame header of the latest HEADERS frame. It is cleared when
 	// grpc-go starts a call for that frame.
 	pendingHeaders frameHeader
+	lastStreamID   uint32 // of the latest HEADERS frame
 	// anonymousBytes is the cost of the frames read before admission.
 	anonymousBytes int64
 	// trusted is true if the connection needs no token and is admitted at its first frame.
@@ -163,7 +164,13 @@ func (m *meteredConn) nextFrame() error {
 	m.chargeWriteQueueLocked(&header)
 	switch c := m.calls[header.streamID()]; {
 	case header.kind() == http2.FrameHeaders:
-		m.pendingHeaders = header
+		id := header.streamID()
+		if id%2 == 0 || id <= m.lastStreamID {
+			// grpc-go would drop the queued messages without returning their write quota, and end the
+			// calls only a second later. Until then, a send would block a worker of the Pool.
+			return http2.ConnectionError(http2.ErrCodeProtocol)
+		}
+		m.pendingHeaders, m.lastStreamID = header, id
 	case c != nil && header.kind() == http2.FrameData:
 		c.addDataLocked(&header, frame[frameHeaderBytes:])
 	case c != nil && header.kind() == http2.FrameRSTStream:
