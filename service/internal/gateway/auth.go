@@ -29,8 +29,9 @@ const (
 	// connection.
 	defaultSignedURLLifetime = time.Minute
 	maxSignedURLStreams      = 50
-	// maxSignRequestBytes is large enough for 50 streams with fully escaped 255-byte names.
-	maxSignRequestBytes = 256 << 10
+	// maxSignRequestBytes is small because no budget counts the body, which grows twentyfold when
+	// decoded. The URL for a larger request would not fit in a request header.
+	maxSignRequestBytes = 2 * maxHeaderBytes
 	// quotaFormat encodes the fields of a limits.Quota in a signed URL.
 	quotaFormat = "%d-%d-%d"
 	// noIssueTimeInURL replaces the message of an [auth.RevokedError] for a signed URL.
@@ -313,6 +314,9 @@ func readSignRequest(w http.ResponseWriter, r *http.Request) (request *signReque
 	decoder.DisallowUnknownFields()
 	request = new(signRequest)
 	if err := decoder.Decode(request); err != nil {
+		if _, tooLarge := errors.AsType[*http.MaxBytesError](err); tooLarge {
+			return nil, "body", fmt.Sprintf("request body exceeds the limit of %d bytes; sign fewer streams at once", maxSignRequestBytes)
+		}
 		return nil, "body", fmt.Sprintf("invalid JSON body: %v", err)
 	}
 	if n := len(request.Streams); n < 1 || n > maxSignedURLStreams {

@@ -177,6 +177,7 @@ func TestSignedURL_Errors(t *testing.T) {
 	const stream = `{"channel": "c", "scope": "room-1"}`
 	for _, tc := range []struct{ body, field string }{
 		{`{`, "body"},
+		{`{"streams": [` + strings.Repeat(`{},`, 12_000) + `{}]}`, "body"}, // refused before it is decoded
 		{`{"streams": []}`, "streams"},
 		{`{"streams": [` + strings.Repeat(stream+`,`, 50) + stream + `]}`, "streams"},
 		{`{"streams": [` + stream + `], "seconds": 3601}`, "seconds"},
