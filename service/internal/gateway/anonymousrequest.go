@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
@@ -33,6 +34,8 @@ type meteredRequest struct {
 	// lacksSlot is true for an event stream until it has a streaming slot, and thus a quota.
 	lacksSlot atomic.Bool
 	ended     sync.Once
+	// identity is the result of authorizer.authenticate. Only the handler's goroutine uses it.
+	identity *auth.Identity
 }
 
 // serve calls next. It wraps the request body and the response writer so that every read and

@@ -32,6 +32,8 @@ const (
 	// maxSignRequestBytes is small because no budget counts the body, which grows twentyfold when
 	// decoded. The URL for a larger request would not fit in a request header.
 	maxSignRequestBytes = 2 * maxHeaderBytes
+	// maxTokenCookies limits the signature checks that one anonymous request can cause.
+	maxTokenCookies = 4
 	// quotaFormat encodes the fields of a limits.Quota in a signed URL.
 	quotaFormat = "%d-%d-%d"
 	// noIssueTimeInURL replaces the message of an [auth.RevokedError] for a signed URL.
@@ -56,9 +58,12 @@ type authorizer struct {
 // authorize is like [sse.Config.Authorize], but also returns the caller whose quota the
 // request counts against, and the identity if the request has a token.
 func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (grant sse.Grant, caller limits.Caller, identity *auth.Identity, err error) {
+	request, metered := r.Context().Value(meteredRequestKey{}).(*meteredRequest)
 	switch {
 	case a.verifier == nil && a.signer == nil:
 		return grant, caller, nil, nil
+	case metered && request.identity != nil:
+		// The request has a verified token, so it is not signed. Parsing its query again is costly.
 	case a.signer != nil && (a.verifier == nil || r.URL.Query().Has("signature")):
 		if grant, err = a.signer.Verify(r, streams); err != nil {
 			return grant, caller, nil, err
@@ -125,15 +130,23 @@ func signedURLCaller(query url.Values) limits.Caller {
 // authenticate verifies the request's token. It requires a verifier. Permanent failures
 // are returned as a *sse.Rejection.
 func (a *authorizer) authenticate(r *http.Request) (*auth.Identity, error) {
+	// With per_stream, one request is authorized up to 52 times, and each invalid cookie is costly.
+	request, metered := r.Context().Value(meteredRequestKey{}).(*meteredRequest)
+	if metered && request.identity != nil {
+		return request.identity, nil
+	}
 	tokens, err := a.extractTokens(r)
 	if err != nil {
 		return nil, err
 	}
 	var errToReport error
-	for _, token := range tokens {
+	for _, token := range tokens[:min(len(tokens), maxTokenCookies)] {
 		identity, err := a.verify(r.Context(), token)
 		if err == nil {
 			markAuthenticated(r, identity.QuotaOwner())
+			if metered {
+				request.identity = identity
+			}
 			return identity, nil
 		}
 		// If all tokens fail, prefer to report an error that the client can recover from.
@@ -142,6 +155,9 @@ func (a *authorizer) authenticate(r *http.Request) (*auth.Identity, error) {
 		if errToReport == nil || isTransient || rejection.Reason == reasonTokenExpired {
 			errToReport = err
 		}
+	}
+	if rejection, ok := errors.AsType[*sse.Rejection](errToReport); ok && len(tokens) > maxTokenCookies {
+		rejection.Message += fmt.Sprintf("; only the first %d cookies named %q are tried", maxTokenCookies, a.cookieName)
 	}
 	return nil, errToReport
 }

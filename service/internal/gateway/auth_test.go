@@ -121,6 +121,8 @@ func TestAuth_EnforcesPermissions(t *testing.T) {
 		{"signed URL with changed expiry", strings.Replace(signedURL, "expires=", "expires=1", 1), "", nil, 401},
 		{"first cookie valid", signPath, signRequestBody, withCookies(f.readerToken, "bad"), 200},
 		{"last cookie valid", signPath, signRequestBody, withCookies("bad", f.readerToken), 200},
+		{"fourth cookie valid", signPath, signRequestBody, withCookies("a", "b", "c", f.readerToken, "e"), 200},
+		{"fifth cookie is not verified", signPath, signRequestBody, withCookies("a", "b", "c", "d", f.readerToken), 401},
 		{"no cookie valid", signPath, signRequestBody, withCookies("bad", "worse"), 401},
 		{"publish without token", "/v1/publish", frame, nil, 401},
 		{"publish as reader", "/v1/publish", frame, reader, 403},
@@ -373,4 +375,18 @@ func TestAuth_CookieBesideSiteLogin(t *testing.T) {
 			assert.Equal(t, 401, status(header, token), "%s with %q", tc.path, header)
 		}
 	}
+}
+
+// The test is not parallel because it counts allocations.
+func TestAuth_ReadsCredentialsOncePerRequest(t *testing.T) {
+	f := newAuthFixture(t)
+	cookies := withCookies(append([]string{f.readerToken}, strings.Fields(strings.Repeat("bad ", 500))...)...)
+	url := f.url + "/v1/events?per_stream=true" + strings.Repeat("&_=%61%61", 800)
+	allocations := func(streams int) float64 {
+		return testing.AllocsPerRun(3, func() {
+			response := send(t, url+strings.Repeat("&stream=c/room-2", streams), "", cookies)
+			require.Equal(t, streams, strings.Count(response.body, "PERMISSION_DENIED"))
+		})
+	}
+	require.Less(t, allocations(50), 4*allocations(1))
 }
