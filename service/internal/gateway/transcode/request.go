@@ -17,6 +17,9 @@ const (
 	// A message counts several times, because transcoding keeps it in memory in several encodings.
 	// A request is also copied for retries, and by the server.
 	requestCopies, responseCopies = 6, 3
+	// While it is decoded, a request of many empty frames or headers takes a hundred times its size.
+	// Only maxDecodes requests above smallRequestBytes are decoded at once, half of them per client.
+	maxDecodes, smallRequestBytes = 8, 8 << 10
 	// evictedWriteTimeout limits how long an evicted request may take to write its error, because
 	// its memory no longer counts toward the budget.
 	evictedWriteTimeout = time.Second
@@ -30,6 +33,7 @@ type requestMemory struct {
 	ctx      context.Context
 	cancel   context.CancelCauseFunc
 	received atomic.Bool // the body has been read
+	bytes    int         // of the body, after decompression
 }
 
 // newRequestMemory returns an empty requestMemory. Close it before the handler returns.
@@ -75,12 +79,27 @@ type chargedReader struct {
 
 func (r chargedReader) Read(p []byte) (int, error) {
 	n, err := r.reader.Read(p)
+	r.memory.bytes += n
 	r.memory.holder.Add(requestCopies * n)
 	if isEvicted(r.memory.ctx) {
 		return 0, errRequestMemory
 	}
 	return n, err
 }
+
+// decodeWriter ends a request's turn to decode before an error is written, which can block.
+type decodeWriter struct {
+	http.ResponseWriter
+	endTurn func()
+}
+
+func (w decodeWriter) WriteHeader(status int) {
+	w.endTurn()
+	w.ResponseWriter.WriteHeader(status)
+}
+
+// Unwrap supports [http.ResponseController].
+func (w decodeWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
 // chargedWriter counts a REST response toward the response budget before a write can block.
 // responseCopies does not cover it, because escaping makes a text payload up to six times as large.

@@ -30,6 +30,7 @@ import (
 	"path"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"connectrpc.com/connect"
@@ -134,6 +135,7 @@ type Handler struct {
 	// requestTypesByPath maps each REST GET path to the type of its request message.
 	requestTypesByPath map[string]protoreflect.MessageDescriptor
 	jsonMemory         *memoryLimiter
+	decodes            *memoryLimiter // counts requests, not bytes
 	// json is the standard JSON codec, for all protocols except REST. Their requests come from
 	// generated clients, so an unknown field indicates a newer schema and is ignored.
 	json         vanguard.Codec
@@ -155,6 +157,7 @@ func New(config Config) (*Handler, error) {
 		upstream:           newUpstream(config),
 		requestTypesByPath: map[string]protoreflect.MessageDescriptor{},
 		jsonMemory:         newMemoryLimiter(jsonMemoryBytes),
+		decodes:            newMemoryLimiter(maxDecodes),
 		json:               newJSONCodec(protoregistry.GlobalTypes, true),
 		maxBodyBytes:       maxBodyBytes(config.MaxFrameBytes),
 	}
@@ -432,7 +435,18 @@ func (h *Handler) serveUnary(w http.ResponseWriter, r *http.Request, next http.H
 		cancel()
 	})
 	defer responseMemory.Close()
-	r = r.WithContext(withCallState(memory.ctx, &callState{needsValidation: !isJSON(r), responseMemory: responseMemory}))
+	call := &callState{needsValidation: !isJSON(r), responseMemory: responseMemory}
+	if memory.bytes > smallRequestBytes && !strings.HasPrefix(r.URL.Path, eventsPath) {
+		turn := h.decodes.newReservation(r, h.config.UnaryTimeout)
+		call.endTurn = sync.OnceFunc(turn.close)
+		defer call.endTurn()
+		if turn.grow(memory.ctx, 1) != nil {
+			h.rejectBody(w, r, errRequestMemory)
+			return
+		}
+		w = decodeWriter{w, call.endTurn}
+	}
+	r = r.WithContext(withCallState(memory.ctx, call))
 	r.Body, r.ContentLength = io.NopCloser(bytes.NewReader(body)), int64(len(body))
 	next.ServeHTTP(w, r)
 }

@@ -13,6 +13,7 @@ import (
 	"net/http/httptest"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -493,6 +494,34 @@ func TestHandler_RejectsRequestsThatExpand(t *testing.T) {
 			f.post(t, tt.path, tt.contentType, strings.NewReader(tt.body)).requireCode(t, tt.want)
 		})
 	}
+}
+
+func TestHandler_LargeRequestsTakeTurnsToDecode(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var forwarded atomic.Int64
+		commit := make(chan struct{})
+		f := newMemoryFixture(t, fakeServer{beforeReturn: func(context.Context) { forwarded.Add(1); <-commit }}, Config{Authorize: identifyByToken})
+		decoding := newClientReservation(f.handler.decodes, "ann")
+		require.NoError(t, decoding.grow(t.Context(), maxDecodes/2))
+		var results []<-chan int
+		post := func(identity string, size int) {
+			results = append(results, f.postInBackground(t, identity, paddedJSON(size), size))
+		}
+		post("ann", smallRequestBytes+1)
+		assert.Zero(t, forwarded.Load())
+		post("ann", smallRequestBytes)
+		for range maxDecodes { // a turn must not last until the commit
+			post("bob", smallRequestBytes+1)
+		}
+		assert.EqualValues(t, 1+maxDecodes, forwarded.Load())
+		decoding.close()
+		close(commit)
+		for _, result := range results {
+			assert.Equal(t, 200, <-result)
+		}
+		requireMemoryReleased(t, f.handler.decodes)
+	})
 }
 
 func TestHandler_UnaryTimeout(t *testing.T) {

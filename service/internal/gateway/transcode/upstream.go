@@ -46,6 +46,8 @@ const (
 type callState struct {
 	// needsValidation is true for binary requests, which vanguard forwards without decoding.
 	needsValidation bool
+	// endTurn, if not nil, lets another large request be decoded; see maxDecodes.
+	endTurn func()
 	// forwarded is set once the request has been decoded and passed to the proxy.
 	forwarded bool
 	// sent is set once the request has been written to a connection to the server.
@@ -124,6 +126,9 @@ func (u *upstream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	if err == nil && call.needsValidation {
 		err = validateRequest(r.URL.Path, body)
+	}
+	if call.endTurn != nil {
+		call.endTurn()
 	}
 	if err != nil {
 		writeTrailersOnly(w, malformedRequestStatus(err))
