@@ -609,6 +609,7 @@ func TestPublisher_CombinesWaitingFrames(t *testing.T) {
 	}{
 		"small frames":             {true, []clientlib.FrameInput{small, small, small}, []int{3}},
 		"size limit":               {true, []clientlib.FrameInput{large, small, large, large}, []int{2, 1, 1}},
+		"frame limit":              {true, slices.Repeat([]clientlib.FrameInput{ephemeral("", "")}, 1001), []int{1000, 1}},
 		"gap in the request IDs":   {true, []clientlib.FrameInput{small, invalid, small, small}, []int{1, 2}},
 		"server of an old version": {false, []clientlib.FrameInput{small, small, small}, []int{1, 1, 1}},
 	} {

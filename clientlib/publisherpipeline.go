@@ -197,7 +197,8 @@ func (p *Publisher) nextMessage() (frames []*Pending, finished bool) {
 
 // canAppendLocked reports whether f may join a message, which would then have the given size.
 func (p *Publisher) canAppendLocked(message []*Pending, f *Pending, bytes int) bool {
-	return p.serverCombines && !p.neverCombine && f.id == message[len(message)-1].id+1 && bytes <= maxCombinedBytes
+	return p.serverCombines && !p.neverCombine && f.id == message[len(message)-1].id+1 &&
+		bytes <= maxCombinedBytes && len(message) < maxCombinedFrames
 }
 
 // rejectSealIfIncompleteLocked checks whether f would seal an incomplete stream. If so, it

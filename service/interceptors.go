@@ -2,6 +2,7 @@ package service
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -12,6 +13,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/internal/fieldcount"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
@@ -43,7 +45,7 @@ func (s *Server) unaryInterceptors() []grpc.UnaryServerInterceptor {
 	if s.cfg.Verifier != nil {
 		interceptors = append(interceptors, s.authenticateUnary)
 	}
-	return append(interceptors, grpcsend.ReadRequest(waitUnthrottled), limitUnreadResponses, throttle, s.recheckToken, disableCompressionUnary)
+	return append(interceptors, readRequest, limitUnreadResponses, throttle, s.recheckToken, disableCompressionUnary)
 }
 
 func (s *Server) streamInterceptors() []grpc.StreamServerInterceptor {
@@ -59,6 +61,15 @@ func (s *Server) streamInterceptors() []grpc.StreamServerInterceptor {
 }
 
 func handlePanic(p any) error { return panicError(p) }
+
+// readRequest is [grpcsend.ReadRequest], with a status for a request that has too many fields.
+func readRequest(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	response, err := grpcsend.ReadRequest(waitUnthrottled)(ctx, req, info, handler)
+	if errors.Is(err, fieldcount.ErrTooMany) {
+		return nil, toRPCError(err)
+	}
+	return response, err
+}
 
 // limitUnreadResponses bounds the memory that a client can pin by requesting large
 // responses without reading them. Calls beyond the connection's limit wait.

@@ -48,6 +48,34 @@ func (fx *fixture) requireFreeSlots(n int) {
 	requireLimitReached(fx.t, err)
 }
 
+// The server does not decode such a request. Its error must still be final, or clients would retry.
+func TestPublish_RejectsThousandsOfFramesInOneRequest(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, sqlite(t))
+	frames := makeSlice(10_000, func(int) *fanfarev1.FrameInput { return durable(testStream, "") })
+	_, err := fx.replicaB.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: frames})
+	requireStatus(t, err, codes.InvalidArgument, "INVALID_FIELD")
+	require.ErrorContains(t, err, "1000")
+
+	call, err := fx.replicaB.Client.PublishPipeline(fx.ctx)
+	require.NoError(t, err)
+	require.NoError(t, call.Send(&fanfarev1.PublishPipelineRequest{Frame: frames[0], MoreFrames: frames}))
+	_, err = call.Recv()
+	requireStatus(t, err, codes.InvalidArgument, "INVALID_FIELD")
+
+	largest := makeSlice(1000, func(i int) *fanfarev1.FrameInput {
+		frame := durable(testStream, "x")
+		frame.ContentType, frame.EventType, frame.IdempotencyKey, frame.GeneratedKey = "c", "e", fmt.Sprintf("%032d", i), true
+		frame.ExpectedSequence, frame.Headers = new(uint64(i)), map[string]string{}
+		for n := range 32 {
+			frame.Headers[fmt.Sprint("h", n)] = "v"
+		}
+		return frame
+	})
+	_, err = fx.replicaB.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: largest})
+	require.NoError(t, err, "the largest valid batch")
+}
+
 func TestMaxSubscriptions_RejectsOnlyNewStreamingCalls(t *testing.T) {
 	parallel(t)
 	limit := testenv.Scale(50, 9000)

@@ -6,6 +6,8 @@ import (
 
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/fanfare-io/fanfare/backlog"
 )
 
 // Max limits the number of fields in a request. A size limit alone does
@@ -13,8 +15,18 @@ import (
 // hundred times as much once decoded. The largest valid batch is within this limit.
 const Max = 128_000
 
+// listElementFields is how many fields a message in a list, such as a frame, counts as. Even if
+// it is empty, it is decoded into a whole struct.
+const listElementFields = 16
+
+// SafeBytes is the size up to which a request needs no [Check]. A field takes at least two bytes.
+const SafeBytes = 2 * Max / listElementFields
+
 // ErrTooMany is the error of [Check].
-var ErrTooMany = fmt.Errorf("request has more than %d fields", Max)
+var ErrTooMany error = &backlog.LimitError{
+	Field:   "frames",
+	Message: fmt.Sprintf("has too many elements or fields; send at most %d frames in one request", backlog.MaxBatchFrames),
+}
 
 // Check returns an error if an encoded request has too many fields to decode safely.
 func Check(b []byte, message protoreflect.MessageDescriptor) error {
@@ -35,6 +47,9 @@ func countFields(b []byte, message protoreflect.MessageDescriptor, count int) in
 		}
 		count++
 		if field := message.Fields().ByNumber(number); field != nil && field.Message() != nil && wireType == protowire.BytesType {
+			if field.IsList() {
+				count += listElementFields - 1
+			}
 			_, _, tagLength := protowire.ConsumeTag(b)
 			value, _ := protowire.ConsumeBytes(b[tagLength:])
 			count = countFields(value, field.Message(), count)

@@ -1,6 +1,7 @@
 package grpcsend
 
 import (
+	"errors"
 	"fmt"
 	"io"
 	"unicode/utf8"
@@ -124,14 +125,37 @@ func (c Codec) encode(m *Message) (data mem.BufferSlice, err error) {
 // which no request field allows, so it cannot collide with a valid value.
 const InvalidText = "\x00invalid UTF-8"
 
+// checkedRequest passes a request to the codec, and receives the result of [fieldcount.Check].
+type checkedRequest struct {
+	proto.Message
+	err error
+}
+
+// withFieldCheck makes grpc-go's RecvMsg return [fieldcount.ErrTooMany]. If the codec returned that
+// error, grpc-go would end the call with INTERNAL, which clients retry and report as an unknown outcome.
+func withFieldCheck(recv func(any) error) func(any) error {
+	return func(request any) error {
+		checked := &checkedRequest{Message: request.(proto.Message)}
+		if err := recv(checked); err != nil {
+			return err
+		}
+		return checked.err
+	}
+}
+
 // Unmarshal implements encoding.CodecV2. The protobuf codec rejects invalid UTF-8, and
 // grpc-go then ends the call with INTERNAL. Unmarshal substitutes [InvalidText] instead,
 // so that validation can report the field and a streaming call can continue.
 func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
+	if checked, ok := v.(*checkedRequest); ok {
+		err := c.Unmarshal(data, checked.Message)
+		if errors.Is(err, fieldcount.ErrTooMany) {
+			checked.err, err = err, nil
+		}
+		return err
+	}
 	message, isProto := v.(proto.Message)
-	// An encoded field takes at least two bytes, so a short request cannot have too many
-	// fields and is not checked.
-	if isProto && data.Len() > 2*fieldcount.Max {
+	if isProto && data.Len() > fieldcount.SafeBytes {
 		// Counting needs contiguous bytes. Merging the buffers here costs no extra copy,
 		// because the protobuf codec would otherwise merge them itself.
 		data = mem.BufferSlice{data.MaterializeToBuffer(mem.DefaultBufferPool())}

@@ -38,6 +38,11 @@ func FuzzReplaceInvalidText(f *testing.F) {
 
 func TestCodec_RejectsTooManyFields(t *testing.T) {
 	// Each pair of bytes encodes an empty frame: the tag of field 1, then a length of 0.
-	emptyFrames := bytes.Repeat([]byte{0x0a, 0}, fieldcount.Max+1)
+	emptyFrames := bytes.Repeat([]byte{0x0a, 0}, 8001)
 	require.ErrorIs(t, NewCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(emptyFrames)}, &fanfarev1.PublishBatchRequest{}), fieldcount.ErrTooMany)
+
+	// The largest valid batch: 1,000 frames, each with 11 other fields and 32 headers.
+	frame := append(bytes.Repeat([]byte{0x0a, 0}, 11), bytes.Repeat([]byte{0x32, 4, 0x0a, 0, 0x12, 0}, 32)...)
+	fullFrames := bytes.Repeat(append([]byte{0x0a, byte(len(frame)), 1}, frame...), 1000)
+	require.NoError(t, NewCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(fullFrames)}, &fanfarev1.PublishBatchRequest{}))
 }

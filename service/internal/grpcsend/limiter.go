@@ -252,5 +252,5 @@ func (s *limitedStream) SendMsg(m any) error {
 }
 
 func (s *limitedStream) RecvMsg(m any) error {
-	return s.call.receive(s.Context(), m, func() error { return nil }, s.ServerStream.RecvMsg)
+	return s.call.receive(s.Context(), m, func() error { return nil }, withFieldCheck(s.ServerStream.RecvMsg))
 }

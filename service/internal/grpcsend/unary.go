@@ -28,7 +28,7 @@ func (r deferringRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 			}
 			// Give the generated handler a no-op decoder, and pass the real decoder to
 			// ReadRequest in the context.
-			return method.Handler(srv, context.WithValue(ctx, decodeKey{}, decode), func(any) error { return nil }, chain)
+			return method.Handler(srv, context.WithValue(ctx, decodeKey{}, withFieldCheck(decode)), func(any) error { return nil }, chain)
 		}
 	}
 	r.ServiceRegistrar.RegisterService(&wrappedDesc, impl)

@@ -811,6 +811,9 @@ type PublishPipelineRequest struct {
 	// frames are not stored atomically. Once a frame has been rejected, the message's frames
 	// that the server has not yet queued for a commit fail with ABORTED. If the rejected frame
 	// is invalid, is not permitted or finds the queue full, that includes all later frames.
+	//
+	// Put at most 1,000 frames in a message. One with several thousand ends the call with
+	// INVALID_FIELD, and none of its frames is stored.
 	MoreFrames []*FrameInput `protobuf:"bytes,3,rep,name=more_frames,json=moreFrames,proto3" json:"more_frames,omitempty"`
 	// If true, a rejected frame does not abort the later frames of this message, so they behave
 	// exactly as if each had its own message. The server confirms that it honors this field with

@@ -359,6 +359,9 @@ export type PublishPipelineRequest = Message<"fanfare.v1.PublishPipelineRequest"
    * that the server has not yet queued for a commit fail with ABORTED. If the rejected frame
    * is invalid, is not permitted or finds the queue full, that includes all later frames.
    *
+   * Put at most 1,000 frames in a message. One with several thousand ends the call with
+   * INVALID_FIELD, and none of its frames is stored.
+   *
    * @generated from field: repeated fanfare.v1.FrameInput more_frames = 3;
    */
   moreFrames: FrameInput[];
