@@ -1,6 +1,7 @@
 package sse
 
 import (
+	"container/list"
 	"context"
 	"sync"
 	"time"
@@ -256,9 +257,9 @@ func (h *Handler) evictStalled(b *budget, now time.Time) (recheck time.Duration)
 // has capacity.
 type waitQueue struct {
 	mu      sync.Mutex // guards the fields below
-	cursors []*cursor
+	cursors list.List  // of *cursor
 	// queued holds the elements of cursors. It is nil unless runWaitQueue is active.
-	queued map[*cursor]bool
+	queued map[*cursor]*list.Element
 }
 
 // wakeOnCapacity wakes c once b has capacity.
@@ -267,12 +268,21 @@ func (h *Handler) wakeOnCapacity(b *budget, c *cursor) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.queued == nil {
-		q.queued = map[*cursor]bool{}
+		q.queued = map[*cursor]*list.Element{}
 		h.startTask(func(ctx context.Context) { h.runWaitQueue(ctx, b) })
 	}
-	if !q.queued[c] {
-		q.queued[c] = true
-		q.cursors = append(q.cursors, c)
+	if q.queued[c] == nil {
+		q.queued[c] = q.cursors.PushBack(c)
+	}
+}
+
+// remove dequeues c, which would otherwise keep its connection in memory while the budget is full.
+func (q *waitQueue) remove(c *cursor) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if element := q.queued[c]; element != nil {
+		q.cursors.Remove(element)
+		delete(q.queued, c)
 	}
 }
 
@@ -291,12 +301,11 @@ func (h *Handler) runWaitQueue(ctx context.Context, b *budget) {
 func (q *waitQueue) next() *cursor {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if len(q.cursors) == 0 {
-		q.cursors, q.queued = nil, nil
+	if q.cursors.Len() == 0 {
+		q.queued = nil
 		return nil
 	}
-	c := q.cursors[0]
-	q.cursors[0], q.cursors = nil, q.cursors[1:]
+	c := q.cursors.Remove(q.cursors.Front()).(*cursor)
 	delete(q.queued, c)
 	return c
 }

@@ -115,6 +115,23 @@ func TestBudget_IdentityShare(t *testing.T) {
 	}
 }
 
+func TestBudget_ForgetsClientsThatLeftWhileWaiting(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const size = 64 << 10
+		f, server := newFakeFixture(t, sse.Config{MaxReplayBytes: size, WriteTimeout: time.Hour})
+		f.openCaughtUp(streamPath) // stalls on the first frame, and fills the budget
+		server.publishPadded(2, size)
+		synctest.Wait()
+		conn := f.rawGet(streamPath+"?after=1-1", "HTTP/1.0")
+		readThrough(t, conn, "id: 1-1\n\n")
+		synctest.Wait()
+		require.Equal(t, 1, f.WaitingForMemory())
+		require.NoError(t, conn.Close())
+		synctest.Wait()
+		require.Zero(t, f.WaitingForMemory())
+	})
+}
+
 func TestBudget_ReleasedOnDisconnect(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, server := newFakeFixture(t, sse.Config{RelayBytes: 1})

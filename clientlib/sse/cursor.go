@@ -236,6 +236,9 @@ func (c *cursor) close() {
 		c.budget.release(c.page)
 		c.page = nil
 	}
+	for b := c.budget; b != nil; b = b.parent {
+		b.waitQueue.remove(c)
+	}
 	c.relay.abandonConfirmation(c)
 	c.relay.unwatch(c)
 	c.relay.handler.release(c.relay)

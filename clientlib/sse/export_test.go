@@ -43,3 +43,11 @@ func (h *Handler) HoldTurns(proceed <-chan struct{}) {
 	}}
 	r.Request(0)
 }
+
+// WaitingForMemory returns the length of the handler's wait queue.
+func (h *Handler) WaitingForMemory() int {
+	q := &h.budget.waitQueue
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return len(q.queued)
+}
