@@ -63,7 +63,7 @@ type budget struct {
 
 	mu    sync.Mutex // guards the fields below; locked before parent.mu
 	bytes int64
-	// held has an element for each *page and *entry in use.
+	// held has an element for each *page and encoded event in use.
 	held map[any]holding
 	// freed is closed when usage drops. It is nil if there are no waiters.
 	freed chan struct{}
@@ -87,9 +87,10 @@ func newBudget(limit, reads int, parent *budget) *budget {
 	}
 }
 
-// acquire adds a reference to data, a *page or an *entry of the given size. Data counts only
-// once, however many references it has, so only the first reference can fail for lack of
-// capacity, and only if force is false. The result is the budget that is full, or nil on success.
+// acquire adds a reference to data of the given size, which is a *page or a pointer to the first
+// byte of an encoded event. Data counts only once, however many references it has, so only the first
+// reference can fail for lack of capacity, and only if force is false.
+// The result is the budget that is full, or nil on success.
 func (b *budget) acquire(data any, bytes int, force bool) (full *budget) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -100,7 +101,7 @@ func (b *budget) acquire(data any, bytes int, force bool) (full *budget) {
 	if b.parent != nil && b.parent.acquire(data, bytes, force) != nil {
 		return b.parent
 	}
-	b.bytes += int64(bytes - held.bytes) // an entry grows each time it is encoded in a new format
+	b.bytes += int64(bytes - held.bytes)
 	b.held[data] = holding{held.refs + 1, bytes}
 	return nil
 }

@@ -76,6 +76,24 @@ func TestBudget_BoundsRingEntriesOfStalledClients(t *testing.T) {
 	})
 }
 
+// Asking for a second format of the events that an identity holds must not take it past its share.
+func TestBudget_SecondFormatStaysWithinShare(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const frames, size, share = 8, 32 << 10, 512 << 10
+		f, server := newFakeFixture(t, withUsers(sse.Config{MaxReplayBytes: 2 * share, RelayBytes: 4 << 20, WriteTimeout: time.Hour}))
+		server.publish(1)
+		f.openCaughtUp(streamPath + "?user=greedy&from=live")
+		server.publishPadded(frames, size)
+		for _, format := range []string{"plain", "json"} {
+			for i := range frames {
+				synctest.Wait()
+				f.open(fmt.Sprint(streamPath, "?user=greedy&format=", format, "&after=1-", i+1))
+			}
+		}
+		require.Less(t, f.statsWhenIdle().ReplayBytes, int64(share+3*size))
+	})
+}
+
 // The stalled clients of one identity must not delay another identity, even at the same position.
 func TestBudget_IdentityShare(t *testing.T) {
 	const clients, size, limit = 32, 64 << 10, 1 << 20

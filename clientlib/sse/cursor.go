@@ -379,12 +379,12 @@ func (c *cursor) emitRing(b *batch) bool {
 		if b.paused && (e.kind == kindDurable || e.kind == kindEphemeral) {
 			return false
 		}
-		if len(e.encoded[c.format]) > batchBytes {
-			if full := c.budget.acquire(e, e.size, false); full != nil {
+		if encoded := e.encoded[c.format]; len(encoded) > batchBytes {
+			if full := c.budget.acquire(&encoded[0], len(encoded), false); full != nil {
 				r.handler.wakeOnCapacity(full, c)
 				return false
 			}
-			b.hold(c.budget, e)
+			b.hold(c.budget, &encoded[0])
 		}
 		c.nextIndex++
 		c.emit(b, e)
