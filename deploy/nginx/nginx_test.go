@@ -372,7 +372,7 @@ func TestProxy_RawPublishAndReadOnlyAccess(t *testing.T) {
 	replicas := upstreams{http: []string{strings.TrimPrefix(replica.URL, "http://")}}
 	readWriteProxy, proxyWithoutReplicas := startNginx(t, replicas), startNginx(t, upstreams{})
 	readOnlyProxy := startNginx(t, replicas, "snippets/fanfare-locations.conf;", "snippets/fanfare-events.conf;")
-	for _, path := range []string{"/v1/events/a%2Fb/s?seal=true", "/v1/events?channel=c"} {
+	for _, path := range []string{"/v1/events/a%2Fb/s?seal=true", "/v1/events?channel=c", "/v1/events/c/..%2F..%2Fpresence", "/v1/events/c/..%2F..%2F..%2Ffanfare.js"} {
 		post := func(nginx *proxy) *http.Response {
 			response, err := httpClient.Post("http://"+nginx.http+path, "text/plain", strings.NewReader("hello"))
 			require.NoError(t, err)
