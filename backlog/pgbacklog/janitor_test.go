@@ -151,6 +151,11 @@ func TestJanitor_LimitsTimePerStep(t *testing.T) {
 	require.True(t, j.unfinished.Load())
 	require.NoError(t, j.sweep(t.Context()))
 	require.Equal(t, 2*sweepStreamBatch-3, s.countRows(t, "streams where cleanup_at is not null"), "the batch keeps growing")
+	j.txTimeout = 0
+	require.Error(t, j.sweep(t.Context()))
+	j.txTimeout = janitorTxTimeout
+	require.NoError(t, j.sweep(t.Context()))
+	require.Equal(t, 2*sweepStreamBatch-4, s.countRows(t, "streams where cleanup_at is not null"), "a failure resets the size")
 }
 
 func TestBatchSizer(t *testing.T) {
@@ -170,6 +175,9 @@ func TestBatchSizer(t *testing.T) {
 		}
 		require.Equal(t, test.wantLargest, largest, name)
 	}
+	sizer := batchSizer{size: 8, timeout: janitorTxTimeout}
+	sizer.adapt(2*time.Second, sweepDeleteBatch)
+	require.Equal(t, 4, sizer.size, "after a slow batch")
 }
 
 // The trigger makes each row as slow to delete as a large payload, so that a full batch times out.

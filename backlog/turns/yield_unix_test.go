@@ -38,3 +38,14 @@ func TestYield_RunsGoroutineWithInput(t *testing.T) {
 	}
 	require.Greater(t, served, trials/2, "the scheduler promises no order, but most trials must succeed")
 }
+
+// A full pipe would block every broadcast forever.
+func TestYield_DoesNotFillPipe(t *testing.T) {
+	for range 10 {
+		sharedPipe().skipUntil = time.Time{}
+		yield()
+	}
+	n, err := sharedPipe().r.Read(make([]byte, 10))
+	require.NoError(t, err)
+	require.Equal(t, 1, n)
+}

@@ -86,6 +86,7 @@ func testTimeoutsCloseSlowClientsButNotStreams(t *testing.T) {
 		wg.Go(func() { assert.ErrorIs(t, writeSlowlyUntilError(conn, client.repeated), io.ErrClosedPipe, name) })
 	}
 	wg.Wait()
+	time.Sleep(20 * time.Second) // longer than the pause between heartbeats
 
 	// The three subscriptions have now been open for longer than the timeouts, and must still
 	// deliver frames. An in-memory connection checks its write deadline only when its buffer
