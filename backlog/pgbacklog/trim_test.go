@@ -117,7 +117,7 @@ func TestDeleteDataGuide(t *testing.T) {
 	require.Equal(t, 1, pgtest.Query[int](t, fx.conn, "select count(*) from fanfare.streams where channel = 'fanfare.presence.chat'"))
 	fx.execute(t, "update fanfare.tasks set last_error = 'bad key s3cret' where payload = 'error'")
 
-	fx.execute(t, strings.ReplaceAll(backupsGuideSQL(t, "Delete data"), "SEQUENCE", "100"))
+	fx.execute(t, strings.ReplaceAll(sqlUnderHeading(t, "docs/operations/backups.md", "Delete data"), "SEQUENCE", "100"))
 	require.Equal(t, []string{"other", "other"}, pgtest.Query[[]string](t, fx.conn, `select array(
 		select convert_from(payload, 'UTF8') from (select payload from fanfare.channel_frames union all select payload from fanfare.outbox
 		  union all select payload from fanfare.dead_letters union all select payload from fanfare.tasks) p)`))
@@ -138,7 +138,7 @@ func TestStatistics_HoldNoContent(t *testing.T) {
 	fx.execute(t, "analyze")
 	require.Empty(t, columnsWithSecret())
 
-	// Samples from before version 7 remain until the guide's statements clear them.
+	// Samples from before version 7 remain until the changelog's statements clear them.
 	const columnsSQL = `select array_agg(concat_ws(' ', attname, attstorage, attcollation, attstattarget) order by attrelid, attnum)
 		from pg_attribute join pg_class c on c.oid = attrelid where relnamespace = 'fanfare'::regnamespace and relkind = 'r'`
 	const filesSQL = "select array_agg(relfilenode::text order by oid) from pg_class where relnamespace = 'fanfare'::regnamespace"
@@ -146,16 +146,16 @@ func TestStatistics_HoldNoContent(t *testing.T) {
 	migration := embeddedSchema.migrations[7]
 	fx.execute(t, "set search_path = fanfare;"+strings.ReplaceAll(migration, "statistics 0", "statistics 100")+"analyze;"+migration+"analyze")
 	require.Len(t, columnsWithSecret(), 10)
-	fx.execute(t, backupsGuideSQL(t, "Clear old statistics"))
+	fx.execute(t, sqlUnderHeading(t, "CHANGELOG.md", "Upgrading from older builds"))
 	require.Empty(t, columnsWithSecret())
 	require.Equal(t, columns, pgtest.Query[[]string](t, fx.conn, columnsSQL))
 	require.Equal(t, files, pgtest.Query[[]string](t, fx.conn, filesSQL), "no table or index may be rewritten")
 	fx.runUntilStored("s", slices.Repeat([]string{"s3cret"}, 6)...)
 }
 
-// backupsGuideSQL returns the first SQL block under a heading of the backups guide.
-func backupsGuideSQL(t *testing.T, heading string) string {
-	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/operations/backups.md"))
+// sqlUnderHeading returns the first SQL block under a heading of a document.
+func sqlUnderHeading(t *testing.T, path, heading string) string {
+	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), path))
 	require.NoError(t, err)
 	return string(regexp.MustCompile("(?s)## " + heading + ".*?```sql\n(.*?)```").FindSubmatch(guide)[1])
 }

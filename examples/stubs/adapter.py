@@ -128,7 +128,7 @@ class Adapter:
 
     def dispatch(self, response):
         if response.frames and not response.credit_used:
-            raise RuntimeError("the server does not report credit_used; upgrade it to Fanfare 0.9.0 or later")
+            raise RuntimeError("the server does not report credit_used; upgrade it")
         if response.HasField("ended"):
             logging.warning("subscription ended: %s", response.ended.error.message)
         for subscription_id in response.subscription_ids or [s.id for s in self.subscriptions.values() if s.started]:

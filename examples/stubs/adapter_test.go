@@ -188,7 +188,7 @@ func TestAdapter_ExitsWithoutCreditUsed(t *testing.T) {
 	openBrowser(t, fx.url("a"), "")
 	clienttest.Publish(t, fx.client, "a", "1")
 	require.EqualError(t, fx.adapter.AwaitExit(t.Context()), "exit status 1")
-	require.Contains(t, fx.adapter.Log(), "0.9.0")
+	require.Contains(t, fx.adapter.Log(), "does not report credit_used")
 }
 
 // The session and the first browser take both of the server's places.

@@ -290,7 +290,7 @@ export function rowSource(stream, { snapshot, key } = {}) {
           `snapshot of another stream: got ${JSON.stringify({ channel, scope })}, but the page follows ${JSON.stringify(stream)}`,
         );
       }
-      // Snapshots in the format of 0.1.0 have no key.
+      // A snapshot may lack the key, as in older versions.
       if (key === undefined && primaryKey?.length) {
         columns = [primaryKey].flat();
       }

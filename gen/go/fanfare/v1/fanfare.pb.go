@@ -2348,7 +2348,7 @@ type SessionResponse struct {
 	ResumeToken string `protobuf:"bytes,12,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
 	// The credit, in bytes, that these frames cost each listed subscription. Return it in a
 	// SessionCredit on the same call, once you have handled the frames. It is 0 for notices and
-	// for subscriptions without a credit limit. Servers before 0.9.0 always leave it 0.
+	// for subscriptions without a credit limit.
 	CreditUsed uint64 `protobuf:"varint,13,opt,name=credit_used,json=creditUsed,proto3" json:"credit_used,omitempty"`
 	// The subscriptions that this response applies to, without duplicates. Empty means
 	// all.

@@ -1265,7 +1265,7 @@ export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
   /**
    * The credit, in bytes, that these frames cost each listed subscription. Return it in a
    * SessionCredit on the same call, once you have handled the frames. It is 0 for notices and
-   * for subscriptions without a credit limit. Servers before 0.9.0 always leave it 0.
+   * for subscriptions without a credit limit.
    *
    * @generated from field: uint64 credit_used = 13;
    */
