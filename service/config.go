@@ -127,9 +127,10 @@ type Config struct {
 	// unary request is read after authentication, so an interceptor sees an empty request
 	// message until the handler returns.
 	//
-	// Responses implement proto.Message but may not be the generated type, and must be
-	// passed on unchanged. If an interceptor wraps the stream, the wrapper's SendMsg runs on
-	// a goroutine shared with other calls. It must not block or retain the message.
+	// Responses, and the requests of streaming calls, implement proto.Message but may not be the
+	// generated type, and must be passed on unchanged. If an interceptor wraps the stream, the
+	// wrapper's SendMsg runs on a goroutine shared with other calls. It must not block or retain
+	// the message.
 	UnaryInterceptors  []grpc.UnaryServerInterceptor
 	StreamInterceptors []grpc.StreamServerInterceptor
 	// OnError, if not nil, is called for each error that carries an ErrorReason. This includes

@@ -19,13 +19,14 @@ const Max = 128_000
 // it is empty, it is decoded into a whole struct.
 const listElementFields = 16
 
-// SafeBytes is the size up to which a request needs no [Check]. A field takes at least two bytes.
-const SafeBytes = 2 * Max / listElementFields
+// MaxUncheckedBytes is the size up to which a request needs no [Check]. A field takes at least two bytes.
+const MaxUncheckedBytes = 2 * Max / listElementFields
 
 // ErrTooMany is the error of [Check].
 var ErrTooMany error = &backlog.LimitError{
-	Field:   "frames",
-	Message: fmt.Sprintf("has too many elements or fields; send at most %d frames in one request", backlog.MaxBatchFrames),
+	Field: "frames",
+	Message: fmt.Sprintf("has too many elements or fields; send at most %d frames in one request, with at most %d headers each",
+		backlog.MaxBatchFrames, backlog.MaxHeaders),
 }
 
 // Check returns an error if an encoded request has too many fields to decode safely.

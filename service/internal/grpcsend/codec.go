@@ -155,7 +155,7 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 		return err
 	}
 	message, isProto := v.(proto.Message)
-	if isProto && data.Len() > fieldcount.SafeBytes {
+	if isProto && data.Len() > fieldcount.MaxUncheckedBytes {
 		// Counting needs contiguous bytes. Merging the buffers here costs no extra copy,
 		// because the protobuf codec would otherwise merge them itself.
 		data = mem.BufferSlice{data.MaterializeToBuffer(mem.DefaultBufferPool())}

@@ -213,6 +213,7 @@ func LimitUnary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler g
 
 // LimitStream is the equivalent of [LimitUnary] and [ReadRequest] for streaming calls.
 func LimitStream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+	stream = checkedStream{stream}
 	c := callFromContext(stream.Context())
 	if c == nil {
 		return handler(srv, stream)
@@ -230,6 +231,11 @@ func LimitStream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo,
 	}
 	return c.finish(c.unwrittenBytes(), err)
 }
+
+// checkedStream applies withFieldCheck to every request.
+type checkedStream struct{ grpc.ServerStream }
+
+func (s checkedStream) RecvMsg(m any) error { return withFieldCheck(s.ServerStream.RecvMsg)(m) }
 
 type limitedStream struct {
 	grpc.ServerStream
@@ -252,5 +258,5 @@ func (s *limitedStream) SendMsg(m any) error {
 }
 
 func (s *limitedStream) RecvMsg(m any) error {
-	return s.call.receive(s.Context(), m, func() error { return nil }, withFieldCheck(s.ServerStream.RecvMsg))
+	return s.call.receive(s.Context(), m, func() error { return nil }, s.ServerStream.RecvMsg)
 }
