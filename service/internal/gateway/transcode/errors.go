@@ -148,6 +148,7 @@ func (e *LimitError) Error() string { return e.Message }
 
 var (
 	errRequestMemory = &LimitError{limits.RequestMemory, "server memory limit for unfinished requests reached; retry with fewer concurrent requests or on another replica"}
+	errDecodeTimeout = &LimitError{limits.RequestMemory, fmt.Sprintf("timed out behind other large requests (%d are decoded at a time; one client may use half); retry with fewer concurrent requests", maxDecodes)}
 	errJSONMemory    = &LimitError{"json_stream_memory", fmt.Sprintf("memory limit for JSON streams reached (%d MiB in total; one client may use half); retry later or use binary protobuf", jsonMemoryBytes>>20)}
 )
 

@@ -87,19 +87,19 @@ func (r chargedReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// decodeWriter ends a request's turn to decode before an error is written, which can block.
-type decodeWriter struct {
+// turnEndingWriter ends a request's turn to decode before an error is written, which can block.
+type turnEndingWriter struct {
 	http.ResponseWriter
 	endTurn func()
 }
 
-func (w decodeWriter) WriteHeader(status int) {
+func (w turnEndingWriter) WriteHeader(status int) {
 	w.endTurn()
 	w.ResponseWriter.WriteHeader(status)
 }
 
 // Unwrap supports [http.ResponseController].
-func (w decodeWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
+func (w turnEndingWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
 // chargedWriter counts a REST response toward the response budget before a write can block.
 // responseCopies does not cover it, because escaping makes a text payload up to six times as large.

@@ -440,11 +440,15 @@ func (h *Handler) serveUnary(w http.ResponseWriter, r *http.Request, next http.H
 		turn := h.decodes.newReservation(r, h.config.UnaryTimeout)
 		call.endTurn = sync.OnceFunc(turn.close)
 		defer call.endTurn()
-		if turn.grow(memory.ctx, 1) != nil {
-			h.rejectBody(w, r, errRequestMemory)
+		if err := turn.grow(memory.ctx, 1); err != nil {
+			if isEvicted(memory.ctx) {
+				h.rejectBody(w, r, errRequestMemory)
+			} else {
+				h.rejectLimit(w, r, errDecodeTimeout)
+			}
 			return
 		}
-		w = decodeWriter{w, call.endTurn}
+		w = turnEndingWriter{w, call.endTurn}
 	}
 	r = r.WithContext(withCallState(memory.ctx, call))
 	r.Body, r.ContentLength = io.NopCloser(bytes.NewReader(body)), int64(len(body))

@@ -515,8 +515,12 @@ func TestHandler_LargeRequestsTakeTurnsToDecode(t *testing.T) {
 			post("bob", smallRequestBytes+1)
 		}
 		assert.EqualValues(t, 1+maxDecodes, forwarded.Load())
-		decoding.close()
 		close(commit)
+		time.Sleep(time.Hour)
+		assert.Equal(t, 429, <-results[0], "after waiting for too long")
+		results = results[1:]
+		post("ann", smallRequestBytes+1)
+		decoding.close()
 		for _, result := range results {
 			assert.Equal(t, 200, <-result)
 		}
