@@ -96,7 +96,7 @@ export class Client {
   /**
    * Publishes a frame and resolves once it is committed. Transient errors are retried if
    * the frame has an idempotency key or was definitely not published. At most 100 publishes
-   * are active at a time. Further ones wait in call order, which counts toward their timeout.
+   * per stream, and 250 in all, are active at a time. Further ones wait, and their timeout includes that wait.
    *
    * @throws FanfareError If the reason is `OUTCOME_UNKNOWN`, the frame may have been
    * published. After any other failure, the frame was not published.

@@ -1200,28 +1200,59 @@ var PageMonitor = class {
 
 // src/publish.js
 var generatedKeyLifetimeMs = 6e5;
-var maxActivePublishes = 100;
+var [maxActivePublishes, maxActivePerStream] = [250, 100];
 var abortPauseMs = 1e3;
 var PublishQueue = class {
   #env;
-  #active = 0;
-  /** @type {Set<() => void>} */
-  #waiting = /* @__PURE__ */ new Set();
+  #total;
+  /** @type {Map<string, Semaphore>} */
+  #streams = /* @__PURE__ */ new Map();
   /** @param {Env} env */
   constructor(env) {
     this.#env = env;
+    this.#total = new Semaphore(env, maxActivePublishes);
   }
   /**
    * Waits for the caller's turn, or until the signal is aborted. Returns a function that ends the turn.
+   * @param {Stream} stream
+   * @param {AbortSignal} signal
+   */
+  async enter({ channel, scope }, signal) {
+    const key = JSON.stringify([channel, scope]);
+    const slots = this.#streams.get(key) ?? new Semaphore(this.#env, maxActivePerStream, () => this.#streams.delete(key));
+    this.#streams.set(key, slots);
+    const releases = [await slots.acquire(signal), await this.#total.acquire(signal)];
+    return () => releases.forEach((release) => release());
+  }
+};
+var Semaphore = class {
+  #env;
+  #limit;
+  #onIdle;
+  #active = 0;
+  /** @type {Set<() => void>} */
+  #waiting = /* @__PURE__ */ new Set();
+  /**
+   * @param {Env} env
+   * @param {number} limit
+   * @param {() => void} [onIdle] called when no slot is in use any more
+   */
+  constructor(env, limit, onIdle) {
+    this.#env = env;
+    this.#limit = limit;
+    this.#onIdle = onIdle;
+  }
+  /**
+   * Waits for a slot, or until the signal is aborted. Returns a function that releases the slot.
    * @param {AbortSignal} signal
    * @returns {Promise<() => void>}
    */
-  enter(signal) {
+  acquire(signal) {
     return new Promise((resolve) => {
       const start = () => {
         stopListening();
         this.#active++;
-        resolve(() => this.#leave(signal.aborted));
+        resolve(() => this.#release(signal.aborted));
       };
       this.#waiting.add(start);
       const stopListening = onAbort([signal], () => {
@@ -1233,9 +1264,9 @@ var PublishQueue = class {
     });
   }
   /** @param {boolean} aborted */
-  #leave(aborted) {
+  #release(aborted) {
     if (aborted && this.#waiting.size > 0) {
-      new Timer(this.#env).set(abortPauseMs, () => this.#leave(false));
+      new Timer(this.#env).set(abortPauseMs, () => this.#release(false));
     } else {
       this.#active--;
       this.#admit();
@@ -1243,9 +1274,11 @@ var PublishQueue = class {
   }
   #admit() {
     const [start] = this.#waiting;
-    if (start && this.#active < maxActivePublishes) {
+    if (start && this.#active < this.#limit) {
       this.#waiting.delete(start);
       start();
+    } else if (this.#active === 0) {
+      this.#onIdle?.();
     }
   }
 };
@@ -1262,7 +1295,7 @@ async function publish(env, credentials, queue, frame, { signal, timeout = 3e4 }
   let maybePublished = false;
   let rejected = false;
   const priorCredentials = credentials.requests;
-  const endTurn = await queue.enter(controller.signal);
+  const endTurn = await queue.enter(body.frame, controller.signal);
   try {
     for (; ; ) {
       let credential;

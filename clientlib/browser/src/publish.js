@@ -11,36 +11,72 @@ import { FanfareError, requestLimitHint } from './errors.js';
 const generatedKeyLifetimeMs = 600_000;
 
 // A browser queues or fails the requests beyond its own limits, and does not say which it has sent.
-// Proxies commonly allow 100 HTTP/2 streams on a connection.
-const maxActivePublishes = 100;
+// It allows at most about 250 on a connection. A locked stream must not take them all.
+const [maxActivePublishes, maxActivePerStream] = [250, 100];
 
 // The publishes of a burst time out together. One that started just before its own timeout would
-// have an unknown outcome, so the place of an aborted publish stays empty for this long.
+// have an unknown outcome, so the slot of an aborted publish stays empty for this long.
 const abortPauseMs = 1_000;
 
-/** Limits a client's active publishes. The others wait, in call order. */
+/** Limits a client's active publishes. The others wait. */
 export class PublishQueue {
   #env;
-  #active = 0;
-  /** @type {Set<() => void>} */
-  #waiting = new Set();
+  #total;
+  /** @type {Map<string, Semaphore>} */
+  #streams = new Map();
 
   /** @param {Env} env */
   constructor(env) {
     this.#env = env;
+    this.#total = new Semaphore(env, maxActivePublishes);
   }
 
   /**
    * Waits for the caller's turn, or until the signal is aborted. Returns a function that ends the turn.
+   * @param {Stream} stream
+   * @param {AbortSignal} signal
+   */
+  async enter({ channel, scope }, signal) {
+    const key = JSON.stringify([channel, scope]);
+    const slots =
+      this.#streams.get(key) ?? new Semaphore(this.#env, maxActivePerStream, () => this.#streams.delete(key));
+    this.#streams.set(key, slots);
+    const releases = [await slots.acquire(signal), await this.#total.acquire(signal)];
+    return () => releases.forEach((release) => release());
+  }
+}
+
+/** Hands out slots in call order. */
+class Semaphore {
+  #env;
+  #limit;
+  #onIdle;
+  #active = 0;
+  /** @type {Set<() => void>} */
+  #waiting = new Set();
+
+  /**
+   * @param {Env} env
+   * @param {number} limit
+   * @param {() => void} [onIdle] called when no slot is in use any more
+   */
+  constructor(env, limit, onIdle) {
+    this.#env = env;
+    this.#limit = limit;
+    this.#onIdle = onIdle;
+  }
+
+  /**
+   * Waits for a slot, or until the signal is aborted. Returns a function that releases the slot.
    * @param {AbortSignal} signal
    * @returns {Promise<() => void>}
    */
-  enter(signal) {
+  acquire(signal) {
     return new Promise((resolve) => {
       const start = () => {
         stopListening();
         this.#active++;
-        resolve(() => this.#leave(signal.aborted));
+        resolve(() => this.#release(signal.aborted));
       };
       this.#waiting.add(start);
       const stopListening = onAbort([signal], () => {
@@ -52,9 +88,9 @@ export class PublishQueue {
   }
 
   /** @param {boolean} aborted */
-  #leave(aborted) {
+  #release(aborted) {
     if (aborted && this.#waiting.size > 0) {
-      new Timer(this.#env).set(abortPauseMs, () => this.#leave(false));
+      new Timer(this.#env).set(abortPauseMs, () => this.#release(false));
     } else {
       this.#active--;
       this.#admit();
@@ -63,9 +99,11 @@ export class PublishQueue {
 
   #admit() {
     const [start] = this.#waiting;
-    if (start && this.#active < maxActivePublishes) {
+    if (start && this.#active < this.#limit) {
       this.#waiting.delete(start);
       start();
+    } else if (this.#active === 0) {
+      this.#onIdle?.();
     }
   }
 }
@@ -95,7 +133,7 @@ export async function publish(env, credentials, queue, frame, { signal, timeout 
   // True if the latest request got a 401 without a retry time. A second one is final.
   let rejected = false;
   const priorCredentials = credentials.requests;
-  const endTurn = await queue.enter(controller.signal);
+  const endTurn = await queue.enter(body.frame, controller.signal);
   try {
     for (;;) {
       let credential;

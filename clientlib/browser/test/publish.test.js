@@ -305,3 +305,14 @@ test('a burst is sent 100 at a time, and its unsent publishes do not have an unk
   await Promise.all(later);
   assert.equal(env.pendingTimers, 0);
 });
+
+test('stalled publishes hold up other streams only when 250 are active', async () => {
+  const env = new FakeBrowser();
+  const client = new Client({}, env);
+  for (const [scope, active] of [['a', 100], ['b', 200], ['c', 250]]) {
+    Array.from({ length: 120 }, () => client.publish({ ...frame, scope }).catch(() => {}));
+    await env.settle();
+    assert.equal(env.requests.length, active);
+  }
+  client.close();
+});
