@@ -1807,10 +1807,10 @@ var Subscriber = class {
    */
   #firstSharedBatch;
   /**
-   * The values of #overlapFrames that awaitRepeats has noted.
+   * The values of #overlapFrames that expectRepeats has noted.
    * @type {Map<Entry, number>[]}
    */
-  #awaitedRepeats = [];
+  #expectedRepeats = [];
   #protocolErrors = 0;
   #backoff;
   #retryTimer;
@@ -1894,13 +1894,13 @@ var Subscriber = class {
    * Notes the ephemeral frames that only the replacement has delivered so far. Returns true if the
    * old connection must still deliver them to show that it is not lagging.
    */
-  awaitRepeats() {
+  expectRepeats() {
     const { entry } = this;
-    this.#awaitedRepeats = [...this.#overlapFrames.values()].filter((counts) => entry && counts.has(entry));
+    this.#expectedRepeats = [...this.#overlapFrames.values()].filter((counts) => entry && counts.has(entry));
     return this.#overlapUnconfirmed && this.#lacksRepeats;
   }
   get #lacksRepeats() {
-    return this.#awaitedRepeats.some((counts) => counts.size === 1);
+    return this.#expectedRepeats.some((counts) => counts.size === 1);
   }
   /**
    * Records that a replaced connection delivers no more frames. A gap needs a sign of trouble, or
@@ -1910,7 +1910,7 @@ var Subscriber = class {
   endOverlap(suspect) {
     this.ephemeralGapDue ||= this.#overlapUnconfirmed && (suspect || this.#lacksRepeats);
     this.#overlapUnconfirmed = false;
-    this.#awaitedRepeats = [];
+    this.#expectedRepeats = [];
     this.#reportEphemeralGap();
   }
   /** @param {FanfareError} [error] */
@@ -2763,13 +2763,13 @@ var Client = class {
       this.#endDrain();
     } else if (!this.#draining.overtaken && moved.every(({ entry }) => entry?.caughtUp)) {
       this.#draining.overtaken = true;
-      this.#draining.closeTimer.set(overlapMs, () => this.#completeDrain());
+      this.#draining.closeTimer.set(overlapMs, () => this.#endOrExtendDrain());
     }
   }
   // The replacement may have delivered an ephemeral frame just now, a moment before the old
   // connection does. That is no sign of a lag unless it lasts for another overlapMs.
-  #completeDrain() {
-    if (this.#moved.filter((subscriber) => subscriber.awaitRepeats()).length > 0) {
+  #endOrExtendDrain() {
+    if (this.#moved.filter((subscriber) => subscriber.expectRepeats()).length > 0) {
       this.#draining?.closeTimer.set(overlapMs, () => this.#endDrain(true));
     } else {
       this.#endDrain(true);

@@ -387,14 +387,14 @@ export class Client {
       this.#endDrain();
     } else if (!this.#draining.overtaken && moved.every(({ entry }) => entry?.caughtUp)) {
       this.#draining.overtaken = true;
-      this.#draining.closeTimer.set(overlapMs, () => this.#completeDrain());
+      this.#draining.closeTimer.set(overlapMs, () => this.#endOrExtendDrain());
     }
   }
 
   // The replacement may have delivered an ephemeral frame just now, a moment before the old
   // connection does. That is no sign of a lag unless it lasts for another overlapMs.
-  #completeDrain() {
-    if (this.#moved.filter((subscriber) => subscriber.awaitRepeats()).length > 0) {
+  #endOrExtendDrain() {
+    if (this.#moved.filter((subscriber) => subscriber.expectRepeats()).length > 0) {
       this.#draining?.closeTimer.set(overlapMs, () => this.#endDrain(true));
     } else {
       this.#endDrain(true);

@@ -59,10 +59,10 @@ export class Subscriber {
    */
   #firstSharedBatch;
   /**
-   * The values of #overlapFrames that awaitRepeats has noted.
+   * The values of #overlapFrames that expectRepeats has noted.
    * @type {Map<Entry, number>[]}
    */
-  #awaitedRepeats = [];
+  #expectedRepeats = [];
   #protocolErrors = 0;
   #backoff;
   #retryTimer;
@@ -152,14 +152,14 @@ export class Subscriber {
    * Notes the ephemeral frames that only the replacement has delivered so far. Returns true if the
    * old connection must still deliver them to show that it is not lagging.
    */
-  awaitRepeats() {
+  expectRepeats() {
     const { entry } = this;
-    this.#awaitedRepeats = [...this.#overlapFrames.values()].filter((counts) => entry && counts.has(entry));
+    this.#expectedRepeats = [...this.#overlapFrames.values()].filter((counts) => entry && counts.has(entry));
     return this.#overlapUnconfirmed && this.#lacksRepeats;
   }
 
   get #lacksRepeats() {
-    return this.#awaitedRepeats.some((counts) => counts.size === 1);
+    return this.#expectedRepeats.some((counts) => counts.size === 1);
   }
 
   /**
@@ -170,7 +170,7 @@ export class Subscriber {
   endOverlap(suspect) {
     this.ephemeralGapDue ||= this.#overlapUnconfirmed && (suspect || this.#lacksRepeats);
     this.#overlapUnconfirmed = false;
-    this.#awaitedRepeats = [];
+    this.#expectedRepeats = [];
     this.#reportEphemeralGap();
   }
 

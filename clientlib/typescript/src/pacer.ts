@@ -33,7 +33,7 @@ export class Pacer {
   #limit = Infinity;
   #limitTimer: NodeJS.Timeout | undefined;
   /** The reason why attempts are held up: the server's refusal, or a failure to connect. */
-  #obstacle: FanfareError | undefined;
+  #blockingError: FanfareError | undefined;
 
   constructor(runEventLoop: () => Promise<void>, onIdle: () => void) {
     this.#runEventLoop = runEventLoop;
@@ -56,7 +56,7 @@ export class Pacer {
       this.#waiting.add(start);
       const unregister = onAbort(signal, () => {
         this.#waiting.delete(start);
-        reject(this.#obstacle ?? new FanfareError('CANCELLED', 'the call was canceled or timed out while it waited to be sent'));
+        reject(this.#blockingError ?? new FanfareError('CANCELLED', 'the call was canceled or timed out while it waited to be sent'));
         this.#checkIdle();
       });
       this.#admit();
@@ -69,7 +69,7 @@ export class Pacer {
         this.#connecting.delete(turn);
         this.#recent.add(turn);
         if (this.#limit === Infinity) {
-          this.#obstacle = undefined;
+          this.#blockingError = undefined;
         }
         this.#admit();
       },
@@ -97,7 +97,7 @@ export class Pacer {
 
   #recordFailure(error: FanfareError, unsent: boolean): void {
     if (error.reason === 'LIMIT_REACHED' && error.retryIn) {
-      this.#obstacle = error;
+      this.#blockingError = error;
       this.#limit = this.#inFlight;
       this.#limitTimer ??= setTimeout(() => {
         this.#limit = Infinity;
@@ -105,7 +105,7 @@ export class Pacer {
         this.#admit();
       }, error.retryIn);
     } else if (unsent && error.code === 'UNAVAILABLE') {
-      this.#obstacle = error;
+      this.#blockingError = error;
     }
   }
 
