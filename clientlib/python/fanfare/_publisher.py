@@ -5,16 +5,20 @@ from __future__ import annotations
 import abc
 import threading
 from collections import deque
+from collections.abc import Iterator
 from concurrent.futures import Future
 from typing import NamedTuple, Optional
 
 from ._pipeline import MAX_CALL_BYTES, MAX_CALL_FRAMES, Batch
 from ._requests import publish_request
+from ._retry import logger
 from .frames import FrameInput, Published
 from .v1 import fanfare_pb2 as pb
 
 MAX_QUEUED_FRAMES = 10_000
 MAX_QUEUED_BYTES = 16 << 20
+# A batch ends at most this long after the client's timeout.
+TIMEOUT_MARGIN_SECONDS = 2.0
 
 
 class _QueuedFrame(NamedTuple):
@@ -49,6 +53,21 @@ class PublisherBase(abc.ABC):
     def _raise_if_failed(self) -> None:
         if self._failure is not None:
             raise self._failure
+
+    def _pending_at_exit(self) -> Iterator[Future[Published]]:
+        """Yields the last frame's future for a limited wait, for as long as the queue shrinks.
+
+        A signal handler's ``sys.exit`` may have interrupted `_enqueue` before it started the
+        sender, so a flush could wait forever. Raises the error that stopped the publisher.
+        """
+        last, queued = self._last_future, None
+        while last is not None and not last.done():
+            if len(self._queue) == queued:
+                logger.warning("exiting with %d unacknowledged frames, which may be lost", queued)
+                break
+            queued = len(self._queue)
+            yield last
+        self._raise_if_failed()
 
     def _enqueue(self, frame: FrameInput) -> Future[Published]:
         try:

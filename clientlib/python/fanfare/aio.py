@@ -28,7 +28,7 @@ from ._base import ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_no
 from ._dns import Options
 from ._pipeline import Batch, Call, PipelineBase
 from ._presence import PresenceTracker, members_from_proto
-from ._publisher import PublisherBase
+from ._publisher import TIMEOUT_MARGIN_SECONDS, PublisherBase
 from ._requests import (
     batch_from_proto,
     batch_request,
@@ -510,7 +510,10 @@ class Publisher(PublisherBase):
     async def __aexit__(self, _type: object, error: Optional[BaseException], _traceback: object) -> None:
         # Skip the flush after CancelledError or KeyboardInterrupt, so that the task
         # exits promptly.
-        if error is None or isinstance(error, (Exception, SystemExit)):
+        if isinstance(error, SystemExit):
+            for future in self._pending_at_exit():
+                await asyncio.wait((_wrap_result(future),), timeout=self._client._timeout + TIMEOUT_MARGIN_SECONDS)
+        elif error is None or isinstance(error, Exception):
             await self.flush()
 
     def _start_sender(self) -> None:

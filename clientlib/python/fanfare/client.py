@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import contextlib
 import copy
 import datetime
@@ -24,7 +25,7 @@ from ._base import ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_no
 from ._dns import Options
 from ._pipeline import Batch, Call, PipelineBase
 from ._presence import PresenceTracker, members_from_proto
-from ._publisher import PublisherBase
+from ._publisher import TIMEOUT_MARGIN_SECONDS, PublisherBase
 from ._requests import (
     batch_from_proto,
     batch_request,
@@ -606,7 +607,10 @@ class Publisher(PublisherBase):
         return self
 
     def __exit__(self, _type: object, error: Optional[BaseException], _traceback: object) -> None:
-        if error is None or isinstance(error, (Exception, SystemExit)):  # do not delay KeyboardInterrupt
+        if isinstance(error, SystemExit):
+            for future in self._pending_at_exit():
+                concurrent.futures.wait((future,), self._client._timeout + TIMEOUT_MARGIN_SECONDS)
+        elif error is None or isinstance(error, Exception):  # do not delay KeyboardInterrupt
             self.flush()
 
     def _start_sender(self) -> None:
@@ -678,6 +682,25 @@ class _Pipeline(PipelineBase):
         _start_thread("fanfare-pipeline", read)
 
 
+class _Frames(Iterator[Frame]):
+    """Not a generator, because an interrupted wait would end a generator."""
+
+    def __init__(self, subscription: Subscription) -> None:
+        self._subscription: Optional[Subscription] = subscription
+
+    def __next__(self) -> Frame:
+        if (subscription := self._subscription) is not None:
+            for event in subscription:
+                subscription._fail_on_durable_gap(event)
+                if isinstance(event, Frame):
+                    return event
+        raise StopIteration
+
+    def close(self) -> None:
+        """Ends this iterator, as for a generator. The subscription stays open while others refer to it."""
+        self._subscription = None
+
+
 class Subscription(SubscriptionBase[_Connection]):
     """A blocking iterator of a stream's events, returned by `Client.subscribe`.
 
@@ -710,15 +733,7 @@ class Subscription(SubscriptionBase[_Connection]):
         `position` stays before the gap. Missed ephemeral frames are not an error. Neither are
         frames that were trimmed before a subscription began with `Start.oldest`.
         """
-
-        def next_frame() -> Optional[Frame]:
-            for event in self:
-                self._fail_on_durable_gap(event)
-                if isinstance(event, Frame):
-                    return event
-            return None
-
-        return iter(next_frame, None)  # an interrupted wait would end a generator
+        return _Frames(self)
 
     def __iter__(self) -> Iterator[Event]:
         return self

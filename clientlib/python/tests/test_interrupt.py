@@ -2,6 +2,7 @@
 
 import signal
 import unittest
+from typing import Any
 from unittest import mock
 
 from fanfare import Client, FrameInput
@@ -25,3 +26,9 @@ class InterruptTest(unittest.TestCase):
             with mock.patch("fanfare._resumption.frame_from_proto", side_effect=KeyboardInterrupt):
                 self.assertRaises(KeyboardInterrupt, next, frames)
             self.assertEqual([frame.payload for frame in frames], [b"a", b"b"])
+
+    def test_frames_can_be_closed_like_a_generator(self) -> None:
+        with Client("127.0.0.1:1") as client:
+            frames: Any = client.subscribe("c").frames()
+            frames.close()
+            self.assertEqual(list(frames), [])

@@ -220,6 +220,13 @@ class PublisherTest(unittest.TestCase):
             raise SystemExit
         self.assertIsInstance(future.result(0), Published)
 
+    def test_sys_exit_in_a_signal_handler_does_not_hang(self) -> None:
+        with Client(self.server.target, timeout=0.1) as client, self.assertLogs("fanfare", "WARNING"):
+            with self.assertRaises(SystemExit), client.publisher() as publisher:
+                with mock.patch.object(publisher, "_start_sender", side_effect=SystemExit):
+                    publisher.publish(FrameInput("exit"))
+            client.close()
+
     def test_invalid_frame_does_not_affect_other_publishers(self) -> None:
         async def run() -> None:
             async with aio.Client(self.server.target) as client:
