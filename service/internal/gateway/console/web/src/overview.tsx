@@ -29,7 +29,11 @@ export function Overview({ compact }: { compact?: boolean }) {
         />
         <Tile label="Live" value={formatRate(receivedFrames.rate())} unit="/s" hint="frames received for fan-out" />
         <Tile label="Subscribers" value={status ? abbreviate(status.hub.subscribers) : '–'} hint="on this replica" />
-        <Tile label="Active streams" value={status ? abbreviate(status.hub.streams) : '–'} hint="recently subscribed" />
+        <Tile
+          label="Streams in memory"
+          value={status ? abbreviate(status.hub.streams) : '–'}
+          hint="subscribed, including internal"
+        />
         <Tile
           label="Frame cache"
           value={status ? formatBytes(status.hub.tail_bytes) : '–'}
