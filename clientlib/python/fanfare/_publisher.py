@@ -54,11 +54,12 @@ class PublisherBase(abc.ABC):
         if self._failure is not None:
             raise self._failure
 
-    def _pending_at_exit(self) -> Iterator[Future[Published]]:
-        """Yields the last frame's future for a limited wait, for as long as the queue shrinks.
+    def _waits_at_exit(self, status: object, timeout: float) -> Iterator[tuple[Future[Published], float]]:
+        """Yields the last frame's future and the seconds to wait for it, for as long as the queue shrinks.
 
         A signal handler's ``sys.exit`` may have interrupted `_enqueue` before it started the
-        sender, so a flush could wait forever. Raises the error that stopped the publisher.
+        sender, so a flush could wait forever. The error that stopped the publisher is raised,
+        or only logged if the exit status already reports a failure.
         """
         last, queued = self._last_future, None
         while last is not None and not last.done():
@@ -66,8 +67,11 @@ class PublisherBase(abc.ABC):
                 logger.warning("exiting with %d unacknowledged frames, which may be lost", queued)
                 break
             queued = len(self._queue)
-            yield last
-        self._raise_if_failed()
+            yield last, min(timeout + TIMEOUT_MARGIN_SECONDS, threading.TIMEOUT_MAX)
+        if not status:
+            self._raise_if_failed()
+        elif self._failure is not None:
+            logger.warning("exiting after a publisher failed: %s", self._failure)
 
     def _enqueue(self, frame: FrameInput) -> Future[Published]:
         try:

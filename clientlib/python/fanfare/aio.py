@@ -28,7 +28,7 @@ from ._base import ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_no
 from ._dns import Options
 from ._pipeline import Batch, Call, PipelineBase
 from ._presence import PresenceTracker, members_from_proto
-from ._publisher import TIMEOUT_MARGIN_SECONDS, PublisherBase
+from ._publisher import PublisherBase
 from ._requests import (
     batch_from_proto,
     batch_request,
@@ -511,8 +511,8 @@ class Publisher(PublisherBase):
         # Skip the flush after CancelledError or KeyboardInterrupt, so that the task
         # exits promptly.
         if isinstance(error, SystemExit):
-            for future in self._pending_at_exit():
-                await asyncio.wait((_wrap_result(future),), timeout=self._client._timeout + TIMEOUT_MARGIN_SECONDS)
+            for future, seconds in self._waits_at_exit(error.code, self._client._timeout):
+                await asyncio.wait((_wrap_result(future),), timeout=seconds)
         elif error is None or isinstance(error, Exception):
             await self.flush()
 

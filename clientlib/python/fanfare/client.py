@@ -25,7 +25,7 @@ from ._base import ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_no
 from ._dns import Options
 from ._pipeline import Batch, Call, PipelineBase
 from ._presence import PresenceTracker, members_from_proto
-from ._publisher import TIMEOUT_MARGIN_SECONDS, PublisherBase
+from ._publisher import PublisherBase
 from ._requests import (
     batch_from_proto,
     batch_request,
@@ -608,8 +608,8 @@ class Publisher(PublisherBase):
 
     def __exit__(self, _type: object, error: Optional[BaseException], _traceback: object) -> None:
         if isinstance(error, SystemExit):
-            for future in self._pending_at_exit():
-                concurrent.futures.wait((future,), self._client._timeout + TIMEOUT_MARGIN_SECONDS)
+            for future, seconds in self._waits_at_exit(error.code, self._client._timeout):
+                concurrent.futures.wait((future,), seconds)
         elif error is None or isinstance(error, Exception):  # do not delay KeyboardInterrupt
             self.flush()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import math
 import threading
 import unittest
 from collections.abc import Iterator
@@ -219,6 +220,16 @@ class PublisherTest(unittest.TestCase):
             future = publisher.publish(FrameInput("exit"))
             raise SystemExit
         self.assertIsInstance(future.result(0), Published)
+
+    def test_failed_flush_replaces_only_a_successful_exit_status(self) -> None:
+        def exit_after_conflict(status: int) -> None:
+            with Client(self.server.target, timeout=math.inf) as client, client.publisher() as publisher:
+                publisher.publish(FrameInput("status", expected_sequence=7))
+                raise SystemExit(status)
+
+        self.assertRaises(FanfareError, exit_after_conflict, 0)
+        with self.assertLogs("fanfare", "WARNING"):
+            self.assertRaisesRegex(SystemExit, "3", exit_after_conflict, 3)
 
     def test_sys_exit_in_a_signal_handler_does_not_hang(self) -> None:
         with Client(self.server.target, timeout=0.1) as client, self.assertLogs("fanfare", "WARNING"):
