@@ -57,9 +57,9 @@ class PublisherBase(abc.ABC):
     def _waits_at_exit(self, status: object, timeout: float) -> Iterator[tuple[Future[Published], float]]:
         """Yields the last frame's future and the seconds to wait for it, for as long as the queue shrinks.
 
-        A signal handler's ``sys.exit`` may have interrupted `_enqueue` before it started the
-        sender, so a flush could wait forever. The error that stopped the publisher is raised,
-        or only logged if the exit status already reports a failure.
+        A signal handler's ``sys.exit`` can interrupt any statement and leave the sender stuck,
+        so a flush could wait forever. The error that stopped the publisher is raised, or only
+        logged if the exit status already reports a failure.
         """
         last, queued = self._last_future, None
         while last is not None and not last.done():

@@ -476,6 +476,7 @@ class Publisher(PublisherBase):
         super().__init__(client._active_publishers)
         self._client = client
         self._turn: Optional[asyncio.Lock] = None
+        self._sender: Optional[asyncio.Task[Any]] = None  # the task that is sending
 
     async def publish(self, frame: FrameInput) -> asyncio.Future[Published]:
         """Queues a frame. See `fanfare.Publisher.publish`.
@@ -511,23 +512,30 @@ class Publisher(PublisherBase):
         # Skip the flush after CancelledError or KeyboardInterrupt, so that the task
         # exits promptly.
         if isinstance(error, SystemExit):
+            if self._queue:
+                self._start_sender()  # a signal handler may have interrupted publish before it did
             for future, seconds in self._waits_at_exit(error.code, self._client._timeout):
                 await asyncio.wait((_wrap_result(future),), timeout=seconds)
         elif error is None or isinstance(error, Exception):
             await self.flush()
 
     def _start_sender(self) -> None:
-        self._sender = asyncio.create_task(self._send())
-        self._sender.add_done_callback(self._fail_if_canceled)
+        asyncio.create_task(self._send()).add_done_callback(self._fail_if_canceled)
 
     def _fail_if_canceled(self, sender: asyncio.Task[None]) -> None:
         """asyncio.run cancels every task when it ends. A flush in a ``finally`` clause must not hang then."""
-        while sender.cancelled() and (batch := self._next_batch()):  # includes the frames that were in flight
+        if not sender.cancelled() or self._sender not in (None, sender):
+            return
+        self._sender = None
+        while batch := self._next_batch():  # includes the frames that were in flight
             logger.warning("publisher canceled with %d unacknowledged frames, which may be lost", len(self._queue))
             batch.mark_maybe_stored()
             self._finish(batch, FanfareError(grpc.StatusCode.CANCELLED, "the publisher's task was canceled"))
 
     async def _send(self) -> None:
+        if self._sender is not None:
+            return  # __aexit__ started a second sender
+        self._sender = asyncio.current_task()
         while batch := self._next_batch():
             try:
                 await self._client._call("send_batch", batch, batch.idempotent, None)
@@ -535,6 +543,7 @@ class Publisher(PublisherBase):
                 self._finish(batch, error)
             else:
                 self._finish(batch, None)
+        self._sender = None  # not in a finally clause, because a canceled batch must not be sent again
 
 
 class _Pipeline(PipelineBase):

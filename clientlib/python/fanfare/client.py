@@ -583,6 +583,7 @@ class Publisher(PublisherBase):
     def __init__(self, client: Client) -> None:
         super().__init__(client._active_publishers)
         self._client = client
+        self._sender_lock = threading.Lock()  # lets one sender run at a time; see _flush_at_exit
 
     def publish(self, frame: FrameInput) -> Future[Published]:
         """Queues a frame. Calls `flush` first if 10,000 frames or 16 MiB are unacknowledged.
@@ -608,22 +609,32 @@ class Publisher(PublisherBase):
 
     def __exit__(self, _type: object, error: Optional[BaseException], _traceback: object) -> None:
         if isinstance(error, SystemExit):
-            for future, seconds in self._waits_at_exit(error.code, self._client._timeout):
-                concurrent.futures.wait((future,), seconds)
+            self._flush_at_exit(error.code)
         elif error is None or isinstance(error, Exception):  # do not delay KeyboardInterrupt
             self.flush()
+
+    def _flush_at_exit(self, status: object) -> None:
+        if self._client._targets.is_inherited():
+            return  # the parent process sends the frames
+        if self._queue:
+            # A signal handler may have interrupted publish before it started a sender, or while
+            # it held the lock of the client's sender threads. A second sender is harmless.
+            _start_thread("fanfare-publisher", self._send)
+        for future, seconds in self._waits_at_exit(status, self._client._timeout):
+            concurrent.futures.wait((future,), seconds)
 
     def _start_sender(self) -> None:
         self._client._senders.run(self._send)
 
     def _send(self) -> None:
-        while batch := self._next_batch():
-            try:
-                self._client._call("send_batch", batch, batch.idempotent, None)
-            except Exception as error:
-                self._finish(batch, error)
-            else:
-                self._finish(batch, None)
+        with self._sender_lock:
+            while batch := self._next_batch():
+                try:
+                    self._client._call("send_batch", batch, batch.idempotent, None)
+                except Exception as error:
+                    self._finish(batch, error)
+                else:
+                    self._finish(batch, None)
 
 
 class _SenderThreads:

@@ -53,6 +53,21 @@ for _ in range(60):  # the fork races with grpc's shutdown
     in_child(lambda: client.publish("c"))
 """)
 
+    def test_sys_exit_in_child_leaves_queued_frames_to_the_parent(self) -> None:
+        self.run_script("""
+def exit_in_block():
+    with unittest.TestCase().assertRaises(SystemExit), publisher:
+        sys.exit()
+
+publisher = client.publisher()
+with publisher._sender_lock:  # keeps the frame queued
+    publisher.publish(frame)
+    in_child(exit_in_block)
+publisher.flush()
+assert client.publish("c").position.sequence == 2
+client.close()
+""")
+
     def test_used_client_fails_in_child(self) -> None:
         self.run_script("""
 publisher, subscription = client.publisher(), client.subscribe("c")

@@ -24,6 +24,7 @@ from fanfare import (
     OutOfOrder,
     Position,
     Published,
+    Publisher,
     StreamSealed,
     aio,
 )
@@ -231,11 +232,58 @@ class PublisherTest(unittest.TestCase):
         with self.assertLogs("fanfare", "WARNING"):
             self.assertRaisesRegex(SystemExit, "3", exit_after_conflict, 3)
 
-    def test_sys_exit_in_a_signal_handler_does_not_hang(self) -> None:
+    def test_sys_exit_in_a_signal_handler_sends_the_interrupted_frame_once(self) -> None:
+        def interrupt(publisher: Any, sender_started: bool) -> Any:
+            start_sender = publisher._start_sender
+
+            def exit_now() -> None:
+                if sender_started:
+                    start_sender()
+                raise SystemExit
+
+            return mock.patch.object(publisher, "_start_sender", exit_now)
+
+        def run_blocking(frame: FrameInput, sender_started: bool) -> None:
+            with Client(self.server.target) as client, client.publisher() as publisher:
+                with interrupt(publisher, sender_started):
+                    publisher.publish(frame)
+
+        def run_asyncio(frame: FrameInput, sender_started: bool) -> None:
+            async def run() -> None:
+                async with aio.Client(self.server.target) as client, client.publisher() as publisher:
+                    with interrupt(publisher, sender_started):
+                        await publisher.publish(frame)
+
+            asyncio.run(run())
+
+        for run, started in itertools.product((run_blocking, run_asyncio), (False, True)):
+            channel = f"{run.__name__}-{started}"
+            with self.subTest(channel), mock.patch("fanfare._publisher.Batch", wraps=Batch) as new_batch:
+                self.assertRaises(SystemExit, run, FrameInput(channel), started)
+                self.assertEqual(new_batch.call_count, 1)
+                with Client(self.server.target) as client:
+                    self.assertEqual(len(client.read_frames(channel).frames), 1)
+
+    def test_sys_exit_does_not_resend_a_canceled_batch(self) -> None:
+        async def run() -> None:
+            async with aio.Client(self.server.target) as client:
+                with mock.patch.object(client, "_call", wraps=client._call) as call:
+                    with self.assertLogs("fanfare"), self.assertRaises(SystemExit):
+                        async with client.publisher() as publisher:
+                            await publisher.publish(FrameInput("canceled"))
+                            await asyncio.sleep(0)
+                            assert publisher._sender is not None
+                            publisher._sender.cancel()
+                            raise SystemExit(1)
+                self.assertEqual(call.call_count, 1)
+
+        asyncio.run(run())
+
+    def test_sys_exit_does_not_hang_if_the_sender_is_stuck(self) -> None:
         with Client(self.server.target, timeout=0.1) as client, self.assertLogs("fanfare", "WARNING"):
-            with self.assertRaises(SystemExit), client.publisher() as publisher:
-                with mock.patch.object(publisher, "_start_sender", side_effect=SystemExit):
-                    publisher.publish(FrameInput("exit"))
+            with mock.patch.object(Publisher, "_send"), self.assertRaises(SystemExit), client.publisher() as publisher:
+                publisher.publish(FrameInput("exit"))
+                raise SystemExit
             client.close()
 
     def test_invalid_frame_does_not_affect_other_publishers(self) -> None:
