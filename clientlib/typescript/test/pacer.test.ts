@@ -29,7 +29,9 @@ test('calls that time out behind failing connections report that failure', async
   server.suspend();
   const client = newClient(t, server.address, { connectTimeout: 50 });
   const errors = await Promise.all(Array.from({ length: 2000 }, () => client.publish({ channel: 'c' }, { timeout: 2000 }).catch((error) => error)));
-  assert.equal(errors.at(-1).code, 'UNAVAILABLE');
+  assert.ok(errors.some(({ code }) => code === 'UNAVAILABLE'));
+  // A call that is connecting when it times out reports CANCELLED too, so only the message tells them apart.
+  assert.equal(errors.filter(({ message }) => message.includes('waited to be sent')).length, 0);
 });
 
 test('the unsent calls of a canceled burst do not have an unknown outcome', async (t) => {
