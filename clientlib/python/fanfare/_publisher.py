@@ -46,6 +46,10 @@ class PublisherBase(abc.ABC):
     def _start_sender(self) -> None:
         """Starts sending batches in the background until `_next_batch` returns None."""
 
+    def _restart_sender(self) -> None:
+        """Starts a sender although one may be running. Only one of them may send at a time."""
+        self._start_sender()
+
     def _is_full(self) -> bool:
         with self._lock:
             return len(self._queue) >= MAX_QUEUED_FRAMES or self._bytes >= MAX_QUEUED_BYTES
@@ -83,6 +87,16 @@ class PublisherBase(abc.ABC):
             raise
         queued = _QueuedFrame(request.frame, request.ByteSize(), idempotent, Future())
         queued.result.set_running_or_notify_cancel()  # a queued frame cannot be canceled
+        try:
+            self._append(queued)
+        except BaseException as error:
+            # A signal handler or gevent may have raised after the frame was queued, but before a sender started.
+            if error is not self._failure:
+                self._restart_sender()
+            raise
+        return queued.result
+
+    def _append(self, queued: _QueuedFrame) -> None:
         with self._lock:
             self._raise_if_failed()
             self._queue.append(queued)
@@ -92,7 +106,6 @@ class PublisherBase(abc.ABC):
             self._active.add(self)
         if not was_sending:
             self._start_sender()
-        return queued.result
 
     def _next_batch(self) -> Optional[Batch]:
         """Returns the frames at the front of the queue that can be sent together.

@@ -512,8 +512,6 @@ class Publisher(PublisherBase):
         # Skip the flush after CancelledError or KeyboardInterrupt, so that the task
         # exits promptly.
         if isinstance(error, SystemExit):
-            if self._queue:
-                self._start_sender()  # a signal handler may have interrupted publish before it did
             for future, seconds in self._waits_at_exit(error.code, self._client._timeout):
                 await asyncio.wait((_wrap_result(future),), timeout=seconds)
         elif error is None or isinstance(error, Exception):
@@ -534,7 +532,7 @@ class Publisher(PublisherBase):
 
     async def _send(self) -> None:
         if self._sender is not None:
-            return  # __aexit__ started a second sender
+            return  # see _restart_sender
         self._sender = asyncio.current_task()
         while batch := self._next_batch():
             try:

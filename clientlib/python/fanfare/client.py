@@ -583,7 +583,7 @@ class Publisher(PublisherBase):
     def __init__(self, client: Client) -> None:
         super().__init__(client._active_publishers)
         self._client = client
-        self._sender_lock = threading.Lock()  # lets one sender run at a time; see _flush_at_exit
+        self._sender_lock = threading.Lock()  # lets one sender run at a time; see _restart_sender
 
     def publish(self, frame: FrameInput) -> Future[Published]:
         """Queues a frame. Calls `flush` first if 10,000 frames or 16 MiB are unacknowledged.
@@ -616,15 +616,15 @@ class Publisher(PublisherBase):
     def _flush_at_exit(self, status: object) -> None:
         if self._client._targets.is_inherited():
             return  # the parent process sends the frames
-        if self._queue:
-            # A signal handler may have interrupted publish before it started a sender, or while
-            # it held the lock of the client's sender threads. A second sender is harmless.
-            _start_thread("fanfare-publisher", self._send)
         for future, seconds in self._waits_at_exit(status, self._client._timeout):
             concurrent.futures.wait((future,), seconds)
 
     def _start_sender(self) -> None:
         self._client._senders.run(self._send)
+
+    def _restart_sender(self) -> None:
+        # The interrupted call may have left the lock of the client's sender threads held.
+        _start_thread("fanfare-publisher", self._send)
 
     def _send(self) -> None:
         with self._sender_lock:

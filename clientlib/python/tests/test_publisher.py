@@ -236,12 +236,13 @@ class PublisherTest(unittest.TestCase):
         def interrupt(publisher: Any, sender_started: bool) -> Any:
             start_sender = publisher._start_sender
 
-            def exit_now() -> None:
+            def exit_once() -> None:
+                publisher._start_sender = start_sender
                 if sender_started:
                     start_sender()
                 raise SystemExit
 
-            return mock.patch.object(publisher, "_start_sender", exit_now)
+            return mock.patch.object(publisher, "_start_sender", exit_once)
 
         def run_blocking(frame: FrameInput, sender_started: bool) -> None:
             with Client(self.server.target) as client, client.publisher() as publisher:
@@ -263,6 +264,14 @@ class PublisherTest(unittest.TestCase):
                 self.assertEqual(new_batch.call_count, 1)
                 with Client(self.server.target) as client:
                     self.assertEqual(len(client.read_frames(channel).frames), 1)
+
+    def test_publisher_continues_after_an_interrupted_publish(self) -> None:
+        with Client(self.server.target) as client:
+            publisher = client.publisher()
+            with mock.patch.object(client._senders, "run", side_effect=KeyboardInterrupt):
+                self.assertRaises(KeyboardInterrupt, publisher.publish, FrameInput("interrupted"))
+            publisher.publish(FrameInput("interrupted")).result(TIMEOUT)
+            self.assertEqual(len(client.read_frames("interrupted").frames), 2)
 
     def test_sys_exit_does_not_resend_a_canceled_batch(self) -> None:
         async def run() -> None:
