@@ -583,7 +583,7 @@ class Publisher(PublisherBase):
     def __init__(self, client: Client) -> None:
         super().__init__(client._active_publishers)
         self._client = client
-        self._sender_lock = threading.Lock()  # lets one sender run at a time; see _restart_sender
+        self._sender_lock = threading.Lock()  # lets one sender run at a time; see _enqueue
 
     def publish(self, frame: FrameInput) -> Future[Published]:
         """Queues a frame. Calls `flush` first if 10,000 frames or 16 MiB are unacknowledged.
@@ -622,10 +622,6 @@ class Publisher(PublisherBase):
     def _start_sender(self) -> None:
         self._client._senders.run(self._send)
 
-    def _restart_sender(self) -> None:
-        # The interrupted call may have left the lock of the client's sender threads held.
-        _start_thread("fanfare-publisher", self._send)
-
     def _send(self) -> None:
         with self._sender_lock:
             while batch := self._next_batch():
@@ -642,10 +638,11 @@ class _SenderThreads:
 
     def __init__(self) -> None:
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        self._idle = threading.Semaphore(0)  # the number of waiting threads minus the number of queued jobs
+        # One item for each waiting thread, minus the queued jobs. A signal could leave a Semaphore's lock held.
+        self._idle: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     def run(self, job: Callable[[], None]) -> None:
-        if not self._idle.acquire(blocking=False):
+        if not self._take_idle():
             _start_thread("fanfare-publisher", self._work)
         self._jobs.put(job)
 
@@ -654,11 +651,18 @@ class _SenderThreads:
             try:
                 job = self._jobs.get(timeout=1.0)
             except queue.Empty:
-                if self._idle.acquire(blocking=False):
+                if self._take_idle():
                     return
             else:
                 job()
-                self._idle.release()
+                self._idle.put(None)
+
+    def _take_idle(self) -> bool:
+        try:
+            self._idle.get_nowait()
+        except queue.Empty:
+            return False
+        return True
 
 
 class _Pipeline(PipelineBase):

@@ -268,7 +268,7 @@ class PublisherTest(unittest.TestCase):
     def test_publisher_continues_after_an_interrupted_publish(self) -> None:
         with Client(self.server.target) as client:
             publisher = client.publisher()
-            with mock.patch.object(client._senders, "run", side_effect=KeyboardInterrupt):
+            with mock.patch.object(client._senders, "_take_idle", side_effect=(KeyboardInterrupt, False)):
                 self.assertRaises(KeyboardInterrupt, publisher.publish, FrameInput("interrupted"))
             publisher.publish(FrameInput("interrupted")).result(TIMEOUT)
             self.assertEqual(len(client.read_frames("interrupted").frames), 2)
