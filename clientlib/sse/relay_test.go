@@ -229,12 +229,12 @@ func TestRelay_EvictsRingOfClosedStream(t *testing.T) {
 		time.Sleep(time.Second)
 		u.publishPadded(4, 10<<10)
 		f.openCaughtUp(streamPath)
-		pageReadsBefore := f.Stats().Pages
+		pageReadsBefore := f.statsWhenIdle().Pages // a client receives its page before the eviction
 		// The reopened stream's events must still be cached, so resuming reads no pages
 		// from upstream.
 		require.Equal(t, "2-4", f.openCaughtUp(streamPath, "Last-Event-ID", "2-1").lastEventID())
 		require.Equal(t, pageReadsBefore, f.Stats().Pages)
-		require.LessOrEqual(t, f.Stats().RelayBytes, int64(limit))
+		require.LessOrEqual(t, f.statsWhenIdle().RelayBytes, int64(limit))
 		require.Equal(t, 3, f.Stats().Connections)
 	})
 }
