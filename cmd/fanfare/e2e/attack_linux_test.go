@@ -7,6 +7,7 @@ import (
 	"context"
 	"crypto/tls"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -90,6 +91,31 @@ func TestAttack_OtherClientsAreServed(t *testing.T) {
 			}
 		})
 	}
+}
+
+// A request of many empty headers takes far more memory while it is decoded than the request budget
+// counts for it. Decoding all of these at once takes well over a gigabyte.
+func TestAttack_EmptyHeadersUseBoundedMemory(t *testing.T) {
+	if !testenv.Long() {
+		t.Skip("decoding takes about 20 seconds of CPU time; set FANFARE_LONG")
+	}
+	const requests, headers, maxGrowthMiB = 46, 99_000, 640
+	body := []byte(`{"frame":{"channel":"attacker","headers":{"":""`)
+	for i := range int64(headers) {
+		body = fmt.Appendf(body, `,"%s":""`, strconv.FormatInt(i, 36))
+	}
+	body = append(body, "}}}"...)
+
+	d := deploy(t, attack{port: httpPort}, "sqlite::memory:")
+	baselineMiB := d.memoryMiB("VmRSS")
+	client, errs := d.newHTTPClient(), make([]error, requests)
+	for i := range errs {
+		d.attackers.Go(func() { _, errs[i] = readBody(d.request(client, "/v1/publish", d.attackerToken, body)) })
+	}
+	d.attackers.Wait()
+	require.Less(t, d.memoryMiB("VmHWM")-baselineMiB, float64(maxGrowthMiB))
+	// On a slow machine, some requests time out before their turn to be decoded.
+	require.ErrorContains(t, errors.Join(errs...), "INVALID_FIELD")
 }
 
 // BenchmarkAttack runs each attack at full size. It reports the peak memory that the attack
