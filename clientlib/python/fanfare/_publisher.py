@@ -44,7 +44,11 @@ class PublisherBase(abc.ABC):
 
     @abc.abstractmethod
     def _start_sender(self) -> None:
-        """Sends batches in the background until `_next_batch` returns None. Senders must exclude each other."""
+        """Starts sending batches in the background until `_next_batch` returns None."""
+
+    def _restart_sender(self) -> None:
+        """Starts a sender although one may be running. Only one of them may send at a time."""
+        self._start_sender()
 
     def _is_full(self) -> bool:
         with self._lock:
@@ -88,7 +92,7 @@ class PublisherBase(abc.ABC):
         except BaseException as error:
             # A signal handler or gevent may have raised after the frame was queued, but before a sender started.
             if error is not self._failure:
-                self._start_sender()
+                self._restart_sender()
             raise
         return queued.result
 

@@ -532,7 +532,7 @@ class Publisher(PublisherBase):
 
     async def _send(self) -> None:
         if self._sender is not None:
-            return  # see _enqueue
+            return  # see _restart_sender
         self._sender = asyncio.current_task()
         while batch := self._next_batch():
             try:

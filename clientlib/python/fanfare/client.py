@@ -583,7 +583,7 @@ class Publisher(PublisherBase):
     def __init__(self, client: Client) -> None:
         super().__init__(client._active_publishers)
         self._client = client
-        self._sender_lock = threading.Lock()  # lets one sender run at a time; see _enqueue
+        self._sender_lock = threading.Lock()  # lets one sender run at a time; see _restart_sender
 
     def publish(self, frame: FrameInput) -> Future[Published]:
         """Queues a frame. Calls `flush` first if 10,000 frames or 16 MiB are unacknowledged.
@@ -621,6 +621,10 @@ class Publisher(PublisherBase):
 
     def _start_sender(self) -> None:
         self._client._senders.run(self._send)
+
+    def _restart_sender(self) -> None:
+        # Before gevent 25.4, a patched SimpleQueue has a lock, which the interrupted call may have left held.
+        _start_thread("fanfare-publisher", self._send)
 
     def _send(self) -> None:
         with self._sender_lock:

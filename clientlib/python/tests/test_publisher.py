@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import math
+import sys
 import threading
 import unittest
 from collections.abc import Iterator
@@ -29,6 +30,7 @@ from fanfare import (
     aio,
 )
 from fanfare._pipeline import Batch
+from fanfare.client import _SenderThreads
 from fanfare.errors import AttemptFailed
 from fanfare.v1 import fanfare_pb2 as pb
 from fanfare.v1 import fanfare_pb2_grpc as rpc
@@ -268,10 +270,31 @@ class PublisherTest(unittest.TestCase):
     def test_publisher_continues_after_an_interrupted_publish(self) -> None:
         with Client(self.server.target) as client:
             publisher = client.publisher()
-            with mock.patch.object(client._senders, "_take_idle", side_effect=(KeyboardInterrupt, False)):
+            with mock.patch.object(client._senders, "run", side_effect=KeyboardInterrupt):
                 self.assertRaises(KeyboardInterrupt, publisher.publish, FrameInput("interrupted"))
             publisher.publish(FrameInput("interrupted")).result(TIMEOUT)
             self.assertEqual(len(client.read_frames("interrupted").frames), 2)
+
+    def test_interrupt_does_not_block_the_senders_of_other_publishers(self) -> None:
+        def interrupt(_frame: Any, event: str, _arg: Any) -> None:
+            # Python runs signal handlers on entry to a function and after a C function returns.
+            if event in ("call", "c_return") and next(points) == point:
+                raise KeyboardInterrupt
+
+        for point in itertools.count():
+            senders, points = _SenderThreads(), itertools.count()
+            # Thread.start is not safe against signals, so the interrupted call starts no thread.
+            with mock.patch("fanfare.client._start_thread", lambda *_: None), contextlib.suppress(KeyboardInterrupt):
+                sys.setprofile(interrupt)
+                try:
+                    senders.run(lambda: None)
+                finally:
+                    sys.setprofile(None)
+                break  # every point has been tried
+            ran = threading.Event()
+            threading.Thread(target=senders.run, args=(ran.set,), daemon=True).start()
+            self.assertTrue(ran.wait(TIMEOUT), f"blocked after an interrupt at point {point}")
+        self.assertGreater(point, 0)
 
     def test_sys_exit_does_not_resend_a_canceled_batch(self) -> None:
         async def run() -> None:
