@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"os/signal"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -104,4 +105,31 @@ complete_words fanfare strea
 	})
 	require.Equal(t, []string{"chat/messages", "live", "streams"}, words)
 	require.NoFileExists(t, filepath.Join(dir, "injected"))
+}
+
+// A shell stops its script after Ctrl-C only if the signal ends the running command.
+func TestInterrupt_ExitStatus(t *testing.T) {
+	t.Parallel()
+	server, address := serveInMemory(t)
+	interrupt := func(p *servicetest.Process, readyPattern string) error {
+		awaitOutput(t, p, readyPattern)
+		require.NoError(t, p.Signal(os.Interrupt))
+		return p.AwaitExit(t.Context())
+	}
+	want := "signal: interrupt"
+	if signal.Ignored(os.Interrupt) { // the tests run as a background job
+		want = "exit status 130"
+	}
+	subscriber := servicetest.Launch(t, command(t, "subscribe c s --count 1 --json --server", address))
+	require.EqualError(t, interrupt(subscriber, "caught_up"), want)
+	publisher := servicetest.Launch(t, endlessPublisher(t, address))
+	require.EqualError(t, interrupt(publisher, `-3\n`), want)
+	require.Contains(t, publisher.Stderr.String(), "were stored")
+
+	output(t, command(t, "task enqueue c g --data working --server", address))
+	worker := servicetest.Launch(t, command(t, "task run c g --server", address, "--", "cat"))
+	require.NoError(t, interrupt(worker, "working"))
+	edge := servicetest.Launch(t, command(t, "edge --http 127.0.0.1:0 --drain-delay 0 --server", address))
+	require.NoError(t, interrupt(edge, "health on"))
+	require.NoError(t, interrupt(server, ""))
 }

@@ -13,6 +13,7 @@ import (
 	"os/signal"
 	"runtime/debug"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -24,33 +25,53 @@ import (
 
 // Exit codes. Scripts depend on these values.
 const (
-	exitOK     = 0
-	exitFailed = 1
-	exitUsage  = 2
+	exitOK          = 0
+	exitFailed      = 1
+	exitUsage       = 2
+	exitInterrupted = 130 // how a shell reports a process that SIGINT ended
 )
 
+// daemonAnnotation marks a command that runs until a signal stops it, so that Ctrl-C is its normal end.
+const daemonAnnotation = "fanfare-daemon"
+
 // Main runs the process's command line and returns the exit code. version, if not empty, replaces
-// the version of the source.
+// the version of the source. After Ctrl-C, commands other than servers and workers end the process
+// with SIGINT.
 func Main(version string) int {
 	ctx, cancel := context.WithCancel(context.Background())
-	go watchSignals(cancel)
 	p := newProgram(os.Environ(), os.Stdin, os.Stdout, os.Stderr)
 	p.version = cmp.Or(version, p.version)
-	return p.run(ctx, os.Args[1:])
+	go p.watchSignals(cancel)
+	return p.propagateInterrupt(p.run(ctx, os.Args[1:]))
+}
+
+// propagateInterrupt ends the process with SIGINT if Ctrl-C interrupted the command, and otherwise
+// returns code. After any ordinary exit, bash would take Ctrl-C as handled and continue its script.
+// Where the signal cannot end the process, as on Windows or as PID 1, it returns exitInterrupted.
+func (p *program) propagateInterrupt(code int) int {
+	if !p.interrupted.Load() || p.daemon.Load() {
+		return code
+	}
+	signal.Reset(os.Interrupt)
+	if self, err := os.FindProcess(os.Getpid()); err == nil && self.Pid != 1 && self.Signal(os.Interrupt) == nil {
+		time.Sleep(time.Second) // another thread may receive the signal
+	}
+	return exitInterrupted
 }
 
 // watchSignals starts a graceful shutdown on the first signal and exits on the second. It
 // calls os.Exit instead of restoring the default signal handling. With default handling,
 // the signal would be ignored in a process that runs as PID 1 in a container, or that a
 // shell started in the background.
-func watchSignals(cancel context.CancelFunc) {
+func (p *program) watchSignals(cancel context.CancelFunc) {
 	signals := make(chan os.Signal, 2)
 	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
 	first := <-signals
+	p.interrupted.Store(first == os.Interrupt)
 	cancel()
 	awaitSecondSignal(signals, first)
 	fmt.Fprintln(os.Stderr, "fanfare: second signal received; exiting immediately")
-	os.Exit(exitFailed)
+	os.Exit(p.propagateInterrupt(exitFailed))
 }
 
 // duplicateSignalWindow is how long repeats of the first signal are ignored. Programs such
@@ -95,6 +116,9 @@ type program struct {
 	stderr  io.Writer
 	version string
 	color   colorMode // empty unless --color has been applied
+
+	daemon      atomic.Bool // the command has daemonAnnotation
+	interrupted atomic.Bool // the first signal was SIGINT
 }
 
 func newProgram(env []string, stdin io.Reader, stdout, stderr io.Writer) *program {
@@ -128,7 +152,8 @@ Most flags can be set as environment variables. For example, FANFARE_DRAIN_DELAY
 sets --drain-delay. For a repeatable flag, separate the variable's values with
 newlines. Command-line flags override the environment.
 
-Exit codes: 0 success, 1 failure, 2 usage error.`,
+Exit codes: 0 success, 1 failure, 2 usage error, 130 interrupted by Ctrl-C.
+Servers and workers stop gracefully on Ctrl-C, with code 0.`,
 		Example: `  # Run each of these in its own terminal:
   fanfare serve
   fanfare subscribe chat/messages lobby
@@ -144,7 +169,10 @@ Exit codes: 0 success, 1 failure, 2 usage error.`,
 		SilenceErrors:      true,
 		SilenceUsage:       true,
 		DisableSuggestions: true, // cobra's suggestions span several lines, so program.run prints a one-line hint instead
-		PersistentPreRunE:  func(cmd *cobra.Command, _ []string) error { return p.applyEnvironment(cmd) },
+		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
+			p.daemon.Store(cmd.Annotations[daemonAnnotation] != "")
+			return p.applyEnvironment(cmd)
+		},
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if showVersion {
 				return withFailureExitCode(p.printVersion)(cmd, nil)

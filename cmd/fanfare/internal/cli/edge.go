@@ -64,7 +64,8 @@ edge exits immediately.`,
 		Example: `  fanfare edge --http 127.0.0.1:7580
   fanfare edge --server 10.0.0.1:7420 --server 10.0.0.2:7420 --http 0.0.0.0:7480 --jwt-jwks-url https://id.example.com/keys
   fanfare edge --server dns:///fanfare:7420 --token-file /run/secrets/token --signed-url-key-file /run/secrets/urls`,
-		Args: requireNoArgs,
+		Annotations: map[string]string{daemonAnnotation: "true"},
+		Args:        requireNoArgs,
 		RunE: withFailureExitCode(func(cmd *cobra.Command, _ []string) error {
 			// Unlike a replica, an edge can authorize browsers with signed URLs alone.
 			o.auth.envSecret = p.envSecret(cmd, o.auth.configured() || len(o.signingKeyFiles) > 0)

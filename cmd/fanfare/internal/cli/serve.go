@@ -102,7 +102,8 @@ resume from, and exits with code 0. On a second signal, it exits immediately.`,
 
   # Poll if no direct connection is available:
   fanfare serve --store postgres://pooler:6432/app --migrate off --poll-interval 1s`,
-		Args: requireNoArgs,
+		Annotations: map[string]string{daemonAnnotation: "true"},
+		Args:        requireNoArgs,
 		RunE: withFailureExitCode(func(cmd *cobra.Command, _ []string) error {
 			o.auth.envSecret = p.envSecret(cmd, o.auth.configured())
 			if err := o.check(cmd.Context(), p.env, cmd.Flags()); err != nil {

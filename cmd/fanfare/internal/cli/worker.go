@@ -70,6 +70,7 @@ the queue. On a second signal, the worker exits at once, and the tasks run again
 when their leases expire.`,
 		Example: `  fanfare task run mail senders -- cat
   fanfare task run mail senders --concurrency 4 -- sh -c 'echo "task $FANFARE_TASK_ID: $(cat)"'`,
+		Annotations: map[string]string{daemonAnnotation: "true"},
 		Args: func(cmd *cobra.Command, args []string) error {
 			dash := cmd.ArgsLenAtDash()
 			if dash < 0 || dash == len(args) {
