@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"os/signal"
 	"path/filepath"
+	"runtime"
 	"strconv"
 	"strings"
 	"testing"
@@ -70,6 +71,15 @@ func TestBrokenPipe(t *testing.T) {
 	require.Contains(t, stderr, fmt.Sprintf("stored; input after line %d was not sent; to resume: tail -n +%d ", storedCount, storedCount+1))
 	require.Contains(t, runWithBrokenStdout(command(t, "publish c s --server", address), "exit status 1"), "broken pipe; the frame was stored")
 	require.Empty(t, runWithBrokenStdout(command(t, "streams --server", address), "signal: broken pipe"))
+
+	if runtime.GOOS == "linux" { // see term.PipeClosed
+		for range 3 {
+			output(t, command(t, "task enqueue c g --data x --max-attempts 1 --server", address))
+		}
+		worker := command(t, "task run c g --concurrency 2 --server", address, "--", "cat")
+		require.Contains(t, runWithBrokenStdout(worker, "exit status 1"), "standard output is closed")
+		require.Equal(t, 3, strings.Count(output(t, command(t, "task list --state waiting --json --server", address)), "\n"))
+	}
 }
 
 func TestCompletion_Bash(t *testing.T) {

@@ -10,6 +10,8 @@ import (
 	"io"
 	"log/slog"
 	"os/exec"
+	"os/signal"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -20,6 +22,8 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
 const (
@@ -31,7 +35,10 @@ const (
 	stderrTailBytes = 1 << 10
 )
 
-var errCommandStart = errors.New("cannot start the command")
+var (
+	errCommandStart = errors.New("cannot start the command")
+	errOutputClosed = errors.New("stopped because a command failed and standard output is closed")
+)
 
 // workerOptions are the flags of fanfare task run.
 type workerOptions struct {
@@ -48,7 +55,9 @@ func (p *program) taskRunCommand() *cobra.Command {
 		Long: `Start a worker that runs COMMAND once per task, with the task's payload on
 standard input. The command's output goes to the worker's standard output and
 standard error. Exit status 0 completes the task. Any other status fails the
-attempt and stores the last 1 KiB of standard error as the task's error.
+attempt and stores the last 1 KiB of standard error as the task's error. On
+Linux, if a command fails while standard output is a closed pipe, the worker
+returns the task to the queue instead, and exits with code 1.
 
 The command inherits the environment, with these additions:
 
@@ -155,15 +164,32 @@ func (p *program) runWorker(ctx context.Context, o *workerOptions, channel, grou
 	options.StopTimeout = cmp.Or(o.StopTimeout, -1) // in clientlib, -1 means no wait and 0 means the default
 	err = client.Work(ctx, channel, group, func(ctx context.Context, task *clientlib.Task) error {
 		err := p.runTask(ctx, command, task)
-		if errors.Is(err, errCommandStart) {
-			stop(err) // stop the worker, or else every task would fail until it ran out of attempts
+		// In these cases, every task would fail until it ran out of attempts.
+		switch {
+		case errors.Is(err, errCommandStart):
+			stop(err)
+		case err != nil && ctx.Err() == nil && term.PipeClosed(p.stdout):
+			signal.Ignore(syscall.SIGPIPE) // the log may go to the same pipe
+			stop(errOutputClosed)
+			return errors.Join(err, o.releaseTask(ctx, task))
 		}
 		return err
 	}, options)
-	if cause := context.Cause(ctx); errors.Is(cause, errCommandStart) {
+	if cause := context.Cause(ctx); errors.Is(cause, errCommandStart) || errors.Is(cause, errOutputClosed) {
 		return cause
 	}
 	return o.explainError(ctx, err)
+}
+
+// releaseTask returns a task to the queue without counting the attempt. That ends the lease, so the
+// server ignores the failure that the worker reports afterward.
+func (c *connection) releaseTask(ctx context.Context, task *clientlib.Task) error {
+	return c.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
+		_, err := fanfarev1.NewTaskServiceClient(conn).FailTask(ctx, &fanfarev1.FailTaskRequest{
+			TaskId: task.ID, LeaseToken: task.LeaseToken, Retry: &fanfarev1.FailTaskRequest_Release{Release: true},
+		})
+		return err
+	})
 }
 
 func (p *program) runTask(ctx context.Context, command []string, task *clientlib.Task) error {

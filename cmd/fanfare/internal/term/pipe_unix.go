@@ -18,11 +18,7 @@ import (
 func WatchPipe(w io.Writer, onClose func()) (stop func()) {
 	noop := func() {}
 	file, ok := w.(*os.File)
-	if !ok {
-		return noop
-	}
-	info, err := file.Stat()
-	if err != nil || info.Mode()&(os.ModeNamedPipe|os.ModeSocket) == 0 {
+	if !ok || !isPipe(file) {
 		return noop
 	}
 	conn, err := file.SyscallConn()
@@ -47,6 +43,23 @@ func WatchPipe(w io.Writer, onClose func()) (stop func()) {
 		stopWriter.Close()
 		watcher.Wait()
 	}
+}
+
+// PipeClosed reports whether w is a pipe or socket whose reading end is closed. It does not block.
+// On macOS, it always returns false; see awaitHangUp.
+func PipeClosed(w io.Writer) bool {
+	file, ok := w.(*os.File)
+	if !ok || !isPipe(file) {
+		return false
+	}
+	fds := []unix.PollFd{{Fd: int32(file.Fd())}}
+	_, err := unix.Poll(fds, 0)
+	return err == nil && fds[0].Revents&(unix.POLLERR|unix.POLLHUP) != 0
+}
+
+func isPipe(file *os.File) bool {
+	info, err := file.Stat()
+	return err == nil && info.Mode()&(os.ModeNamedPipe|os.ModeSocket) != 0
 }
 
 // awaitHangUp blocks until the other end of watchedFD or stopFD is closed. It returns true
