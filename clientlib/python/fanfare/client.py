@@ -98,6 +98,13 @@ def _adapt_to_gevent() -> None:
     importlib.import_module("grpc.experimental.gevent").init_gevent()
 
 
+def _refuse_eventlet() -> None:
+    """grpc's polling thread never yields to eventlet, so a subscription or a retry would freeze the process."""
+    patcher = sys.modules.get("eventlet.patcher")
+    if patcher is not None and patcher.is_monkey_patched("thread"):
+        raise RuntimeError("grpc does not work with eventlet's monkey patching; use gevent or threads")
+
+
 class Client(ClientBase[_Connection]):
     """A client for one Fanfare deployment. It is thread-safe.
 
@@ -146,6 +153,7 @@ class Client(ClientBase[_Connection]):
         publish_affinity: bool = True,
     ) -> None:
         def connect(target: str, all_options: Options) -> _Connection:
+            _refuse_eventlet()
             _adapt_to_gevent()
             if credentials is None:
                 channel = grpc.insecure_channel(target, all_options)
@@ -434,6 +442,7 @@ class Client(ClientBase[_Connection]):
         start = work_start(channel, group, lease, poll_interval)
         if not callable(handler) or inspect.iscoroutinefunction(handler):
             raise TypeError("handler must be a regular function; use fanfare.aio for coroutine functions")
+        _refuse_eventlet()  # the worker connects in the background, where the error could go unnoticed
         worker = Worker(self, start, handler, concurrency, handler_timeout, stop_timeout)
         with self._lock:
             if self._closing.is_set():
