@@ -1,8 +1,14 @@
 import { FanfareError } from './errors.js';
 import { onAbort } from './signals.js';
 
-/** How many attempts may start before the event loop has to run. */
-const maxStarting = 32;
+/**
+ * How many attempts may start before the event loop has to run. A process that is never idle falls
+ * behind if it makes more calls than this in each iteration.
+ */
+const maxStarting = 256;
+/** A refusal halves that number, but not below this. Each later wait for the event loop adds `growthStep`. */
+const minStarting = 32;
+const growthStep = 8;
 
 /** An attempt's permission to start. */
 export interface Turn {
@@ -29,6 +35,7 @@ export class Pacer {
   /** The attempts that were sent or aborted since the event loop was last seen to run. */
   readonly #recent = new Set<Turn>();
   #awaitsEventLoop = false;
+  #startingLimit = maxStarting;
   #inFlight = 0;
   #limit = Infinity;
   #limitTimer: NodeJS.Timeout | undefined;
@@ -98,6 +105,9 @@ export class Pacer {
   #recordFailure(error: FanfareError, unsent: boolean): void {
     if (error.reason === 'LIMIT_REACHED' && error.retryIn) {
       this.#blockingError = error;
+      if (this.#limit === Infinity) {
+        this.#startingLimit = Math.max(minStarting, this.#startingLimit / 2);
+      }
       this.#limit = this.#inFlight;
       this.#limitTimer ??= setTimeout(() => {
         this.#limit = Infinity;
@@ -110,7 +120,7 @@ export class Pacer {
   }
 
   #hasRoom(): boolean {
-    return this.#connecting.size + this.#recent.size < maxStarting && this.#inFlight < this.#limit;
+    return this.#connecting.size + this.#recent.size < this.#startingLimit && this.#inFlight < this.#limit;
   }
 
   /** Starts the waiting attempts that fit. It waits for the event loop only if some remain, which keeps single calls cheap. */
@@ -125,6 +135,9 @@ export class Pacer {
       void this.#runEventLoop().then(() => {
         this.#awaitsEventLoop = false;
         this.#recent.clear();
+        if (this.#limit === Infinity) {
+          this.#startingLimit = Math.min(maxStarting, this.#startingLimit + growthStep);
+        }
         this.#admit();
       });
     }

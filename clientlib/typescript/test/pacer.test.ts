@@ -68,3 +68,30 @@ test('after a refusal, an attempt starts only when another ends or the delay has
   turns.forEach((turn) => turn.end(undefined));
   assert.equal(idle, 1);
 });
+
+for (const refusals of [0, 3]) {
+  test(`the pacer keeps up with 100 calls in each iteration of the event loop, after ${refusals} refusals`, async () => {
+    const pacer = new Pacer(() => setImmediate().then(setImmediate), () => {});
+    const { signal } = new AbortController();
+    await pacer.wait(signal); // stays in flight, because a client discards an idle pacer
+    for (let i = 0; i < refusals; i++) {
+      (await pacer.wait(signal)).end(new FanfareError('RESOURCE_EXHAUSTED', 'quota', { reason: 'LIMIT_REACHED', retryIn: 1 }));
+    }
+    (await pacer.wait(signal)).end(undefined); // waits for the last refusal's delay
+
+    const turns: Turn[] = [];
+    let waiting = 0;
+    for (let round = 0; round < 100; round++) {
+      turns.splice(0).forEach((turn) => turn.end(undefined));
+      for (let i = 0; i < 100; i++, waiting++) {
+        void Promise.resolve(pacer.wait(signal)).then((turn) => {
+          waiting--;
+          turn.sent();
+          turns.push(turn);
+        });
+      }
+      await setImmediate();
+    }
+    assert.ok(waiting <= 100, `${waiting} calls are waiting`);
+  });
+}
