@@ -381,7 +381,7 @@ func (c *Client) publishError(err error, server *peer.Peer) *Error {
 // FrameInput is a frame to publish. A field that violates its limits causes an [Error]
 // with the code INVALID_ARGUMENT and the field's name.
 //
-// Payload and Headers are not copied. Do not modify them until the publish completes.
+// Payload and Headers may be reused once the call that takes the frame has returned.
 type FrameInput struct {
 	// Stream is the destination.
 	Stream

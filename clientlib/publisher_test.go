@@ -858,3 +858,17 @@ func TestPublisher_ForgetsOldFailuresAtItsLimit(t *testing.T) {
 		requirePublished(t, second)
 	})
 }
+
+func TestPublisher_CopiesPayloadAndHeaders(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, p := newFakePublisher(t)
+		f := frame("s", "1")
+		f.Headers = map[string]string{"n": "1"}
+		pending, err := p.Publish(t.Context(), f)
+		require.NoError(t, err)
+		f.Payload[0], f.Headers["n"] = '2', "2"
+		server.acceptPublishPipeline().expectAndAck("1")
+		requirePublished(t, pending)
+		require.Equal(t, "1", pending.Frame().Headers["n"])
+	})
+}

@@ -1401,7 +1401,8 @@ function buildPublishRequest({
     payload_base64: encodeBase64(bytes),
     content_type: contentType,
     event_type: eventType,
-    headers,
+    // The request is sent later, and the caller may reuse the object.
+    headers: headers && JSON.parse(JSON.stringify(headers)),
     ephemeral,
     seal: seal || void 0
   };
@@ -1728,7 +1729,7 @@ var Frame = class {
     this.ephemeral = Boolean(body.ephemeral);
     this.contentType = body.content_type ?? "";
     this.eventType = body.event_type ?? "";
-    this.headers = body.headers ?? {};
+    this.headers = { ...body.headers };
     this.sender = body.sender ?? "";
     this.created = new Date(body.created);
     this.#text = body.payload;
@@ -1784,6 +1785,7 @@ var Subscriber = class {
   handle;
   #env;
   #options;
+  #initialStart;
   #onChange;
   /** @type {SubscriptionStatus | undefined} */
   #status;
@@ -1828,6 +1830,7 @@ var Subscriber = class {
     this.#backoff = new Backoff(env, 1e3, 3e4);
     this.#retryTimer = new Timer(env);
     this.stream = toStream(stream);
+    this.#initialStart = startParams(options);
     this.join = options.join;
     this.member = options.join === void 0 ? void 0 : options.member;
     this.invalid = findInvalidField(this);
@@ -1851,7 +1854,7 @@ var Subscriber = class {
   }
   /** The start parameter for the next connection. */
   get start() {
-    return this.position ? { after: this.position.text } : startParams(this.#options);
+    return this.position ? { after: this.position.text } : this.#initialStart;
   }
   // The position, which is known once the server has acknowledged the subscription.
   get #reached() {
@@ -2544,7 +2547,7 @@ var Client = class {
    * @param {PresenceOptions} options
    */
   presence(room, options = {}) {
-    checkSubscribeOptions(options);
+    const { member } = checkSubscribeOptions(options);
     const { channel, scope } = toStream(room);
     const stream = { channel: presencePrefix + channel, scope };
     const view = this.#follow(stream, memberSource(this.#env, this.#credentials, stream), options);
@@ -2556,7 +2559,7 @@ var Client = class {
         membership = this.subscribe(stream, {
           from: "live",
           join,
-          member: options.member,
+          member,
           waitForCapacity: true,
           signal: view.signal,
           onclosed: () => update(join),

@@ -142,7 +142,7 @@ export class Client {
    * @param {PresenceOptions} options
    */
   presence(room, options = {}) {
-    checkSubscribeOptions(options);
+    const { member } = checkSubscribeOptions(options);
     const { channel, scope } = toStream(room);
     const stream = { channel: presencePrefix + channel, scope };
     const view = this.#follow(stream, memberSource(this.#env, this.#credentials, stream), options);
@@ -158,7 +158,7 @@ export class Client {
         membership = this.subscribe(stream, {
           from: 'live',
           join,
-          member: options.member,
+          member,
           waitForCapacity: true,
           signal: view.signal,
           onclosed: () => update(join),

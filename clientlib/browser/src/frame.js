@@ -49,7 +49,7 @@ export class Frame {
     this.ephemeral = Boolean(body.ephemeral);
     this.contentType = body.content_type ?? '';
     this.eventType = body.event_type ?? '';
-    this.headers = body.headers ?? {};
+    this.headers = { ...body.headers }; // the subscribers of a stream share the body
     this.sender = body.sender ?? '';
     this.created = new Date(body.created);
     this.#text = body.payload;

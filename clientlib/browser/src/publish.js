@@ -260,7 +260,8 @@ function buildPublishRequest({
     payload_base64: encodeBase64(bytes),
     content_type: contentType,
     event_type: eventType,
-    headers,
+    // The request is sent later, and the caller may reuse the object.
+    headers: headers && JSON.parse(JSON.stringify(headers)),
     ephemeral,
     seal: seal || undefined,
   };

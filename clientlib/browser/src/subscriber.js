@@ -36,6 +36,7 @@ export class Subscriber {
   handle;
   #env;
   #options;
+  #initialStart;
   #onChange;
   /** @type {SubscriptionStatus | undefined} */
   #status;
@@ -82,6 +83,7 @@ export class Subscriber {
     this.#backoff = new Backoff(env, 1_000, 30_000);
     this.#retryTimer = new Timer(env);
     this.stream = toStream(stream);
+    this.#initialStart = startParams(options);
     this.join = options.join;
     this.member = options.join === undefined ? undefined : options.member;
     this.invalid = findInvalidField(this);
@@ -106,7 +108,7 @@ export class Subscriber {
 
   /** The start parameter for the next connection. */
   get start() {
-    return this.position ? { after: this.position.text } : startParams(this.#options);
+    return this.position ? { after: this.position.text } : this.#initialStart;
   }
 
   // The position, which is known once the server has acknowledged the subscription.

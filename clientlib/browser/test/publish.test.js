@@ -316,3 +316,10 @@ test('stalled publishes hold up other streams only when 250 are active', async (
   }
   client.close();
 });
+
+test('sends the headers as they were at the call', async () => {
+  const headers = { part: '1' };
+  const started = startPublish({ ...frame, headers });
+  headers.part = '2';
+  assert.deepEqual(sentFrame((await started).env.lastRequest(1)).headers, { part: '1' });
+});

@@ -414,3 +414,15 @@ test('ends only the subscriptions that would make the URL too long', async () =>
   assert.deepEqual(subscriptions.map(({ status }) => status.error?.reason ?? status.state), ['open', 'open', 'LIMIT_REACHED']);
   assert.ok(env.lastRequest().url.href.length < 8000);
 });
+
+test('uses the start and the member as they were at the call', async () => {
+  const { env, client } = setup();
+  const options = { last: 1, member: 'ann' };
+  client.subscribe({ channel: 'a' }, options);
+  const room = client.presence({ channel: 'room' }, options);
+  Object.assign(options, { last: 2, member: 'bo' });
+  room.update('here');
+  await env.settle();
+  const { searchParams } = env.requests.find(({ url }) => url.pathname === '/v1/events').url;
+  assert.deepEqual([searchParams.get('last.0'), searchParams.get('member')], ['1', 'ann']);
+});

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import abc
+import copy
 import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from typing import NamedTuple, Optional
 
@@ -26,6 +27,21 @@ class _QueuedFrame(NamedTuple):
     size: int
     idempotent: bool
     result: Future[Published]
+
+
+def copy_frame(frame: FrameInput) -> FrameInput:
+    """Copies the parts of a frame that another task could change while its publish waits for room.
+
+    Invalid values stay as they are, so that the frame fails only after earlier frames are queued.
+    """
+    if not isinstance(frame, FrameInput):
+        return frame
+    copied = copy.copy(frame)  # dataclasses.replace would fail for a subclass with its own constructor
+    if isinstance(frame.payload, (bytearray, memoryview)):
+        object.__setattr__(copied, "payload", bytes(frame.payload))
+    if isinstance(frame.headers, Mapping):
+        object.__setattr__(copied, "headers", dict(frame.headers))
+    return copied
 
 
 class PublisherBase(abc.ABC):

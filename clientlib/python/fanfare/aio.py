@@ -28,7 +28,7 @@ from ._base import ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_no
 from ._dns import Options
 from ._pipeline import Batch, Call, PipelineBase
 from ._presence import PresenceTracker, members_from_proto
-from ._publisher import PublisherBase
+from ._publisher import PublisherBase, copy_frame
 from ._requests import (
     batch_from_proto,
     batch_request,
@@ -483,6 +483,7 @@ class Publisher(PublisherBase):
 
         Canceling the returned future does not remove the frame from the queue.
         """
+        frame = copy_frame(frame)
         async with self._call_order():
             if self._is_full():
                 await self._wait_for_queue()

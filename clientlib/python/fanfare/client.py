@@ -25,7 +25,7 @@ from ._base import ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_no
 from ._dns import Options
 from ._pipeline import Batch, Call, PipelineBase
 from ._presence import PresenceTracker, members_from_proto
-from ._publisher import PublisherBase
+from ._publisher import PublisherBase, copy_frame
 from ._requests import (
     batch_from_proto,
     batch_request,
@@ -603,6 +603,7 @@ class Publisher(PublisherBase):
         """
         self._client._targets.check_process()
         if self._is_full():
+            frame = copy_frame(frame)
             self.flush()
         return self._enqueue(frame)
 

@@ -373,6 +373,23 @@ class PublisherTest(unittest.TestCase):
         with mock.patch("fanfare._publisher.MAX_QUEUED_FRAMES", 2):
             asyncio.run(run())
 
+    def test_a_publish_that_waits_for_room_copies_its_frame(self) -> None:
+        payload, headers = bytearray(1), {}
+
+        async def publish(publisher: aio.Publisher, n: int) -> None:
+            payload[0], headers["n"] = n, str(n)
+            await publisher.publish(FrameInput("reused", payload=payload, headers=headers))
+
+        async def run() -> None:
+            async with aio.Client(self.server.target) as client:
+                async with client.publisher() as publisher:
+                    await asyncio.gather(*(publish(publisher, n) for n in range(5)))
+                frames = (await client.read_frames("reused")).frames
+                self.assertEqual([(f.payload[0], f.headers["n"]) for f in frames], [(n, str(n)) for n in range(5)])
+
+        with mock.patch("fanfare._publisher.MAX_QUEUED_FRAMES", 2):
+            asyncio.run(run())
+
     def test_flush_waits_for_a_publish_that_waits_for_room(self) -> None:
         async def run() -> None:
             async with aio.Client(self.server.target) as client, client.publisher() as publisher:

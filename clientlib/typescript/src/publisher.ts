@@ -58,8 +58,8 @@ export class Publisher {
   }
 
   /**
-   * Queues a frame. Do not modify its payload until it is published. Results, retries and
-   * errors are as for {@link Client.publish}, plus `ABORTED` if an earlier frame failed.
+   * Queues a copy of a frame. Results, retries and errors are as for {@link Client.publish},
+   * plus `ABORTED` if an earlier frame failed.
    * The promise may be ignored, because {@link flush} also reports the failure.
    */
   publish(frame: FrameInput): Promise<Published> {
@@ -90,6 +90,9 @@ export class Publisher {
     }
     try {
       const wire = frameToProto(frame);
+      if (typeof frame.payload === 'object') {
+        wire.payload = new Uint8Array(wire.payload); // the caller may reuse its buffer
+      }
       return { wire, bytes: encode(FrameInputSchema, wire).length };
     } catch (thrown) {
       this.#failure = toFanfareError(thrown);

@@ -102,7 +102,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
     if (this.#start.case === 'after') {
       this.#position = positionFromProto(this.#start.value);
     }
-    this.#join = options.join;
+    this.#join = copyJoin(options.join);
     this.#signal = options.signal;
     this.#deps = deps;
     this.#backoff = new Backoff(deps.backoff);
@@ -400,6 +400,11 @@ function newEphemeralGap(subscribed: Subscribed, position: Position): Gap {
     head: subscribed.head,
     resumeAfter: position,
   };
+}
+
+/** Copies a join, because each connection sends it, and the caller may reuse the object. */
+export function copyJoin(join: SubscribeOptions['join']): SubscribeOptions['join'] {
+  return join && { name: join.name, info: join.info };
 }
 
 function joinToProto({ name = '', info = '' }: NonNullable<SubscribeOptions['join']>): { name: string; info: string } {

@@ -321,3 +321,17 @@ for (const flush of [false, true]) {
     assert.deepEqual(warn.mock.calls.map((warning) => warning.arguments[1]), flush ? [] : [3]);
   });
 }
+
+test('a payload and headers may be reused while their call is queued', async (t) => {
+  const client = newClient(t, (await Server.start(t)).address);
+  const publisher = client.publisher();
+  const frame = { channel: 'c', payload: Buffer.from('1'), headers: { n: '1' } };
+  const published = Array.from({ length: 300 }, () => [client.publish(frame), client.publishBatch([frame]), publisher.publish(frame)]);
+  const enqueued = client.enqueue('c', 'g', frame.payload, frame);
+  frame.payload.write('2');
+  frame.headers.n = '2';
+  await Promise.all(published.flat());
+  const { frames } = await client.readFrames(frame);
+  const task = await client.claimTask((await enqueued).taskId);
+  assert.deepEqual([...frames, task].map(({ payload, headers }) => `${Buffer.from(payload)} ${headers.n}`), Array(901).fill('1 1'));
+});

@@ -401,3 +401,17 @@ test('a pipeline whose destination closes ends frames and a presence watch', asy
     await waitUntil('the iterator has ended', () => getEventListeners(signal, 'abort').length === 0);
   }
 });
+
+test('the options of a subscription or a presence watch may be reused before it connects', async (t) => {
+  const client = newClient(t, (await Server.start(t)).address);
+  const options = { ...stream, join: { name: 'ann' } };
+  const subscription = client.subscribe(options);
+  options.join.name = 'bo';
+  const watch = client.watchPresence(options);
+  options.join.name = 'cy';
+  options.scope = 'other';
+  await nextEvent(subscription, 'subscribed');
+  for (const name of ['ann', 'bo']) {
+    assert.deepEqual((await watch.next()).value?.joined, [{ name, info: '' }]);
+  }
+});
