@@ -25,7 +25,9 @@
 //		if _, err := client.Publish(ctx, clientlib.FrameInput{Stream: lobby, Payload: []byte("hello")}); err != nil {
 //			log.Fatal(err)
 //		}
-//		for frame, err := range client.Subscribe(ctx, lobby, clientlib.Oldest()).Frames(ctx) {
+//		sub := client.Subscribe(ctx, lobby, clientlib.Oldest())
+//		defer sub.Close() // Leaving the loop does not end the subscription.
+//		for frame, err := range sub.Frames(ctx) {
 //			if err != nil {
 //				log.Fatal(err)
 //			}

@@ -377,7 +377,9 @@ func ExampleClient_FrameContext() {
 		log.Panic(err)
 	}
 	span.End()
-	for frame, err := range client.Subscribe(ctx, news, clientlib.Oldest()).Frames(ctx) {
+	sub := client.Subscribe(ctx, news, clientlib.Oldest())
+	defer sub.Close()
+	for frame, err := range sub.Frames(ctx) {
 		if err != nil {
 			log.Panic(err)
 		}

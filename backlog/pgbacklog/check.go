@@ -258,7 +258,8 @@ func incompatibleSchemaError(schema, problem string) error {
 	return fmt.Errorf("incompatible schema %q: %s; it was created by a different build or modified by hand; "+
 		"use a matching build (the same source, with the same line endings), or choose another schema; "+
 		"recreating this one destroys data: it deletes all frames, tasks, policies and revocations, and drops its grants and the send_row triggers and views that use it; "+
-		"to do that anyway, as the schema's owner run DROP SCHEMA %s CASCADE, then fanfare migrate%s",
+		"to do that anyway, pause the applications that use the schema or its streamed tables, or their transactions can deadlock, "+
+		"and as the schema's owner run DROP SCHEMA %s CASCADE, then fanfare migrate%s",
 		schema, problem, pgx.Identifier{schema}.Sanitize(), schemaFlag(schema))
 }
 

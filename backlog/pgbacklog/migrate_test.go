@@ -662,3 +662,35 @@ func TestMigrationSQL(t *testing.T) {
 		exerciseStore(t, Config{URL: dbURL, Schema: schema})
 	})
 }
+
+// This test runs the SQL of the installation guide. The writer has locked the streamed table but not
+// yet the outbox, so a removal that locks the outbox first would deadlock with it.
+func TestDocumentedRemoval_FailsNoWrite(t *testing.T) {
+	t.Parallel()
+	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/operations/installation.md"))
+	require.NoError(t, err)
+	section := regexp.MustCompile("(?s)## Remove Fanfare.*?\n## ").FindString(string(guide))
+	url := newMigratedDatabase(t)
+	writer, operator, observer := pgtest.Dial(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
+	pgtest.Exec(t, writer, "create table orders (id int); select fanfare.stream_table('orders')")
+
+	pgtest.Exec(t, writer, "begin; delete from orders")
+	removed := runConcurrently(1, func(int) error {
+		for _, block := range regexp.MustCompile("(?s)```sql\n(.*?)```").FindAllStringSubmatch(section, -1) {
+			_, err := operator.Exec(t.Context(), block[1])
+			for hasCode(err, codeLockNotAvailable) { // the guide says to repeat it
+				_, err = operator.Exec(t.Context(), block[1])
+			}
+			if err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	awaitBlocked(t, observer, operator)
+	// With this timeout, any wait for the removal fails the write, whichever side would detect the deadlock.
+	pgtest.Exec(t, writer, "set local lock_timeout = '50ms'; insert into orders values (1); set local lock_timeout = 0; commit")
+	require.NoError(t, <-removed)
+	pgtest.Exec(t, writer, "insert into orders values (2)")
+	require.True(t, pgtest.Query[bool](t, writer, "select to_regnamespace('fanfare') is null"))
+}

@@ -25,7 +25,9 @@
 // [Server.Client] subscribes, publishes and runs tasks; see [clientlib.Client]:
 //
 //	orders := clientlib.Stream{Channel: "orders", Scope: tenant}
-//	for frame, err := range fanfare.Client().Subscribe(ctx, orders, clientlib.Oldest()).Frames(ctx) {
+//	sub := fanfare.Client().Subscribe(ctx, orders, clientlib.Oldest())
+//	defer sub.Close() // Leaving the loop does not end the subscription.
+//	for frame, err := range sub.Frames(ctx) {
 //		…
 //	}
 //

@@ -39,7 +39,9 @@ func Example() {
 	}
 
 	order := clientlib.Stream{Channel: "orders", Scope: "4711"}
-	for frame, err := range fanfare.Client().Subscribe(ctx, order, clientlib.Oldest()).Frames(ctx) {
+	sub := fanfare.Client().Subscribe(ctx, order, clientlib.Oldest())
+	defer sub.Close()
+	for frame, err := range sub.Frames(ctx) {
 		if err != nil {
 			log.Panic(err)
 		}
