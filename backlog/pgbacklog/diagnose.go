@@ -35,7 +35,8 @@ type Finding struct {
 	Check    string  `json:"check"`
 	Verdict  Verdict `json:"verdict"`
 	Evidence string  `json:"evidence"`
-	// Remedy is set for warnings and failures.
+	// Remedy is set for warnings and failures. If it changes more than Fanfare's own objects, triggers
+	// and grants, it states the cost and leaves the decision to the owner.
 	Remedy string `json:"remedy"`
 }
 
@@ -186,13 +187,15 @@ func (d *diagnosis) runCheck(ctx context.Context, check func(context.Context) (F
 	return f
 }
 
+const connectionsCost = "; more connections use more memory, and raising max_connections needs a restart, of the standbys first"
+
 // remedyFor returns the remedy for a failed statement.
 func remedyFor(err error) string {
 	switch {
 	case hasCode(err, codeDiskFull):
 		return "free disk space on the database server"
 	case hasCode(err, codeTooManyConnections):
-		return "close other sessions, or raise max_connections or the CONNECTION LIMIT of the role or database"
+		return "run fewer servers, or ask the database administrator to raise max_connections or the CONNECTION LIMIT of the role or database" + connectionsCost
 	case hasCode(err, codeInsufficientPrivilege):
 		return "grant this role the privilege that the error names"
 	case hasCode(err, codeLockNotAvailable), hasCode(err, codeQueryCanceled):
@@ -283,7 +286,8 @@ func (d *diagnosis) checkVersion(context.Context) (Finding, error) {
 		return findingFromStartupError(err)
 	}
 	if fixedVersion := d.server.listenBugFixedIn(); fixedVersion != "" {
-		return newFinding("PostgreSQL %s has a bug that can make LISTEN fail", d.server.release).warn("update the server to " + fixedVersion + " or newer"), nil
+		return newFinding("PostgreSQL %s has a bug that can make LISTEN fail", d.server.release).
+			warn("ask the database administrator to update the server to " + fixedVersion + " or newer, which needs a restart"), nil
 	}
 	return newFinding("PostgreSQL %s, encoding %s", d.server.release, d.server.encoding), nil
 }
@@ -297,7 +301,7 @@ func (d *diagnosis) checkPrimary(ctx context.Context) (Finding, error) {
 	err := d.pool.QueryRow(ctx, `select count(*), current_setting('synchronous_standby_names') from pg_stat_replication`).Scan(&standbys, &names)
 	if names != "" && standbys == 0 {
 		return newFinding("synchronous_standby_names is %q, but no standby is connected, so publishes will block", names).
-			warn("start the standby, or clear synchronous_standby_names"), err
+			warn("start the standby, or ask the database administrator whether to clear synchronous_standby_names, after which a failover can lose any application's commits"), err
 	}
 	return newFinding("the server is a writable primary; replication connections: %d", standbys), err
 }
@@ -365,6 +369,8 @@ select format('%s %s', coalesce('session ' || l.pid, 'a prepared transaction'), 
    and n.nspname = $1 and c.relname = 'outbox' and l.locktype = 'relation' and l.mode = 'AccessExclusiveLock'
  order by 1`
 
+const terminateCost = "; pg_terminate_backend rolls back a session's transaction or fails its backup, so ask the session's owner first"
+
 // preparedRemedy does not advise a rollback, because the other participants may have committed.
 const preparedRemedy = "; commit or roll back a prepared transaction only as its coordinator decides"
 
@@ -388,9 +394,9 @@ func (d *diagnosis) checkLocks(ctx context.Context) (Finding, error) {
 	sessions, err := d.queryCommaSeparated(ctx, outboxLockSQL, schema)
 	if sessions != "" {
 		return newFinding("%s; an exclusive lock on the outbox hides revocations, so authentication fails closed after 10 s: %s", locks, sessions).
-			warn("end that transaction with pg_terminate_backend; set lock_timeout before VACUUM FULL or DDL on the outbox" + preparedRemedy), err
+			warn("end that transaction" + terminateCost + "; set lock_timeout before VACUUM FULL or DDL on the outbox" + preparedRemedy), err
 	}
-	return newFinding("%s", locks).warn("unless this is a migration, a restore or a bulk write, end the holder with pg_terminate_backend" + preparedRemedy), err
+	return newFinding("%s", locks).warn("unless this is a migration, a restore or a bulk write, end the holder" + terminateCost + preparedRemedy), err
 }
 
 func (d *diagnosis) checkSchema(ctx context.Context) (Finding, error) {
@@ -578,9 +584,9 @@ func (d *diagnosis) checkConnections(ctx context.Context) (Finding, error) {
 	f := newFinding("%d needed (%s); %s allows %d; the server has %d free", needed, breakdown, limit.setting, limit.allowed, max(free, 0))
 	switch {
 	case needed > limit.allowed:
-		f = f.warn("raise " + limit.setting + ", run fewer servers, or make sure that a transaction pooler caps the connections")
+		f = f.warn("run fewer servers, make sure that a transaction pooler caps the connections, or ask the database administrator to raise " + limit.setting + connectionsCost)
 	case free < connectionHeadroom(allowed):
-		f = f.warn("close idle sessions, or raise max_connections")
+		f = f.warn("ask the owners of idle sessions to close them, or the database administrator to raise max_connections" + connectionsCost)
 	}
 	return f, nil
 }
@@ -608,7 +614,7 @@ func (d *diagnosis) checkNotificationQueue(ctx context.Context) (Finding, error)
 	if err := d.pool.QueryRow(ctx, `select pg_notification_queue_usage()`).Scan(&usage); err != nil {
 		return Finding{}, err
 	}
-	const remedy = "every publish fails while the queue is full; terminate the session, in any database, that ran LISTEN and is in a long transaction or not reading"
+	const remedy = "every publish fails while the queue is full; terminate the session, in any database, that ran LISTEN and is in a long transaction or not reading" + terminateCost
 	f := newFinding("the notification queue is %.1f%% full", 100*usage)
 	// The thresholds match the warnings of /healthz.
 	switch {
@@ -650,7 +656,8 @@ func (d *diagnosis) checkSnapshots(ctx context.Context) (Finding, error) {
 	}
 	if holders != "" {
 		return newFinding("VACUUM is held back by %s", holders).
-			warn("old snapshots slow down publishes and task claims; if they are not needed, end them with pg_terminate_backend or pg_drop_replication_slot" + preparedRemedy), nil
+			warn("old snapshots slow down publishes and task claims; end those that are not needed" + terminateCost +
+				"; leave a replication slot to its owner, because dropping it can force a rebuild of its standby or subscriber" + preparedRemedy), nil
 	}
 	var canReadAllStats bool
 	err = d.pool.QueryRow(ctx, `select pg_has_role('pg_read_all_stats', 'usage')`).Scan(&canReadAllStats)
@@ -679,7 +686,8 @@ func (d *diagnosis) checkBloat(ctx context.Context) (Finding, error) {
 	}
 	if problems != "" {
 		return newFinding("%s", problems).
-			warn("keep autovacuum on, end old snapshots and run VACUUM; if dead rows build up again, lower autovacuum_naptime and raise autovacuum_vacuum_cost_limit"), nil
+			warn("see the snapshots check, run VACUUM on Fanfare's tables, and keep autovacuum on for them; if dead rows build up again, ask the database administrator " +
+				"for autovacuum with a lower autovacuum_naptime and a higher autovacuum_vacuum_cost_limit, which adds I/O in every database"), nil
 	}
 	var dead, live int64
 	err = d.pool.QueryRow(ctx, `select coalesce(sum(n_dead_tup), 0)::bigint, coalesce(sum(n_live_tup), 0)::bigint from pg_stat_user_tables where schemaname = $1`,
@@ -721,7 +729,7 @@ func (d *diagnosis) checkOutbox(ctx context.Context) (Finding, error) {
 	}
 	f := newFinding("the oldest unpublished outbox frame is %s old, for channel %q and scope %q", lag.Round(time.Millisecond), channel, scope)
 	if lag > maxOutboxLag {
-		f = f.warn("see the locks check for a holder of sequencer_lock, make sure that a replica is running, check its log for a rejected feed copy, and end any open transaction that has published to this stream or closed it")
+		f = f.warn("see the locks check for a holder of sequencer_lock, make sure that a replica is running, check its log for a rejected feed copy, and end any open transaction that has published to this stream or closed it" + terminateCost)
 	}
 	return f, err
 }
@@ -767,8 +775,8 @@ func (d *diagnosis) checkPayloadVisibility(ctx context.Context) (Finding, error)
 	var ephemeral bool
 	err = d.pool.QueryRow(ctx, qualify(schema, `select quote_ident(current_database()), inline_bytes, exists (select from fanfare.streams where ephemeral) from fanfare.settings`)).
 		Scan(&database, &inlineBytes, &ephemeral)
-	revokeRemedy := "to exclude roles that you do not trust, grant CONNECT to every role that needs the database, including those of replicas, " +
-		"migrations and backups, and only then run REVOKE CONNECT ON DATABASE " + database + " FROM PUBLIC"
+	revokeRemedy := "to exclude roles that you do not trust, the database's owner can grant CONNECT to every role that needs the database, including those of replicas, " +
+		"migrations and backups, and only then run REVOKE CONNECT ON DATABASE " + database + " FROM PUBLIC, which locks out every other role"
 	switch {
 	case inlineBytes > 0:
 		return newFinding("these roles can read ephemeral payloads, and durable ones of up to %d bytes, through LISTEN: %s", inlineBytes, roles).
@@ -801,5 +809,6 @@ func (d *diagnosis) checkAnnouncementKey(ctx context.Context) (Finding, error) {
 	}
 	return newFinding("these roles can read the announcement key, and so forge frames with NOTIFY: %s", roles).
 		warn(qualify(schema, "unless replicas, backups or logical replication use them, revoke their SELECT on fanfare.announcement_keys and fanfare.announcement_config, ") +
-			"which may come from a group role or pg_read_all_data, and replace the key (see docs/reference/sql.md)"), err
+			"and replace the key (see docs/reference/sql.md); if the access comes from a group role or pg_read_all_data, " +
+			"ask the role's owner, because leaving the group also ends its access to the application's tables"), err
 }

@@ -62,5 +62,6 @@ func (u walUsage) finding() Finding {
 	const headroom = 1.25
 	neededGB := math.Ceil(headroom * u.maxSizeMB / 1024 * u.timeout.Seconds() / interval.Seconds())
 	f.Evidence += fmt.Sprintf("; this rate forces a checkpoint every %s, although checkpoint_timeout is %s", interval.Round(time.Second), u.timeout)
-	return f.warn(fmt.Sprintf("frequent checkpoints slow down publishes; if this load is typical and the disk has room, raise max_wal_size to %.0fGB", neededGB))
+	return f.warn(fmt.Sprintf("frequent checkpoints slow down publishes; more WAL needs disk space and lengthens crash recovery, "+
+		"but if this load is typical, ask the database administrator to raise max_wal_size to %.0fGB", neededGB))
 }

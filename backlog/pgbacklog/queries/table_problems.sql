@@ -46,20 +46,20 @@ recorded as materialized (
     from streamed s, (values ($s$"([^"\\\x01-\x1f]|\\["\\bfnrt])*"$s$)) pattern(string)),
 problems(relation, channel, fatal, problem, remedy) as (
   select relation, channel, true, format('trigger %I is neither AFTER ... FOR EACH ROW nor BEFORE TRUNCATE', name),
-         'call unstream_table and stream_table'
+         'call unstream_table, and then stream_table for each of the table''s channels'
     from t where type & 67 <> 1 and type <> 34
   union all
   select relation, channel, true, 'the channel must have 1 to 255 bytes and no control characters',
-         'call unstream_table and stream_table'
+         'call unstream_table, and then stream_table for each of the table''s channels'
     from streamed where (octet_length(channel) <= 255 and channel !~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]') is not true
   union all
   select relation, channel, true, format('trigger %I has a malformed list of scope columns', name),
-         'call unstream_table and stream_table'
+         'call unstream_table, and then stream_table for each of the table''s channels'
     from t where function = 'send_row' and scope_columns is null
   union all
   -- A partition may have only a copy of the TRUNCATE trigger.
   select relation, channel, true, 'a trigger is missing, as after DROP COLUMN ... CASCADE or DETACH PARTITION',
-         'call stream_table with this channel and the current columns, or unstream_table'
+         'call stream_table with this channel and the current columns, or unstream_table with this channel'
     from streamed where not has_all_events and not hand_written and not is_partition
   union all
   -- A TRUNCATE trigger ignores the columns to send.
@@ -70,7 +70,7 @@ problems(relation, channel, fatal, problem, remedy) as (
   union all
   select s.relation, s.channel, true,
          format('scope column %I has type %s, whose equal values can differ as text', c, format_type(a.atttypid, a.atttypmod)),
-         'change the column to an integer, a uuid, an enum or text, or call stream_table with another scope'
+         'call stream_table with a scope that is an integer, a uuid, an enum or text, or ask the table''s owner to change the type, which can rewrite the table and block its queries'
     from streamed s cross join unnest(s.scope_columns) c
     join pg_attribute a on a.attrelid = s.relation and a.attname = c::name
     join pg_type y on y.oid = a.atttypid left join pg_collation l on l.oid = a.attcollation
@@ -79,7 +79,7 @@ problems(relation, channel, fatal, problem, remedy) as (
           or not l.collisdeterministic)
   union all
   select relation, channel, true, format('changes to the child table %s send nothing', inhrelid::regclass),
-         'detach the child with ALTER TABLE ... NO INHERIT, or use partitions'
+         'call unstream_table, and send frames from the application'
     from streamed join pg_inherits on inhparent = relation where kind = 'r' and not hand_written
   union all
   -- Modes: O fires in ordinary sessions, R in a subscription's worker, A in both and D in neither.
@@ -98,7 +98,7 @@ problems(relation, channel, fatal, problem, remedy) as (
   -- Partitions inherit only the row triggers.
   select s.relation, s.channel, false,
          format('a TRUNCATE from logical replication sends nothing for the partition %s', min(r.srrelid)::regclass),
-         'copy the truncate trigger to each partition, or publish with publish_via_partition_root'
+         'copy the truncate trigger to each partition, and enable the copies with ENABLE ALWAYS'
     from streamed s join pg_subscription_rel r on pg_partition_root(r.srrelid) = s.relation and r.srrelid <> s.relation
    where not s.hand_written and not (select replicated from outbox)
      and not exists (select from t where t.relation = r.srrelid and t.channel = s.channel and t.type = 34)
@@ -133,12 +133,12 @@ problems(relation, channel, fatal, problem, remedy) as (
    where name <> r.scope_columns[i] and exists (select from pg_attribute where attrelid = r.relation and attname = name::name)
   union all
   select relation, channel, true, 'the table sends rows, but the channel also carries signals',
-         'call unstream_table, and stream_table with another channel'
+         'call unstream_table with this channel, and stream_table with another channel'
     from streamed join channels using (channel) where sends_rows and has_signals
   union all
   -- Triggers written by hand may share a channel, because their subscribers need not call snapshot.
   select relation, channel, true, 'another table also sends rows to this channel, so snapshot fails',
-         'call unstream_table for all but one of the tables, and stream_table with other channels'
+         'call unstream_table with this channel for all but one of the tables, and stream_table with other channels'
     from streamed join channels using (channel) where sends_rows and row_tables > 1 and not hand_written)
 -- Only the first problems are shown. Tables that any role could have created must not hide the others.
 select relation::text, coalesce(left(channel, 256), ''), problem, remedy, fatal from (select distinct * from problems) p
