@@ -103,7 +103,10 @@ func (s serverInfo) listenBugFixedIn() string {
 // migrationNeededError reports a problem that Migrate can fix.
 type migrationNeededError struct{ schema, reason string }
 
-const reasonNotMigrated = "is not migrated"
+const (
+	reasonNotMigrated  = "is not migrated"
+	reasonRepairPrefix = "needs repair: "
+)
 
 // withoutPermission returns the error for a role that tried to migrate, and was refused with cause.
 func (e *migrationNeededError) withoutPermission(cause error) error {
@@ -142,7 +145,7 @@ func checkSchema(ctx context.Context, q querier, schema string) error {
 	if err != nil || len(problems) == 0 {
 		return err
 	}
-	migrationErr := &migrationNeededError{schema, "needs repair: " + strings.Join(problems, ", ")}
+	migrationErr := &migrationNeededError{schema, reasonRepairPrefix + strings.Join(problems, ", ")}
 	if version > schemaVersion {
 		// Do not wrap migrationErr. Callers respond to a migrationNeededError by migrating, and
 		// this binary must not change a newer schema.
@@ -159,7 +162,7 @@ func checkOptionalRepairs(ctx context.Context, q querier, schema string) error {
 	if err != nil || len(problems) == 0 {
 		return err
 	}
-	return &migrationNeededError{schema, "needs repair: " + strings.Join(problems, ", ")}
+	return &migrationNeededError{schema, reasonRepairPrefix + strings.Join(problems, ", ")}
 }
 
 // schemaFlag returns the --schema flag for a suggested command, if one is needed.

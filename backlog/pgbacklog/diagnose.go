@@ -144,6 +144,7 @@ func (d *diagnosis) run(ctx context.Context) []Finding {
 		{"version", "connectivity", d.checkVersion},
 		{"primary", "connectivity", d.checkPrimary},
 		{"locks", "connectivity", d.checkLocks},
+		{"publications", "connectivity", d.checkPublications},
 		{"schema", "connectivity", d.checkSchema},
 		{"privileges", "schema", d.checkPrivileges},
 		{"sequences", "privileges", d.checkSequences},

@@ -57,7 +57,8 @@ const slowMigrationDelay = 5 * time.Second
 //
 // An upgrade waits for locks too briefly to deadlock with an application, and then retries.
 // It logs a warning after 5 seconds. After 2 minutes it leaves the schema unchanged and returns
-// an error that names the blockers.
+// an error that names the blockers. After an installation or upgrade, Migrate also warns about
+// publications FOR ALL TABLES, whose subscribers may now have stopped.
 //
 // url may point to a connection pooler. If the schema needs changes, the connecting role
 // must own the schema or be allowed to create it. Connection failures wrap
@@ -127,6 +128,9 @@ func migrateIfNeeded(ctx context.Context, conn *pgx.Conn, cfg Config) error {
 		return err
 	}
 	cfg.Logger.Info("migrated", "schema", cfg.Schema, "version", schemaVersion, "previous_state", strings.TrimPrefix(neededErr.reason, "is "))
+	if !strings.HasPrefix(neededErr.reason, reasonRepairPrefix) {
+		warnAboutPublications(ctx, conn, cfg.Logger)
+	}
 	return nil
 }
 

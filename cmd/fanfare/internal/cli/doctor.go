@@ -31,7 +31,8 @@ cover connectivity, versions, standby servers, blocking locks, the schema,
 privileges, a send and an enqueue that are rolled back, send_row triggers,
 connection poolers, NOTIFY delivery, LISTEN connections, the connection limit, the
 NOTIFY queue, transactions that hold back VACUUM, table bloat, forced checkpoints,
-and which roles can read payloads through LISTEN or the key that signs notifications.
+publications FOR ALL TABLES, and which roles can read payloads through LISTEN or
+the key that signs notifications.
 
 Connect as the same database role as "fanfare serve", and pass the same database
 flags. The command changes no data and needs no running Fanfare server.
