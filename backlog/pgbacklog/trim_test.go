@@ -138,7 +138,7 @@ func TestStatistics_HoldNoContent(t *testing.T) {
 	fx.execute(t, "analyze")
 	require.Empty(t, columnsWithSecret())
 
-	// Samples from before version 7 remain until the changelog's statements clear them.
+	// Samples from before version 7 remain until the documented statements clear them.
 	const columnsSQL = `select array_agg(concat_ws(' ', attname, attstorage, attcollation, attstattarget) order by attrelid, attnum)
 		from pg_attribute join pg_class c on c.oid = attrelid where relnamespace = 'fanfare'::regnamespace and relkind = 'r'`
 	const filesSQL = "select array_agg(relfilenode::text order by oid) from pg_class where relnamespace = 'fanfare'::regnamespace"
@@ -146,7 +146,7 @@ func TestStatistics_HoldNoContent(t *testing.T) {
 	migration := embeddedSchema.migrations[7]
 	fx.execute(t, "set search_path = fanfare;"+strings.ReplaceAll(migration, "statistics 0", "statistics 100")+"analyze;"+migration+"analyze")
 	require.Len(t, columnsWithSecret(), 10)
-	fx.execute(t, sqlUnderHeading(t, "CHANGELOG.md", "Upgrading from older builds"))
+	fx.execute(t, sqlUnderHeading(t, "docs/source-builds.md", "Upgrading from older builds"))
 	require.Empty(t, columnsWithSecret())
 	require.Equal(t, columns, pgtest.Query[[]string](t, fx.conn, columnsSQL))
 	require.Equal(t, files, pgtest.Query[[]string](t, fx.conn, filesSQL), "no table or index may be rewritten")
