@@ -13,7 +13,7 @@ import (
 
 var (
 	errStandby  = errors.New("server is in recovery (a standby) and supports neither writes nor LISTEN; use the primary's URL, or list all hosts in the URL")
-	errReadOnly = errors.New("connection is read-only; unset default_transaction_read_only for the role and the database, " +
+	errReadOnly = errors.New("connection is read-only; unless the database's owner has frozen writes on purpose, turn off default_transaction_read_only for Fanfare's role, " +
 		"or, if a pooler such as Pgpool-II sends reads to a standby, make it send all of Fanfare's queries to the primary")
 )
 
