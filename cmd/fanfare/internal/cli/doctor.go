@@ -118,7 +118,7 @@ func (p *program) runDoctor(ctx context.Context, o *doctorOptions) error {
 // checkListen implements pgbacklog.DiagnoseConfig.CheckListen. It verifies that a test
 // notification reaches a LISTEN connection.
 func (o *doctorOptions) checkListen(ctx context.Context, originSQL string, notify pgbacklog.NotifyFunc) pgbacklog.Finding {
-	err := listener.Verify(ctx, listener.Config{URL: o.serve.listenURL, Instance: pgbacklog.DiagnoseInstance, OriginSQL: originSQL, Probe: notify})
+	err := listener.Verify(ctx, listener.Config{URL: o.serve.listenURL, URLSource: o.serve.listenURLSource, Instance: pgbacklog.DiagnoseInstance, OriginSQL: originSQL, Probe: notify})
 	if err == nil {
 		return pgbacklog.Finding{Verdict: pgbacklog.VerdictOK, Evidence: "a test notification sent through the store URL reached the LISTEN connection"}
 	}

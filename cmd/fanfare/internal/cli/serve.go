@@ -30,6 +30,7 @@ type serveOptions struct {
 	replicas          int
 	connections       int
 	listenURL         string
+	listenURLSource   string // the flag that listenURL came from
 	migrate           string
 	grpc              string
 	instance          string
@@ -205,8 +206,9 @@ func (o *serveOptions) checkPostgreSQL() error {
 	if o.pollInterval != 0 && (o.pollInterval < minPollInterval || o.pollInterval > maxPollInterval) {
 		return usagef("--poll-interval must be between %s and %s, or 0 to use LISTEN", minPollInterval, formatDuration(maxPollInterval))
 	}
+	o.listenURLSource = "--listen-store"
 	if o.listenURL == "" {
-		o.listenURL = o.store
+		o.listenURL, o.listenURLSource = o.store, "--store"
 	}
 	if err := (pgbacklog.Config{URL: o.listenURL}).Check(); err != nil {
 		return usagef("--listen-store: %v", err)
@@ -328,7 +330,7 @@ func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.
 			DeadTaskRetention: o.deadTaskRetention,
 			Logger:            logger,
 		},
-		Listener:     listener.Config{URL: o.listenURL},
+		Listener:     listener.Config{URL: o.listenURL, URLSource: o.listenURLSource},
 		PollInterval: o.pollInterval,
 	}
 	return cfg

@@ -355,3 +355,18 @@ func TestServe_PollMode(t *testing.T) {
 		`select count(*)::int from pg_stat_activity where datname = current_database() and application_name like 'fanfare-listen/%'`))
 	s.run("publish c s --ephemeral").expectError(exitFailed, "EPHEMERAL_UNAVAILABLE")
 }
+
+func TestServe_RefusedListenerLoginNamesTheFlagInUse(t *testing.T) {
+	t.Parallel()
+	url := pgtest.Start(t).URL("postgres")
+	admin := pgtest.Dial(t, url)
+	pgtest.Exec(t, admin, "create role app superuser login")
+	appURL := strings.Replace(url, "postgres@", "app@", 1)
+	shared := startServer(t, "--store", appURL)
+	separate := startServer(t, "--store", url, "--listen-store", appURL)
+
+	pgtest.Exec(t, admin, "alter role app nologin")
+	pgtest.Exec(t, admin, "select pg_terminate_backend(pid) from pg_stat_activity where usename = 'app'")
+	shared.await("password of --store")
+	separate.await("password of --listen-store")
+}
