@@ -2,6 +2,7 @@
 package fieldcount
 
 import (
+	"errors"
 	"fmt"
 
 	"google.golang.org/protobuf/encoding/protowire"
@@ -22,17 +23,29 @@ const listElementFields = 16
 // MaxUncheckedBytes is the size up to which a request needs no [Check]. A field takes at least two bytes.
 const MaxUncheckedBytes = 2 * Max / listElementFields
 
-// ErrTooMany is the error of [Check].
-var ErrTooMany error = &backlog.LimitError{
-	Field: "frames",
-	Message: fmt.Sprintf("has too many elements or fields; send at most %d frames in one request, with at most %d headers each",
-		backlog.MaxBatchFrames, backlog.MaxHeaders),
+// ErrTooMany matches the errors of [Check], which also wrap a [backlog.LimitError].
+var ErrTooMany = errors.New("too many fields")
+
+type tooManyError struct{ error }
+
+func (e tooManyError) Unwrap() []error { return []error{ErrTooMany, e.error} }
+
+// Limit returns the field that can make a request too large, and advice that states its limit.
+func Limit(message protoreflect.MessageDescriptor) (field, advice string) {
+	switch message.Name() {
+	case "ReportPresenceRequest":
+		return "changes", fmt.Sprintf("send at most %d changes in one request", backlog.MaxPresenceChanges)
+	case "EnqueueRequest":
+		return "headers", fmt.Sprintf("send at most %d headers", backlog.MaxHeaders)
+	}
+	return "frames", fmt.Sprintf("send at most %d frames in one request, with at most %d headers each", backlog.MaxBatchFrames, backlog.MaxHeaders)
 }
 
 // Check returns an error if an encoded request has too many fields to decode safely.
 func Check(b []byte, message protoreflect.MessageDescriptor) error {
 	if countFields(b, message, 0) > Max {
-		return ErrTooMany
+		field, advice := Limit(message)
+		return tooManyError{&backlog.LimitError{Field: field, Message: "has too many elements or fields; " + advice}}
 	}
 	return nil
 }

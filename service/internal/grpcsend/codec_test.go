@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/internal/fieldcount"
 )
@@ -45,4 +46,17 @@ func TestCodec_RejectsTooManyFields(t *testing.T) {
 	frame := append(bytes.Repeat([]byte{0x0a, 0}, 11), bytes.Repeat([]byte{0x32, 4, 0x0a, 0, 0x12, 0}, 32)...)
 	fullFrames := bytes.Repeat(append([]byte{0x0a, byte(len(frame)), 1}, frame...), 1000)
 	require.NoError(t, NewCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(fullFrames)}, &fanfarev1.PublishBatchRequest{}))
+}
+
+func TestCodec_NamesTheFieldWithTooManyElements(t *testing.T) {
+	for field, request := range map[string]proto.Message{
+		"frames":  &fanfarev1.PublishBatchRequest{Frames: make([]*fanfarev1.FrameInput, 8001)},
+		"changes": &fanfarev1.ReportPresenceRequest{Changes: make([]*fanfarev1.PresenceChange, 8001)},
+	} {
+		data, err := proto.Marshal(request)
+		require.NoError(t, err)
+		var limit *backlog.LimitError
+		require.ErrorAs(t, NewCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(data)}, request), &limit)
+		require.Equal(t, field, limit.Field)
+	}
 }

@@ -89,7 +89,8 @@ func checkJSONSize(text []byte, message protoreflect.MessageDescriptor) error {
 		}
 	}
 	if objects > maxJSONObjects || values > maxJSONValues {
-		return fmt.Errorf("more than %d JSON objects or %d values; a batch may have up to %d frames", maxJSONObjects, maxJSONValues, backlog.MaxBatchFrames)
+		_, advice := fieldcount.Limit(message)
+		return fmt.Errorf("more than %d JSON objects or %d values; %s", maxJSONObjects, maxJSONValues, advice)
 	}
 	return nil
 }
