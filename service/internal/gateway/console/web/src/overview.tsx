@@ -32,7 +32,7 @@ export function Overview({ compact }: { compact?: boolean }) {
         <Tile
           label="Streams in memory"
           value={status ? abbreviate(status.hub.streams) : '–'}
-          hint="subscribed, including internal"
+          hint="recently used, including internal"
         />
         <Tile
           label="Frame cache"
