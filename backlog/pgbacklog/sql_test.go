@@ -381,6 +381,8 @@ func TestSQLPublish_ForcesSynchronousCommit(t *testing.T) {
 	require.Equal(t, "on", pgtest.Query[string](t, appConn, "show synchronous_commit"))
 	pgtest.Exec(t, appConn, "commit")
 	require.Equal(t, "off", pgtest.Query[string](t, appConn, "show synchronous_commit"))
+	pgtest.Exec(t, appConn, "begin; select fanfare.publish('c', '', 'x'); set local synchronous_commit = off; commit")
+	require.Equal(t, "off", pgtest.Query[string](t, appConn, "show synchronous_commit"), "the session keeps its setting")
 
 	// SET CONSTRAINTS runs the deferred triggers, as COMMIT would.
 	const settingAtCommit = "set constraints all immediate; select current_setting('synchronous_commit')"

@@ -136,17 +136,19 @@ func TestBudget_IdentityShare(t *testing.T) {
 func TestBudget_ForgetsClientsThatLeftWhileWaiting(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size = 64 << 10
-		f, server := newFakeFixture(t, sse.Config{MaxReplayBytes: size, WriteTimeout: time.Hour})
+		f, server := newFakeFixture(t, withUsers(sse.Config{MaxReplayBytes: size, WriteTimeout: time.Hour}))
 		f.openCaughtUp(streamPath) // stalls on the first frame, and fills the budget
 		server.publishPadded(2, size)
 		synctest.Wait()
-		conn := f.rawGet(streamPath+"?after=1-1", "HTTP/1.0")
-		readThrough(t, conn, "id: 1-1\n\n")
-		synctest.Wait()
-		require.Equal(t, 1, f.WaitingForMemory())
-		require.NoError(t, conn.Close())
-		synctest.Wait()
-		require.Zero(t, f.WaitingForMemory())
+		for _, user := range []string{"", "ann"} { // ann has a share, but waits for its parent
+			conn := f.rawGet(streamPath+"?after=1-1&user="+user, "HTTP/1.0")
+			readThrough(t, conn, "id: 1-1\n\n")
+			synctest.Wait()
+			require.Equal(t, 1, f.WaitingForMemory())
+			require.NoError(t, conn.Close())
+			synctest.Wait()
+			require.Zero(t, f.WaitingForMemory())
+		}
 	})
 }
 

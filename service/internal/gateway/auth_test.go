@@ -187,6 +187,8 @@ func TestSignedURL_Errors(t *testing.T) {
 		problem := send(t, url, tc.body, reader).requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
 		assert.Equal(t, tc.field, problem.Field, tc.body)
 	}
+	largestBody := strings.Repeat(" ", 32<<10-len(signRequestBody)) + signRequestBody
+	assert.Equal(t, 200, send(t, url, largestBody, reader).status)
 }
 
 func TestAuth_StreamsEndWhenTokenExpires(t *testing.T) {

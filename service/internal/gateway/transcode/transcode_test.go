@@ -519,12 +519,42 @@ func TestHandler_LargeRequestsTakeTurnsToDecode(t *testing.T) {
 		time.Sleep(time.Hour)
 		assert.Equal(t, 429, <-results[0], "after waiting for too long")
 		results = results[1:]
+		f.client.Timeout = 0
+		compressed := string(compress(t, paddedJSON(smallRequestBytes+1)))
+		assert.Equal(t, 429, f.postJSON(t, "/v1/publish", compressed, "Content-Encoding", "gzip", "Authorization", "ann").status, "the decompressed size counts")
 		post("ann", smallRequestBytes+1)
 		decoding.close()
 		for _, result := range results {
 			assert.Equal(t, 200, <-result)
 		}
 		requireMemoryReleased(t, f.handler.decodes)
+	})
+}
+
+// stalledWriter is the response writer of a client that reads nothing until resume is closed.
+type stalledWriter struct {
+	*httptest.ResponseRecorder
+	resume <-chan struct{}
+}
+
+func (w stalledWriter) Write(p []byte) (int, error) {
+	<-w.resume
+	return w.ResponseRecorder.Write(p)
+}
+
+func TestHandler_UnreadErrorHoldsNoTurnToDecode(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newMemoryFixture(t, fakeServer{}, Config{})
+		resume := make(chan struct{})
+		w := stalledWriter{httptest.NewRecorder(), resume}
+		request := f.newRequest(t, "/v1/publish", "application/json", strings.NewReader(strings.Repeat("x", smallRequestBytes+1)))
+		go f.handler.ServeHTTP(w, request)
+		synctest.Wait()
+		assert.True(t, f.handler.decodes.total.TryAcquire(maxDecodes), "all turns are free")
+		close(resume)
+		synctest.Wait()
+		assert.Equal(t, 400, w.Code)
 	})
 }
 
