@@ -664,7 +664,7 @@ func TestMigrationSQL(t *testing.T) {
 }
 
 // This test runs the SQL of the installation guide. The writer has locked the streamed table but not
-// yet the outbox, so a removal that locks the outbox first would deadlock with it.
+// yet its partition or the outbox, so a removal that locks either of those first would deadlock with it.
 func TestDocumentedRemoval_FailsNoWrite(t *testing.T) {
 	t.Parallel()
 	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/operations/installation.md"))
@@ -672,14 +672,15 @@ func TestDocumentedRemoval_FailsNoWrite(t *testing.T) {
 	section := regexp.MustCompile("(?s)## Remove Fanfare.*?\n## ").FindString(string(guide))
 	url := newMigratedDatabase(t)
 	writer, operator, observer := pgtest.Dial(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
-	pgtest.Exec(t, writer, "create table orders (id int); select fanfare.stream_table('orders')")
+	pgtest.Exec(t, writer, `create table orders (id int) partition by list (id); create table other_orders partition of orders default;
+		select fanfare.stream_table('orders')`)
 
-	pgtest.Exec(t, writer, "begin; delete from orders")
+	pgtest.Exec(t, writer, "begin; lock table only orders in row exclusive mode")
 	removed := runConcurrently(1, func(int) error {
 		for _, block := range regexp.MustCompile("(?s)```sql\n(.*?)```").FindAllStringSubmatch(section, -1) {
 			_, err := operator.Exec(t.Context(), block[1])
 			for hasCode(err, codeLockNotAvailable) { // the guide says to repeat it
-				_, err = operator.Exec(t.Context(), block[1])
+				_, err = operator.Exec(t.Context(), "rollback;"+block[1])
 			}
 			if err != nil {
 				return err

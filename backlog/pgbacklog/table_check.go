@@ -133,7 +133,7 @@ func (c *TableCheck) report(problems []tableProblem) {
 			continue
 		}
 		if added++; added <= maxListedItems {
-			c.logger.Warn("streamed table has a problem", "table", p.Table, "channel", p.Channel, "problem", p.Problem, "remedy", p.Remedy)
+			c.logger.Warn("streamed table has a problem", "table", p.Table, "channel", p.Channel, "problem", p.Problem, "remedy", tableLockAdvice+p.Remedy)
 		}
 	}
 	switch {
@@ -143,3 +143,6 @@ func (c *TableCheck) report(problems []tableProblem) {
 		c.logger.Info("streamed tables have no more problems")
 	}
 }
+
+// tableLockAdvice precedes the remedies for streamed tables.
+const tableLockAdvice = "changing a trigger locks its table, so first read docs/guides/tables.md#stream-a-busy-table; "
