@@ -5,6 +5,7 @@ import { test } from 'node:test';
 import { setImmediate } from 'node:timers/promises';
 
 import { Client } from '@fanfare/client';
+import { Client as GrpcClient } from '@grpc/grpc-js';
 
 import { FanfareError } from '../src/errors.js';
 import { Pacer, type Turn } from '../src/pacer.js';
@@ -71,7 +72,7 @@ test('after a refusal, an attempt starts only when another ends or the delay has
 
 for (const refusals of [0, 3]) {
   test(`the pacer keeps up with 100 calls in each iteration of the event loop, after ${refusals} refusals`, async () => {
-    const pacer = new Pacer(() => setImmediate().then(setImmediate), () => {});
+    const pacer = new Pacer(setImmediate, () => {});
     const { signal } = new AbortController();
     await pacer.wait(signal); // stays in flight, because a client discards an idle pacer
     for (let i = 0; i < refusals; i++) {
@@ -95,3 +96,16 @@ for (const refusals of [0, 3]) {
     assert.ok(waiting <= 100, `${waiting} calls are waiting`);
   });
 }
+
+test('a client starts 250 calls in each iteration of the event loop, although none has ended', async (t) => {
+  const { mock } = t.mock.method(GrpcClient.prototype, 'makeUnaryRequest');
+  const client = newClient(t, await serve(t, { publish: () => {} }));
+  const publish = () => void client.publish({ channel: 'c' }).catch(() => {});
+  publish();
+  await waitUntil('the client is connected', () => mock.callCount() === 1);
+  for (let round = 0; round < 10; round++) {
+    Array.from({ length: 250 }, publish);
+    await setImmediate();
+  }
+  assert.ok(mock.callCount() > 2000, `${mock.callCount()} calls have started`);
+});
