@@ -872,3 +872,19 @@ func TestPublisher_CopiesPayloadAndHeaders(t *testing.T) {
 		require.Equal(t, "1", pending.Frame().Headers["n"])
 	})
 }
+
+func TestPublisher_EqualPayloadsShareOneCopy(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, p := newFakePublisher(t)
+		f := frame("s", "0")
+		var payloads [][]byte
+		for _, digit := range []byte("112") {
+			f.Payload[0] = digit
+			pending, err := p.Publish(t.Context(), f)
+			require.NoError(t, err)
+			payloads = append(payloads, pending.Frame().Payload)
+		}
+		server.acceptPublishPipeline().expectAndAck("1", "1", "2")
+		require.Same(t, &payloads[0][0], &payloads[1][0])
+	})
+}
