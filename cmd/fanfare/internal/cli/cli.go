@@ -54,7 +54,7 @@ func (p *program) propagateInterrupt(code int) int {
 	}
 	signal.Reset(os.Interrupt)
 	if self, err := os.FindProcess(os.Getpid()); err == nil && self.Pid != 1 && self.Signal(os.Interrupt) == nil {
-		time.Sleep(time.Second) // another thread may receive the signal
+		time.Sleep(100 * time.Millisecond) // another thread may receive the signal
 	}
 	return exitInterrupted
 }
