@@ -77,7 +77,9 @@ func TestBrokenPipe(t *testing.T) {
 			output(t, command(t, "task enqueue c g --data x --max-attempts 1 --server", address))
 		}
 		worker := command(t, "task run c g --concurrency 2 --server", address, "--", "cat")
-		require.Contains(t, runWithBrokenStdout(worker, "exit status 1"), "standard output is closed")
+		require.Contains(t, runWithBrokenStdout(worker, "exit status 1"), "output pipe is closed")
+		const sharedPipe = `set -o pipefail; "$0" task run c g --server "$1" -- sh -c 'yes; echo failed >&2; exit 3' 2>&1 | head`
+		require.EqualError(t, exec.Command("bash", "-c", sharedPipe, testenv.Build(t, "cmd/fanfare"), address).Run(), "exit status 1")
 		require.Equal(t, 3, strings.Count(output(t, command(t, "task list --state waiting --json --server", address)), "\n"))
 	}
 }

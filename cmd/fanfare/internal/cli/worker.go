@@ -37,7 +37,7 @@ const (
 
 var (
 	errCommandStart = errors.New("cannot start the command")
-	errOutputClosed = errors.New("stopped because a command failed and standard output is closed")
+	errOutputClosed = errors.New("stopped because the output pipe is closed")
 )
 
 // workerOptions are the flags of fanfare task run.
@@ -160,17 +160,21 @@ func (p *program) runWorker(ctx context.Context, o *workerOptions, channel, grou
 		logger.Info("stopping after running commands finish; press Ctrl-C again to exit now", "timeout", o.StopTimeout.String())
 	})()
 
+	stopForClosedOutput := func() {
+		signal.Ignore(syscall.SIGPIPE) // the log may go to the same pipe
+		stop(errOutputClosed)
+	}
+
 	options := o.WorkOptions
 	options.StopTimeout = cmp.Or(o.StopTimeout, -1) // in clientlib, -1 means no wait and 0 means the default
 	err = client.Work(ctx, channel, group, func(ctx context.Context, task *clientlib.Task) error {
-		err := p.runTask(ctx, command, task)
+		err := p.runTask(ctx, command, task, pipeGuard{p.stderr, stopForClosedOutput})
 		// In these cases, every task would fail until it ran out of attempts.
 		switch {
 		case errors.Is(err, errCommandStart):
 			stop(err)
 		case err != nil && ctx.Err() == nil && term.PipeClosed(p.stdout):
-			signal.Ignore(syscall.SIGPIPE) // the log may go to the same pipe
-			stop(errOutputClosed)
+			stopForClosedOutput()
 			return errors.Join(err, o.releaseTask(ctx, task))
 		}
 		return err
@@ -192,12 +196,12 @@ func (c *connection) releaseTask(ctx context.Context, task *clientlib.Task) erro
 	})
 }
 
-func (p *program) runTask(ctx context.Context, command []string, task *clientlib.Task) error {
+func (p *program) runTask(ctx context.Context, command []string, task *clientlib.Task, stderr io.Writer) error {
 	var tail tailWriter
 	cmd := exec.CommandContext(ctx, command[0], command[1:]...)
 	cmd.Stdin = bytes.NewReader(task.Payload)
 	cmd.Stdout = p.stdout
-	cmd.Stderr = io.MultiWriter(&tail, p.stderr)
+	cmd.Stderr = io.MultiWriter(&tail, stderr)
 	cmd.Env = p.taskEnvironment(task)
 	cmd.WaitDelay = killDelay
 	defer useProcessGroup(cmd)()
@@ -231,6 +235,21 @@ func (p *program) taskEnvironment(task *clientlib.Task) (env []string) {
 		env = append(env, fmt.Sprintf("%s%s=%v", taskEnvPrefix, name, value))
 	}
 	return env
+}
+
+// pipeGuard calls onClosed instead of writing to a closed pipe. On standard error, that write would
+// kill the worker with SIGPIPE while it holds tasks.
+type pipeGuard struct {
+	out      io.Writer
+	onClosed func()
+}
+
+func (g pipeGuard) Write(p []byte) (int, error) {
+	if term.PipeClosed(g.out) {
+		g.onClosed()
+		return len(p), nil
+	}
+	return g.out.Write(p)
 }
 
 // tailWriter keeps the last stderrTailBytes written to it.
