@@ -548,13 +548,14 @@ func TestHandler_UnreadErrorHoldsNoTurnToDecode(t *testing.T) {
 		f := newMemoryFixture(t, fakeServer{}, Config{})
 		resume := make(chan struct{})
 		w := stalledWriter{httptest.NewRecorder(), resume}
-		request := f.newRequest(t, "/v1/publish", "application/json", strings.NewReader(strings.Repeat("x", smallRequestBytes+1)))
+		// vanguard refuses this route itself, so the proxy never ends the turn.
+		request := f.newRequest(t, "/v1/unknown", "application/json", strings.NewReader(strings.Repeat("x", smallRequestBytes+1)))
 		go f.handler.ServeHTTP(w, request)
 		synctest.Wait()
 		assert.True(t, f.handler.decodes.total.TryAcquire(maxDecodes), "all turns are free")
 		close(resume)
 		synctest.Wait()
-		assert.Equal(t, 400, w.Code)
+		assert.Equal(t, 404, w.Code)
 	})
 }
 
