@@ -486,7 +486,7 @@ func (d *diagnosis) checkTriggers(ctx context.Context) (Finding, error) {
 		remedies = append(remedies, fmt.Sprintf("for %s, %s", p.Table, p.Remedy))
 	}
 	f.Evidence += "; problems: " + joinFirst(descriptions, "; ")
-	remedy := tableLockAdvice + joinFirst(slices.Compact(remedies), "; ")
+	remedy := tableLockAdvice + "; " + joinFirst(slices.Compact(remedies), "; ")
 	if slices.ContainsFunc(problems, func(p tableProblem) bool { return p.Fatal }) {
 		return f.fail(remedy), nil
 	}

@@ -133,7 +133,7 @@ func (c *TableCheck) report(problems []tableProblem) {
 			continue
 		}
 		if added++; added <= maxListedItems {
-			c.logger.Warn("streamed table has a problem", "table", p.Table, "channel", p.Channel, "problem", p.Problem, "remedy", tableLockAdvice+p.Remedy)
+			c.logger.Warn("streamed table has a problem", "table", p.Table, "channel", p.Channel, "problem", p.Problem, "remedy", p.Remedy, "caution", tableLockAdvice)
 		}
 	}
 	switch {
@@ -144,5 +144,5 @@ func (c *TableCheck) report(problems []tableProblem) {
 	}
 }
 
-// tableLockAdvice precedes the remedies for streamed tables.
-const tableLockAdvice = "changing a trigger locks its table, so first read docs/guides/tables.md#stream-a-busy-table; "
+// tableLockAdvice accompanies the remedies for streamed tables.
+const tableLockAdvice = "changing a trigger locks its table, so first read docs/guides/tables.md#stream-a-busy-table"
