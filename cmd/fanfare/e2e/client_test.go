@@ -3,6 +3,7 @@
 package e2e
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -82,6 +83,23 @@ func TestBrokenPipe(t *testing.T) {
 		require.EqualError(t, exec.Command("bash", "-c", sharedPipe, testenv.Build(t, "cmd/fanfare"), address).Run(), "exit status 1")
 		require.Equal(t, 3, strings.Count(output(t, command(t, "task list --state waiting --json --server", address)), "\n"))
 	}
+}
+
+// Ctrl-C also ends the reader in "fanfare task run ... 2>&1 | tee log", before the worker logs that it stops.
+func TestInterrupt_WorkerFinishesItsTaskWithoutItsLog(t *testing.T) {
+	t.Parallel()
+	_, address := serveInMemory(t)
+	output(t, command(t, "task enqueue c g --data x --server", address))
+	reader, writer, err := os.Pipe()
+	require.NoError(t, err)
+	defer writer.Close()
+	worker := command(t, "task run c g --server", address, "--", "sh", "-c", "echo started; sleep 1")
+	worker.Stdout, worker.Stderr = writer, writer
+	require.NoError(t, worker.Start())
+	_, err = reader.Read(make([]byte, 64))
+	require.NoError(t, errors.Join(err, reader.Close(), worker.Process.Signal(os.Interrupt)))
+	require.NoError(t, worker.Wait())
+	require.Empty(t, output(t, command(t, "task list --state running --json --server", address)))
 }
 
 func TestCompletion_Bash(t *testing.T) {

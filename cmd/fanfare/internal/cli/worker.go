@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"os"
 	"os/exec"
 	"os/signal"
 	"syscall"
@@ -148,33 +149,32 @@ func (p *program) runWorker(ctx context.Context, o *workerOptions, channel, grou
 		return err
 	}
 	defer conn.Close()
-	logger := slog.New(slog.NewTextHandler(p.stderr, nil))
+	ctx, stop := context.WithCancelCause(ctx)
+	defer stop(nil)
+	// A write to a closed standard error must not kill the worker while it holds tasks. Unlike
+	// signal.Ignore, this leaves the default action in place for the commands.
+	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
+	stderr := pipeGuard{p.stderr, func() { stop(errOutputClosed) }}
+	logger := slog.New(slog.NewTextHandler(stderr, nil))
 	if o.json {
-		logger = slog.New(slog.NewJSONHandler(p.stderr, nil))
+		logger = slog.New(slog.NewJSONHandler(stderr, nil))
 	}
 	client := clientlib.New(conn, clientlib.WithTokenSource(o.token.source()), clientlib.WithLogger(logger))
 	defer client.Close()
-	ctx, stop := context.WithCancelCause(ctx)
-	defer stop(nil)
 	defer context.AfterFunc(ctx, func() {
 		logger.Info("stopping after running commands finish; press Ctrl-C again to exit now", "timeout", o.StopTimeout.String())
 	})()
 
-	stopForClosedOutput := func() {
-		signal.Ignore(syscall.SIGPIPE) // the log may go to the same pipe
-		stop(errOutputClosed)
-	}
-
 	options := o.WorkOptions
 	options.StopTimeout = cmp.Or(o.StopTimeout, -1) // in clientlib, -1 means no wait and 0 means the default
 	err = client.Work(ctx, channel, group, func(ctx context.Context, task *clientlib.Task) error {
-		err := p.runTask(ctx, command, task, pipeGuard{p.stderr, stopForClosedOutput})
+		err := p.runTask(ctx, command, task, stderr)
 		// In these cases, every task would fail until it ran out of attempts.
 		switch {
 		case errors.Is(err, errCommandStart):
 			stop(err)
 		case err != nil && ctx.Err() == nil && term.PipeClosed(p.stdout):
-			stopForClosedOutput()
+			stop(errOutputClosed)
 			return errors.Join(err, o.releaseTask(ctx, task))
 		}
 		return err
@@ -237,19 +237,19 @@ func (p *program) taskEnvironment(task *clientlib.Task) (env []string) {
 	return env
 }
 
-// pipeGuard calls onClosed instead of writing to a closed pipe. On standard error, that write would
-// kill the worker with SIGPIPE while it holds tasks.
+// pipeGuard calls onClosed instead of failing a write to a closed pipe, so that running commands can finish.
 type pipeGuard struct {
 	out      io.Writer
 	onClosed func()
 }
 
 func (g pipeGuard) Write(p []byte) (int, error) {
-	if term.PipeClosed(g.out) {
+	n, err := g.out.Write(p)
+	if errors.Is(err, syscall.EPIPE) {
 		g.onClosed()
 		return len(p), nil
 	}
-	return g.out.Write(p)
+	return n, err
 }
 
 // tailWriter keeps the last stderrTailBytes written to it.
