@@ -100,7 +100,7 @@ const (
 	// normally almost empty, so 10% already indicates a problem. Usage is measured in pages,
 	// so a full queue may report slightly less than 1.
 	queueFillingThreshold, queueFullThreshold = 0.1, 0.999
-	queueRemedy                               = "terminate the PostgreSQL session that runs LISTEN and is idle in a transaction or not reading"
+	queueRemedy                               = "find the PostgreSQL session that runs LISTEN and is idle in a transaction or not reading, and ask its owner to end it, which rolls back its transaction"
 	// publishFailureTTL is how long /healthz warns about a failed publish if no other
 	// publish follows.
 	publishFailureTTL = 5 * time.Minute

@@ -187,7 +187,8 @@ func Admit(ctx context.Context, cfg Config, open func(context.Context) error) er
 		return classifyStartupError(fmt.Errorf("count connections: %w", err))
 	}
 	if reserved := connectionHeadroom(allowed); free < reserved+startupConnections {
-		return fmt.Errorf("%w: too few free PostgreSQL connections: %d of %d left, %d reserved for other clients; raise max_connections",
+		return fmt.Errorf("%w: too few free PostgreSQL connections: %d of %d left, %d reserved for other clients; "+
+			"ask the database administrator to raise max_connections, which needs a restart",
 			backlog.ErrUnavailable, free, allowed, reserved)
 	}
 	return open(ctx)

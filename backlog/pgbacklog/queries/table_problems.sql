@@ -121,7 +121,7 @@ problems(relation, channel, fatal, problem, remedy) as (
   union all
   -- to_regclass would need USAGE on the table's schema.
   select r.relation, r.channel, true, format('its former name %s now belongs to a table that does not send to this channel', r.table_name),
-         'call unstream_table for the old table and stream_table for the new one, or stream_table with this channel for the old table if it is still the right one'
+         'call unstream_table with this channel for the old table and stream_table for the new one, or stream_table with this channel for the old table if it is still the right one'
     from recorded r
     join (pg_class c join pg_namespace n on n.oid = c.relnamespace) on format('%I.%I', n.nspname, c.relname) = r.table_name collate "C"
    where c.relkind in ('r', 'p') and not exists (select from streamed s where s.relation = c.oid and s.channel = r.channel)

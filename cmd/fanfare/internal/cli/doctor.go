@@ -128,7 +128,7 @@ func (o *doctorOptions) checkListen(ctx context.Context, originSQL string, notif
 	return pgbacklog.Finding{
 		Verdict:  pgbacklog.VerdictFail,
 		Evidence: err.Error(),
-		Remedy:   "fix any other failed checks, and make sure that --listen-store points directly to the store's database on the primary, with its own sslrootcert if the CA is private",
+		Remedy:   "fix any other failed checks, and make sure that --listen-store, which defaults to --store, points directly to the store's database on the primary, with its own sslrootcert if the CA is private",
 	}
 }
 
