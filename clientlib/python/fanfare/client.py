@@ -105,6 +105,13 @@ def _refuse_eventlet() -> None:
         raise RuntimeError("grpc does not work with eventlet's monkey patching; use gevent or threads")
 
 
+def _refuse_green_thread() -> None:
+    """Flask-SocketIO selects eventlet without patching. Waiting for a frame would then block every green thread."""
+    green: Any = sys.modules.get("eventlet.greenthread")  # incomplete while another thread imports it
+    if hasattr(green, "GreenThread") and isinstance(green.getcurrent(), green.GreenThread):
+        raise RuntimeError("a subscription in an eventlet green thread would freeze the process; use gevent or threads")
+
+
 class Client(ClientBase[_Connection]):
     """A client for one Fanfare deployment. It is thread-safe.
 
@@ -774,6 +781,7 @@ class Subscription(SubscriptionBase[_Connection]):
                 return event
             if self._finished:
                 break
+            _refuse_green_thread()
             if self._call is not None:
                 self._receive_or_rewind()
             else:
