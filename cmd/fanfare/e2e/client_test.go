@@ -3,7 +3,7 @@
 package e2e
 
 import (
-	"errors"
+	"bufio"
 	"fmt"
 	"os"
 	"os/exec"
@@ -92,12 +92,15 @@ func TestInterrupt_WorkerFinishesItsTaskWithoutItsLog(t *testing.T) {
 	output(t, command(t, "task enqueue c g --data x --server", address))
 	reader, writer, err := os.Pipe()
 	require.NoError(t, err)
-	defer writer.Close()
 	worker := command(t, "task run c g --server", address, "--", "sh", "-c", "echo started; sleep 1")
 	worker.Stdout, worker.Stderr = writer, writer
 	require.NoError(t, worker.Start())
-	_, err = reader.Read(make([]byte, 64))
-	require.NoError(t, errors.Join(err, reader.Close(), worker.Process.Signal(os.Interrupt)))
+	require.NoError(t, writer.Close())
+	for lines := bufio.NewScanner(reader); lines.Text() != "started"; { // log lines come first
+		require.True(t, lines.Scan())
+	}
+	require.NoError(t, reader.Close())
+	require.NoError(t, worker.Process.Signal(os.Interrupt))
 	require.NoError(t, worker.Wait())
 	require.Empty(t, output(t, command(t, "task list --state running --json --server", address)))
 }
