@@ -6,7 +6,7 @@ import { onAbort } from './signals.js';
  * behind if it makes more calls than this in each iteration.
  */
 const maxStarting = 256;
-/** A refusal halves that number, but not below this. Each later wait for the event loop adds `growthStep`. */
+/** Each refusal lowers that number by one, but not below this. Each later wait for the event loop adds `growthStep`. */
 const minStarting = 32;
 const growthStep = 8;
 
@@ -105,9 +105,7 @@ export class Pacer {
   #recordFailure(error: FanfareError, unsent: boolean): void {
     if (error.reason === 'LIMIT_REACHED' && error.retryIn) {
       this.#blockingError = error;
-      if (this.#limit === Infinity) {
-        this.#startingLimit = Math.max(minStarting, this.#startingLimit / 2);
-      }
+      this.#startingLimit = Math.max(minStarting, this.#startingLimit - 1);
       this.#limit = this.#inFlight;
       this.#limitTimer ??= setTimeout(() => {
         this.#limit = Infinity;

@@ -70,7 +70,23 @@ test('after a refusal, an attempt starts only when another ends or the delay has
   assert.equal(idle, 1);
 });
 
-for (const refusals of [0, 3]) {
+for (const [refusals, expected] of [[10, 246], [256, 32]] as const) {
+  test(`after ${refusals} refusals of a burst, the pacer starts ${expected} attempts at a time`, async () => {
+    const pacer = new Pacer(() => new Promise(() => {}), () => {});
+    const { signal } = new AbortController();
+    const turns: Turn[] = [];
+    for (let i = 0; i < 1000; i++) {
+      void Promise.resolve(pacer.wait(signal)).then((turn) => turns.push(turn));
+    }
+    await setImmediate();
+    const refusal = new FanfareError('RESOURCE_EXHAUSTED', 'quota', { reason: 'LIMIT_REACHED', retryIn: 1 });
+    turns.splice(0).forEach((turn, i) => turn.end(i < refusals ? refusal : undefined));
+    await waitUntil('the delay has passed', () => turns.length > 0);
+    assert.equal(turns.length, expected);
+  });
+}
+
+for (const refusals of [0, 300]) {
   test(`the pacer keeps up with 100 calls in each iteration of the event loop, after ${refusals} refusals`, async () => {
     const pacer = new Pacer(setImmediate, () => {});
     const { signal } = new AbortController();
