@@ -21,8 +21,10 @@ test("a burst that far exceeds the token's call quota is stored without a storm 
   let attempts = 0;
   const client = new Client({ targets: server.address, timeout: 120_000, token: () => (attempts++, token) });
   t.after(() => client.close());
-  await Promise.all(Array.from({ length: 2000 }, () => client.publish({ channel: 'c' })));
-  assert.ok(attempts < 3000, `${attempts} attempts`);
+  // Two or three rounds of 256 attempts start before the first refusal arrives, so the burst must be much larger.
+  const calls = 6000;
+  await Promise.all(Array.from({ length: calls }, () => client.publish({ channel: 'c' })));
+  assert.ok(attempts < 1.5 * calls, `${attempts} attempts`);
 });
 
 test('calls that time out behind failing connections report that failure', async (t) => {
