@@ -6,9 +6,9 @@
 -- outer pad. "#" is PostgreSQL's XOR operator.
 create or replace function _add_announcement_key() returns void language plpgsql volatile as $$
 declare
-  v_key bytea := sha256(convert_to(gen_random_uuid()::text || gen_random_uuid()::text, 'UTF8'));
-  v_inner bytea := v_key || decode(repeat('00', 32), 'hex');
-  v_outer bytea := v_inner;
+  v_key   pg_catalog.bytea := sha256(convert_to(gen_random_uuid()::text || gen_random_uuid()::text, 'UTF8'));
+  v_inner pg_catalog.bytea := v_key || decode(repeat('00', 32), 'hex');
+  v_outer pg_catalog.bytea := v_inner;
 begin
   for i in 0 .. 63 loop
     v_outer := set_byte(v_outer, i, get_byte(v_inner, i) # 92);

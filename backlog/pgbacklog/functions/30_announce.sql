@@ -13,9 +13,9 @@ $$;
 create or replace function _send_envelope(c announcement_config, p_origin bigint, p_entries text) returns void
 language plpgsql volatile as $$
 declare
-  v_index   text := set_config('fanfare.envelopes', (_envelope_count() + 1)::text, true);
-  v_body    text := concat_ws(E'\t', p_origin, pg_backend_pid(), pg_current_xact_id(), v_index) || E'\n' || p_entries;
-  v_ignored text; -- assigning a result is cheaper than PERFORM
+  v_index   pg_catalog.text := set_config('fanfare.envelopes', (_envelope_count() + 1)::text, true);
+  v_body    pg_catalog.text := concat_ws(E'\t', p_origin, pg_backend_pid(), pg_current_xact_id(), v_index) || E'\n' || p_entries;
+  v_ignored pg_catalog.text; -- assigning a result is cheaper than PERFORM
 begin
   v_ignored := pg_notify(c.notify_channel,
     c.prefix || encode(sha256(c.outer_pad || sha256(c.inner_prefix || convert_to(v_body, 'UTF8'))), 'hex') || E'\t'
@@ -29,10 +29,10 @@ language plpgsql volatile as $$
 declare
   c_max_bytes constant int := 7830; -- NOTIFY's 7,999 bytes, minus the longest envelope header
   v_config    announcement_config;
-  v_pending   text[];
+  v_pending   pg_catalog.text[];
   v_bytes     int := 0; -- the size of the pending entries and their separators
   v_sent      int := 0;
-  v_ignored   text;
+  v_ignored   pg_catalog.text;
 begin
   if p_entries is null then return 0; end if;
   -- The table has one row. The WHERE clause allows an index scan, so the same cached plan works
@@ -62,11 +62,11 @@ create or replace function _announce_parts(p_entry text, p_origin bigint, p_inde
 language plpgsql volatile as $$
 declare
   -- bytea can be sliced in constant time, unlike UTF-8 text.
-  v_entry   bytea := convert_to(p_entry, 'UTF8');
+  v_entry   pg_catalog.bytea := convert_to(p_entry, 'UTF8');
   v_length  int := octet_length(v_entry);
   v_from    int := 0;
   v_to      int;
-  v_parts   text[] := '{}';
+  v_parts   pg_catalog.text[] := '{}';
 begin
   while v_from < v_length loop
     v_to := least(v_from + 7500, v_length);

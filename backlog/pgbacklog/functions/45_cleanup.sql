@@ -129,7 +129,7 @@ language plpgsql volatile set search_path from current as $$
 declare
   v_grace interval := (select grace from settings);
   r       retention_rescans;
-  v       record;
+  v       pg_catalog.record;
   v_count int := 0;
 begin
   select * into r from retention_rescans q where q.not_before <= now() order by q.not_before limit 1;

@@ -19,7 +19,7 @@ $$;
 create or replace function _pin_settings(p_lock_timeout_ms int) returns void
 language plpgsql volatile as $$
 declare
-  v_ignored text;
+  v_ignored pg_catalog.text;
 begin
   if current_setting('synchronous_commit') not in ('on', 'remote_apply') then
     v_ignored := set_config('synchronous_commit', 'on', true);
@@ -64,7 +64,7 @@ end $$;
 create or replace function _lock_stream(p_channel text, p_scope text, p_origin bigint, out r streams, out row_tid tid)
 language plpgsql volatile as $$
 declare
-  v record;
+  v pg_catalog.record;
 begin
   loop
     select t as r, t.ctid as row_tid into v from streams t
@@ -107,7 +107,7 @@ create or replace function _lock_streams(p_channel text[], p_scope text[], p_wai
   out rows streams[], out tids tid[], out frame_stream int[])
 language plpgsql volatile as $$
 declare
-  v_locked record;
+  v_locked pg_catalog.record;
   v_frame  int;
   n        int := 0;
 begin
@@ -250,11 +250,11 @@ create or replace function _create_streams(p_channel text[], p_scope text[], p_o
   out tids tid[])
 language plpgsql volatile set lock_timeout = '1ms' as $$
 declare
-  v_now       timestamptz := clock_timestamp();
+  v_now       pg_catalog.timestamptz := clock_timestamp();
   v_count     int; -- streams in the next attempt
   v_conflicts int := 0;
   v_rows      streams[];
-  v_tids      tid[];
+  v_tids      pg_catalog.tid[];
 begin
   select array_agg(n.channel), array_agg(n.scope), count(*) into p_channel, p_scope, v_count
     from (select distinct u.channel, u.scope from unnest(p_channel, p_scope) u(channel, scope)) n
@@ -313,7 +313,7 @@ create or replace function _lock_and_flush(p_channel text, p_scope text, p_lock_
   out row_tid tid)
 language plpgsql volatile as $$
 declare
-  v record := _lock_stream(p_channel, p_scope, _lock_origin());
+  v pg_catalog.record := _lock_stream(p_channel, p_scope, _lock_origin());
 begin
   if _flush_outbox(p_channel, p_scope, null, p_lock_timeout_ms) then
     v := _lock_stream(p_channel, p_scope, _server_origin());
@@ -331,7 +331,7 @@ create or replace function _flush_before_seals(inout rows streams[], inout tids 
   p_seal boolean[], p_mode text, p_lock_timeout_ms int)
 language plpgsql volatile as $$
 declare
-  v record;
+  v pg_catalog.record;
   n int;
 begin
   for n in select distinct f.stream from unnest(frame_stream, p_seal) f(stream, seal)
@@ -353,7 +353,7 @@ create or replace function _seal(p_channel text, p_scope text, p_lock_timeout_ms
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 declare
-  v_locked record;
+  v_locked pg_catalog.record;
   s        streams;
 begin
   perform _pin_settings(p_lock_timeout_ms);
@@ -378,7 +378,7 @@ create or replace function _close(p_channel text, p_scope text, p_expected_epoch
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 declare
-  v_locked record;
+  v_locked pg_catalog.record;
 begin
   perform _pin_settings(p_lock_timeout_ms);
   v_locked := _lock_and_flush(p_channel, p_scope, p_lock_timeout_ms);
@@ -390,7 +390,7 @@ create or replace function _close_locked(s streams, p_tid tid, p_expected_epoch 
   out outcome text, out epoch bigint, out sequence bigint)
 language plpgsql volatile as $$
 declare
-  v_now timestamptz;
+  v_now pg_catalog.timestamptz;
 begin
   if _is_unused(s) then
     -- The row was inserted only to wait for any transaction that is creating the stream.

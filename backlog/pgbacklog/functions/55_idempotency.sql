@@ -54,7 +54,7 @@ $$;
 create or replace function _find_keys(p_key_hash uuid[], out known idempotency_keys[], out last_use int[])
 language plpgsql volatile as $$
 declare
-  v_key    record;
+  v_key    pg_catalog.record;
   v_frames int[];
   v_frame  int;
   v_last   int;

@@ -44,16 +44,16 @@ language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off
   set plan_cache_mode = force_generic_plan as $$
 declare
-  v_ignored  text := _begin_publish(p_mode, p_lock_timeout_ms);
+  v_ignored  pg_catalog.text := _begin_publish(p_mode, p_lock_timeout_ms);
   v_has_keys boolean := array_remove(p_key_hash, null) <> '{}';
   v_origin   bigint := _lock_origin();
-  v_locked   record := _lock_streams(p_channel, p_scope, p_mode <> 'batch', v_origin);
-  v_now      timestamptz;
+  v_locked   pg_catalog.record := _lock_streams(p_channel, p_scope, p_mode <> 'batch', v_origin);
+  v_now      pg_catalog.timestamptz;
   v_known    idempotency_keys[];
   v_last_use int[];
   v_stream   int[];
   v_rows     streams[];
-  r          record;
+  r          pg_catalog.record;
 begin
   -- Before sealing a stream, publish its pending outbox frames. This is unnecessary if
   -- the batch itself comes from the outbox, which publishes its rows in order.
@@ -230,10 +230,10 @@ language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off
   set plan_cache_mode = force_generic_plan as $$
 declare
-  v_ignored text := _begin_publish(p_mode, p_lock_timeout_ms);
-  v_locked  record;
+  v_ignored pg_catalog.text := _begin_publish(p_mode, p_lock_timeout_ms);
+  v_locked  pg_catalog.record;
   v_origin  bigint;
-  v_now     timestamptz;
+  v_now     pg_catalog.timestamptz;
   v_config  announcement_config;
   s         streams;
 begin
@@ -309,8 +309,8 @@ end $$;
 create or replace function _begin_publish(p_mode text, p_lock_timeout_ms int) returns void
 language plpgsql volatile as $$
 declare
-  v_ignored text := _pin_settings(p_lock_timeout_ms);
-  v_start   timestamptz;
+  v_ignored pg_catalog.text := _pin_settings(p_lock_timeout_ms);
+  v_start   pg_catalog.timestamptz;
 begin
   if p_mode <> 'batch' then return; end if;
   if current_setting('transaction_isolation') <> 'read committed' then
@@ -330,7 +330,7 @@ create or replace function _raise_status(p_index int, p_status publish_status, p
   p_sequence bigint) returns void
 language plpgsql immutable as $$
 declare
-  v_detail text := json_build_object('index', p_index, 'status', p_status,
+  v_detail pg_catalog.text := json_build_object('index', p_index, 'status', p_status,
     'position', format('%s-%s', coalesce(p_epoch, 0), coalesce(p_sequence, 0)),
     'epoch', p_epoch, 'sequence', p_sequence);
 begin

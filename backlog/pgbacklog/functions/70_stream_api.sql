@@ -34,7 +34,7 @@ declare
   v_max     int;
   v_count   int;
   v_bytes   int;
-  v_ignored text; -- assignment is cheaper than PERFORM, which starts an executor
+  v_ignored pg_catalog.text; -- assignment is cheaper than PERFORM, which starts an executor
 begin
   v_ignored := _check_text('channel', p_channel, 1, 255);
   v_ignored := _check_text('scope', p_scope, 0, 255);
@@ -86,7 +86,7 @@ end $$;
 create or replace function _check_seal(p_seal boolean) returns void
 language plpgsql stable as $$
 declare
-  v_role name := coalesce(nullif(current_setting('role'), 'none'), session_user);
+  v_role pg_catalog.name := coalesce(nullif(current_setting('role'), 'none'), session_user);
 begin
   if p_seal is null then
     raise exception using errcode = '22023', message = 'fanfare: seal must not be null';
@@ -111,7 +111,7 @@ create or replace function publish_bytes(channel text, scope text, payload bytea
   out "position" text, out epoch bigint, out sequence bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 declare
-  r record;
+  r pg_catalog.record;
 begin
   perform _check_frame(channel collate "C", scope, payload, content_type, event_type, headers, idempotency_key,
                        expected_sequence, expected_epoch);
@@ -135,7 +135,7 @@ create or replace function publish_ephemeral_bytes(channel text, scope text, pay
   content_type text default '', event_type text default '', headers jsonb default null) returns void
 language plpgsql volatile security definer set search_path from current as $$
 declare
-  r record;
+  r pg_catalog.record;
 begin
   perform _check_frame(channel collate "C", scope, payload, content_type, event_type, headers);
   r := _publish_one('lane', null, channel collate "C", scope, payload, content_type, event_type,
@@ -159,8 +159,8 @@ language plpgsql volatile security definer set search_path from current as $$
 declare
   v_frame_count int := coalesce(cardinality(channels), 0);
   v_bytes       bigint := 0;
-  v_headers     text[];
-  r             record;
+  v_headers     pg_catalog.text[];
+  r             pg_catalog.record;
 begin
   if v_frame_count = 0 or v_frame_count > 1000 then
     raise exception using errcode = '22023',
@@ -266,7 +266,7 @@ create or replace function close_stream(channel text, scope text, expected_epoch
   out "position" text, out epoch bigint, out sequence bigint, out already_closed boolean)
 language plpgsql volatile security definer set search_path from current as $$
 declare
-  r record;
+  r pg_catalog.record;
 begin
   perform _check_text('channel', channel, 1, 255);
   perform _check_text('scope', scope, 0, 255);

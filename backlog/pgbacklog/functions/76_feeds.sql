@@ -66,7 +66,7 @@ end $$;
 create or replace function _close_feed(p_id bigint, p_channel text, p_lock_timeout_ms int) returns void
 language plpgsql volatile as $$
 declare
-  v_locked record;
+  v_locked pg_catalog.record;
 begin
   perform _pin_settings(p_lock_timeout_ms);
   v_locked := _lock_stream('fanfare.feed', p_channel, _lock_origin());
@@ -85,7 +85,7 @@ create or replace function _discard_late_copies(p_ids bigint[], p_scopes text[])
 language plpgsql volatile as $$
 declare
   v_discarded boolean := false;
-  v           record;
+  v           pg_catalog.record;
 begin
   -- One statement reads the policy and the close, because one transaction writes both.
   -- "+ 0" keeps the planner from finding the maximum by scanning the primary key.

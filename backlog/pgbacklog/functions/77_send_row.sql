@@ -26,10 +26,10 @@ $$;
 create or replace function send_change(channel text, scope text, change text, source regclass) returns void
 language plpgsql volatile security definer set search_path from current as $$
 declare
-  v_payload  bytea := convert_to(change, 'UTF8');
+  v_payload  pg_catalog.bytea := convert_to(change, 'UTF8');
   v_truncate boolean := starts_with(change collate "C", '{"truncated"');
-  v_change   jsonb;
-  v_key      text[];
+  v_change   pg_catalog.jsonb;
+  v_key      pg_catalog.text[];
 begin
   -- Fast path: a change with a valid scope and size is sent without a costly exception block.
   if not v_truncate then
@@ -105,24 +105,25 @@ language plpgsql volatile security invoker set search_path from current
   set extra_float_digits = 1 as $$
 declare
   c_max_bytes     constant int := 16 << 20; -- of a row's text; above any frame size limit
-  v_scope_columns text[] := case when tg_argv[2] = '' then tg_argv[1]::text[]
-                                 when tg_argv[1] <> '' then tg_argv[1 : 1] else '{}' end;
-  v_columns       text[] := case when tg_argv[2] = '' then tg_argv[3:] when tg_nargs > 2 then tg_argv[2:] end;
+  v_scope_columns pg_catalog.text[] := case when tg_argv[2] = '' then tg_argv[1]::text[]
+                                            when tg_argv[1] <> '' then tg_argv[1 : 1] else '{}' end;
+  v_columns       pg_catalog.text[] := case when tg_argv[2] = '' then tg_argv[3:]
+                                            when tg_nargs > 2 then tg_argv[2:] end;
   v_signal        boolean := tg_nargs = 3 and tg_argv[2] = '';
-  v_new           jsonb; -- null for a DELETE
-  v_old           jsonb; -- null for an INSERT
+  v_new           pg_catalog.jsonb; -- null for a DELETE
+  v_old           pg_catalog.jsonb; -- null for an INSERT
   v_by_column     boolean;
   v_truncated     boolean;
-  v_name          text;
-  v_new_scope     text;
-  v_old_scope     text;
-  v_listed_new    jsonb;
-  v_listed_old    jsonb;
-  v_new_text      text;
-  v_old_text      text;
-  v_start         text;
-  v_table         text;
-  v_ignored       text; -- an assignment is cheaper than PERFORM
+  v_name          pg_catalog.text;
+  v_new_scope     pg_catalog.text;
+  v_old_scope     pg_catalog.text;
+  v_listed_new    pg_catalog.jsonb;
+  v_listed_old    pg_catalog.jsonb;
+  v_new_text      pg_catalog.text;
+  v_old_text      pg_catalog.text;
+  v_start         pg_catalog.text;
+  v_table         pg_catalog.text;
+  v_ignored       pg_catalog.text; -- an assignment is cheaper than PERFORM
 begin
   if (case tg_op when 'TRUNCATE' then tg_when <> 'BEFORE' else tg_when <> 'AFTER' or tg_level <> 'ROW' end) then
     raise exception using errcode = '39P01', message = format(
@@ -254,7 +255,7 @@ create or replace function head(channel text, scope text) returns text
 language plpgsql stable security definer set search_path from current
   set enable_seqscan = off set enable_bitmapscan = off as $$
 declare
-  v_source text collate "C";
+  v_source pg_catalog.text collate "C";
 begin
   if channel collate "C" = 'fanfare.feed' then -- the scope names a channel, or its presence channel
     v_source := regexp_replace(scope collate "C", '^fanfare[.]presence[.]', '');

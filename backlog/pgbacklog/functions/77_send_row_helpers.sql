@@ -12,7 +12,7 @@ create or replace function send_row_convert(p_table regclass, p_row record, p_co
   p_columns text[], out converted jsonb, out failed boolean)
 language plpgsql volatile security invoker set search_path from current as $$
 declare
-  r record;
+  r pg_catalog.record;
 begin
   converted := coalesce(p_converted, '{}');
   failed := false;
@@ -53,9 +53,9 @@ $$;
 create or replace function send_row_report_missing(p_table regclass, p_channel text, p_column text) returns void
 language plpgsql volatile security invoker set search_path from current as $$
 declare
-  v_root     regclass := coalesce(pg_partition_root(p_table), p_table);
-  v_entry    text := array[now()::text, current_setting('search_path'), v_root::text, p_channel]::text;
-  v_reported text := current_setting('fanfare.missing_scopes', true);
+  v_root     pg_catalog.regclass := coalesce(pg_partition_root(p_table), p_table);
+  v_entry    pg_catalog.text := array[now()::text, current_setting('search_path'), v_root::text, p_channel]::text;
+  v_reported pg_catalog.text := current_setting('fanfare.missing_scopes', true);
 begin
   if strpos(v_reported, v_entry) > 0 then return; end if;
   perform set_config('fanfare.missing_scopes', concat(v_entry, v_reported), true);
@@ -68,9 +68,9 @@ end $$;
 create or replace function send_row_to_all_scopes(p_table regclass, p_channel text, p_scope_columns text[], p_change text)
 returns void language plpgsql volatile security invoker set search_path from current as $$
 declare
-  v_missing    text;
-  v_expression text; -- builds the same scope as send_row
-  v_scopes     text[] := case when p_scope_columns = '{}' then '{""}' else '{}' end;
+  v_missing    pg_catalog.text;
+  v_expression pg_catalog.text; -- builds the same scope as send_row
+  v_scopes     pg_catalog.text[] := case when p_scope_columns = '{}' then '{""}' else '{}' end;
 begin
   select min(name) filter (where a.attnum is null),
          string_agg(format(case when i < cardinality(p_scope_columns) then $q$replace(%s, '/', chr(31))$q$ else '%s' end,

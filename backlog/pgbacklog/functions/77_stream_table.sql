@@ -12,26 +12,27 @@ create or replace function stream_table("table" regclass, channel text default n
   columns text[] default null) returns void
 language plpgsql volatile security invoker set search_path from current as $$
 declare
-  c_grant_hint constant text := 'As the schema''s owner run: GRANT USAGE ON SCHEMA %1$I TO %2$s; '
-                                'GRANT EXECUTE ON FUNCTION %1$I.send_change TO %2$s';
-  v_schema    text collate "C" := current_schema();
-  v_class     pg_class := (select c from pg_class c where c.oid = "table");
-  v_channel   text collate "C" := coalesce(channel collate "C", v_class.relname);
-  v_scope     text[] collate "C" := array(select unnest(scope));
-  v_columns   text[] collate "C" := array(select unnest(columns));
-  v_key       text[] collate "C";
-  v_name      text collate "C";
-  v_names     text[] collate "C"; -- of the triggers to create
-  v_existing  text[] collate "C"; -- the table's triggers for this channel
-  v_tables    oid[] := "table"::oid || array(select relid::oid from pg_partition_tree("table") where level > 0);
-  v_enable    text[];
-  v_truncates text[]; -- "NAME before truncate on TABLE", for the table and for partitions that have a copy
-  v_function  text;   -- of the triggers, with its arguments
-  v_statement text;
-  v_arguments text;
-  v_owners    text;
-  v_problem   text;
-  r           record;
+  c_grant_hint constant pg_catalog.text := 'As the schema''s owner run: GRANT USAGE ON SCHEMA %1$I TO %2$s; '
+                                           'GRANT EXECUTE ON FUNCTION %1$I.send_change TO %2$s';
+  v_schema    pg_catalog.text collate "C" := current_schema();
+  v_class     pg_catalog.pg_class := (select c from pg_class c where c.oid = "table");
+  v_channel   pg_catalog.text collate "C" := coalesce(channel collate "C", v_class.relname);
+  v_scope     pg_catalog.text[] collate "C" := array(select unnest(scope));
+  v_columns   pg_catalog.text[] collate "C" := array(select unnest(columns));
+  v_key       pg_catalog.text[] collate "C";
+  v_name      pg_catalog.text collate "C";
+  v_names     pg_catalog.text[] collate "C"; -- of the triggers to create
+  v_existing  pg_catalog.text[] collate "C"; -- the table's triggers for this channel
+  v_tables    pg_catalog.oid[] := "table"::oid
+                                  || array(select relid::oid from pg_partition_tree("table") where level > 0);
+  v_enable    pg_catalog.text[];
+  v_truncates pg_catalog.text[]; -- "NAME before truncate on TABLE", for the table and for partitions that have a copy
+  v_function  pg_catalog.text;   -- of the triggers, with its arguments
+  v_statement pg_catalog.text;
+  v_arguments pg_catalog.text;
+  v_owners    pg_catalog.text;
+  v_problem   pg_catalog.text;
+  r           pg_catalog.record;
 begin
   v_problem := case
     when v_class.oid is null then 'table must name an existing table'
@@ -183,7 +184,7 @@ end $$;
 create or replace function unstream_table("table" regclass, channel text default null) returns void
 language plpgsql volatile security invoker set search_path from current as $$
 declare
-  r record;
+  r pg_catalog.record;
 begin
   if "table" is null then
     raise exception using errcode = '22023', message = 'fanfare: table must not be null';
@@ -210,20 +211,20 @@ language plpgsql stable security invoker set search_path from current
   set timezone = 'UTC' set datestyle = 'ISO, MDY' set intervalstyle = postgres set bytea_output = hex
   set extra_float_digits = 1 as $$
 declare
-  v_channel    text collate "C" := channel;
-  v_scope      text collate "C" := scope;
-  v_parts      text[] collate "C";
+  v_channel    pg_catalog.text collate "C" := channel;
+  v_scope      pg_catalog.text collate "C" := scope;
+  v_parts      pg_catalog.text[] collate "C";
   v_count      int;
-  v_table      text;
-  v_key        text[];
+  v_table      pg_catalog.text;
+  v_key        pg_catalog.text[];
   v_deferrable boolean;
-  v_condition  text;
-  v_typed      text;
-  v_where      text := 'true';
-  v_query      text;
-  v_result     jsonb;
-  v_trigger    record;
-  r            record;
+  v_condition  pg_catalog.text;
+  v_typed      pg_catalog.text;
+  v_where      pg_catalog.text := 'true';
+  v_query      pg_catalog.text;
+  v_result     pg_catalog.jsonb;
+  v_trigger    pg_catalog.record;
+  r            pg_catalog.record;
 begin
   perform head(v_channel, v_scope); -- validates both
   execute $q$select *, count(*) over () as sources

@@ -28,11 +28,11 @@ language plpgsql volatile as $$
 declare
   c_max_members constant int := 1000;
   v_count    int := coalesce((select r.size from rooms r where r.channel = p_channel and r.scope = p_scope), 0);
-  v_joined   json[] := '{}';
-  v_updated  json[] := '{}';
-  v_left     text[] := '{}';
-  v_member   json;
-  v_old_info text; -- null if the member is absent
+  v_joined   pg_catalog.json[] := '{}';
+  v_updated  pg_catalog.json[] := '{}';
+  v_left     pg_catalog.text[] := '{}';
+  v_member   pg_catalog.json;
+  v_old_info pg_catalog.text; -- null if the member is absent
 begin
   for i in 1 .. cardinality(p_member) loop
     if p_info[i] is null then
@@ -78,12 +78,12 @@ create or replace function _change_members(p_holder bigint, p_channel text[], p_
   p_info text[], p_lock_timeout_ms int) returns int[]
 language plpgsql volatile as $$
 declare
-  v_channel  text[];
-  v_scope    text[];
-  v_payload  bytea[];
+  v_channel  pg_catalog.text[];
+  v_scope    pg_catalog.text[];
+  v_payload  pg_catalog.bytea[];
   v_rejected int[];
-  v_room     record;
-  v_result   record;
+  v_room     pg_catalog.record;
+  v_result   pg_catalog.record;
   n          int := 0;
 begin
   for v_room in
@@ -165,8 +165,8 @@ language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan as $$
 declare
   v_holder bigint;
-  v        record;
-  v_room   record;
+  v        pg_catalog.record;
+  v_room   pg_catalog.record;
   v_result boolean := true;
 begin
   if _lock_presence(p_lock_timeout_ms) <> p_origin then return false; end if;

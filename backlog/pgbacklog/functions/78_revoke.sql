@@ -7,9 +7,9 @@
 create or replace function revoke(subject text) returns timestamptz
 language plpgsql volatile security definer set search_path from current as $$
 declare
-  v_payload bytea := convert_to(subject, 'UTF8');
+  v_payload pg_catalog.bytea := convert_to(subject, 'UTF8');
   v_until   bigint;
-  v_row     tid;
+  v_row     pg_catalog.tid;
 begin
   if (octet_length(v_payload) between 1 and 8192) is not true then
     raise exception using errcode = '22023', message = format('fanfare: subject must have 1 to 8192 bytes, got %s',

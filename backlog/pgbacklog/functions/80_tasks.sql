@@ -22,8 +22,8 @@ returns table (task_id bigint, duplicate boolean)
 language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 declare
-  v_ignored text := _pin_settings(1); -- INSERT has no SKIP LOCKED, so use the shortest lock timeout
-  v_now     timestamptz := clock_timestamp();
+  v_ignored pg_catalog.text := _pin_settings(1); -- INSERT has no SKIP LOCKED, so use the shortest lock timeout
+  v_now     pg_catalog.timestamptz := clock_timestamp();
   v_ids     bigint[];
   v_half    int := cardinality(p_channel) / 2;
 begin
@@ -90,7 +90,7 @@ end $$;
 create or replace function _lease_tasks(p_ids bigint[], p_lease interval) returns setof tasks
 language plpgsql volatile set enable_sort = on as $$
 declare
-  v_now timestamptz := clock_timestamp();
+  v_now pg_catalog.timestamptz := clock_timestamp();
 begin
   return query
   with leased as (
@@ -120,8 +120,8 @@ language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off
   set enable_sort = off set jit = off as $$
 declare
-  v_ignored text := _pin_settings(500);
-  v_now     timestamptz := clock_timestamp();
+  v_ignored pg_catalog.text := _pin_settings(500);
+  v_now     pg_catalog.timestamptz := clock_timestamp();
   v_ids     bigint[];
   v_id      bigint;
   v_size    bigint;
@@ -153,12 +153,12 @@ returns table (status text, state text, due timestamptz)
 language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 declare
-  v_ignored text := _pin_settings(500);
-  v_now     timestamptz := clock_timestamp();
+  v_ignored pg_catalog.text := _pin_settings(500);
+  v_now     pg_catalog.timestamptz := clock_timestamp();
   v_locked  bigint[];
   v_ids     bigint[];
-  v_states  text[];
-  v_dues    timestamptz[];
+  v_states  pg_catalog.text[];
+  v_dues    pg_catalog.timestamptz[];
   v_index   int;
 begin
   -- Lock the tasks. v_locked[i] is p_id[i] if the lock was acquired. It is null if another
@@ -223,8 +223,8 @@ returns table (task tasks, changed boolean)
 language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 declare
-  v_ignored text := _pin_settings(1);
-  v_now     timestamptz := clock_timestamp();
+  v_ignored pg_catalog.text := _pin_settings(1);
+  v_now     pg_catalog.timestamptz := clock_timestamp();
 begin
   select * into task from tasks t where t.id = p_id for update nowait;
   if not found then return; end if;
@@ -255,7 +255,7 @@ end $$;
 create or replace function _check_task() returns trigger
 language plpgsql volatile security definer set search_path from current as $$
 declare
-  v_problem text := case
+  v_problem pg_catalog.text := case
     when octet_length(new.channel) > 255 or new.channel ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]'
       then 'channel must be 1 to 255 bytes without control characters'
     when starts_with(new.channel, 'fanfare.') then 'channel must not begin with "fanfare.", which is reserved'
@@ -299,7 +299,7 @@ language plpgsql volatile security definer set search_path from current as $$
 declare
   v_max_bytes int := (select bytes from _max_frame_bytes());
   v_last_id   bigint;
-  v_problem   text;
+  v_problem   pg_catalog.text;
 begin
   begin
     v_last_id := currval('task_ids');

@@ -10,9 +10,9 @@ create or replace function enqueue_bytes(channel text, group_name text, payload 
 language plpgsql volatile security definer set search_path from current as $$
 #variable_conflict use_column
 declare
-  v_now     timestamptz := clock_timestamp();
+  v_now     pg_catalog.timestamptz := clock_timestamp();
   v_seconds numeric := coalesce(extract(epoch from delay), 0);
-  v_due     timestamptz;
+  v_due     pg_catalog.timestamptz;
 begin
   perform _check_frame(channel collate "C", '', payload, content_type, '', headers),
           _check_text('group_name', group_name, 1, 255), _check_text('unique_key', coalesce(unique_key, ''), 0, 255);

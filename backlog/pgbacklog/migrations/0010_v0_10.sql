@@ -1,0 +1,1 @@
+-- Version 10 is the schema of release 0.10.0, whose candidates had version 9. It changes only functions.
