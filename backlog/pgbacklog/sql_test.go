@@ -2,8 +2,6 @@ package pgbacklog
 
 import (
 	"fmt"
-	"os"
-	"regexp"
 	"strings"
 	"testing"
 
@@ -525,14 +523,10 @@ func TestSQL_BulkTransactionHoldsFewLocks(t *testing.T) {
 func TestSQL_RestrictRoleToChannels(t *testing.T) {
 	t.Parallel()
 	url := newMigratedDatabase(t)
-	doc, err := os.ReadFile("../../docs/reference/sql.md")
-	require.NoError(t, err)
-	example := regexp.MustCompile("(?s)### Restrict a role to certain channels.*?```sql(.*?)```").FindStringSubmatch(string(doc))
-	require.NotNil(t, example)
 	role := query[string](t, url, "select current_database() || '_billing'")
 	execute(t, url, fmt.Sprintf("create role %[1]s login password 'x'; create schema own authorization %[1]s", role))
 	t.Cleanup(func() { execute(t, url, "drop owned by "+role+"; drop role "+role) })
-	execute(t, url, strings.ReplaceAll(example[1], "to billing;", "to "+role+";"))
+	execute(t, url, documentedWrappers(t, role))
 
 	appConn := pgtest.Dial(t, withUser(t, url, role, "x"))
 	pgtest.Exec(t, appConn, `select billing_api.publish('invoices', '1', 'x'), billing_api.publish('billing/eu', '', 'x'), billing_api.enqueue('emails', 'x'), billing_api.send('1', 'x')`)

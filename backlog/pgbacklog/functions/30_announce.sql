@@ -28,7 +28,7 @@ create or replace function _announce(p_entries text[], p_origin bigint) returns 
 language plpgsql volatile as $$
 declare
   c_max_bytes constant int := 7830; -- NOTIFY's 7,999 bytes, minus the longest envelope header
-  v_config    announcement_config;
+  v_config    pg_catalog.record; -- r is the row of announcement_config
   v_pending   pg_catalog.text[];
   v_bytes     int := 0; -- the size of the pending entries and their separators
   v_sent      int := 0;
@@ -37,7 +37,7 @@ begin
   if p_entries is null then return 0; end if;
   -- The table has one row. The WHERE clause allows an index scan, so the same cached plan works
   -- whether or not the calling function has turned enable_seqscan off.
-  select * into v_config from announcement_config where only_row;
+  select c as r into v_config from announcement_config c where only_row;
   if not found then perform _raise_needs_repair(); end if;
   for i in 1 .. cardinality(p_entries) loop
     v_pending := v_pending || p_entries[i];
@@ -46,7 +46,7 @@ begin
     if v_bytes > c_max_bytes then -- entry i is the only pending entry, and is too large for one envelope
       v_sent := v_sent + _announce_parts(p_entries[i], p_origin, _envelope_count() + 1);
     else
-      v_ignored := _send_envelope(v_config, p_origin, array_to_string(v_pending, E'\n'));
+      v_ignored := _send_envelope(v_config.r, p_origin, array_to_string(v_pending, E'\n'));
       v_sent := v_sent + 1;
     end if;
     v_pending := null;

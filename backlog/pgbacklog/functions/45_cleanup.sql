@@ -59,23 +59,24 @@ create or replace function _clean_streams(p_limit int, inout resume_at timestamp
 language plpgsql volatile set search_path from current as $$
 declare
   v_grace   interval := (select grace from settings);
-  v_due     streams[];
-  v_trimmed bigint[]; -- stream IDs
+  v_due     pg_catalog.record; -- an array of rows of streams, and their latest cleanup_at
+  v_trimmed bigint[];          -- stream IDs
 begin
   more := false;
-  select array_agg(d.stream), coalesce(max(d.cleanup_at), resume_at) into v_due, resume_at
+  select array_agg(d.stream) as streams, max(d.cleanup_at) as latest into v_due
     from (select t as stream, t.cleanup_at from streams t where t.cleanup_at between resume_at and now()
            order by t.cleanup_at limit p_limit for update skip locked) d;
-  if v_due is null then return; end if;
+  if v_due.streams is null then return; end if;
+  resume_at := v_due.latest;
   if v_grace is null then perform _raise_needs_repair(); end if;
 
-  v_trimmed := array(select d.stream_id from unnest(v_due) d, _cleanup_schedule(d, v_grace) c
+  v_trimmed := array(select d.stream_id from unnest(v_due.streams) d, _cleanup_schedule(d, v_grace) c
                       where case when c.trim_at <= now() then _trim(d.channel, d.scope) > 0 end);
 
   with scheduled as materialized (
     select t.row_tid, c.max_head, least(c.trim_at, c.remove_at) as due, (c.remove_at <= now()) is true as expired,
            d.stream_id = any (v_trimmed) and (t.stream).floor < (t.stream).head as partly_trimmed
-      from unnest(v_due) d,
+      from unnest(v_due.streams) d,
            lateral (select s as stream, s.ctid as row_tid from streams s
                      where s.channel = d.channel and s.scope = d.scope and s.generation = d.generation limit 1) t,
            _cleanup_schedule(t.stream, v_grace) c),
@@ -128,7 +129,7 @@ create or replace function _rescan_streams(p_limit int) returns boolean
 language plpgsql volatile set search_path from current as $$
 declare
   v_grace interval := (select grace from settings);
-  r       retention_rescans;
+  r       pg_catalog.record; -- a row of retention_rescans
   v       pg_catalog.record;
   v_count int := 0;
 begin

@@ -253,7 +253,7 @@ declare
   v_now       pg_catalog.timestamptz := clock_timestamp();
   v_count     int; -- streams in the next attempt
   v_conflicts int := 0;
-  v_rows      streams[];
+  v_rows      new_rows%type;
   v_tids      pg_catalog.tid[];
 begin
   select array_agg(n.channel), array_agg(n.scope), count(*) into p_channel, p_scope, v_count
@@ -354,7 +354,7 @@ language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 declare
   v_locked pg_catalog.record;
-  s        streams;
+  s        pg_catalog.record; -- a row of streams
 begin
   perform _pin_settings(p_lock_timeout_ms);
   v_locked := _lock_and_flush(p_channel, p_scope, p_lock_timeout_ms);

@@ -49,11 +49,9 @@ declare
   v_origin   bigint := _lock_origin();
   v_locked   pg_catalog.record := _lock_streams(p_channel, p_scope, p_mode <> 'batch', v_origin);
   v_now      pg_catalog.timestamptz;
-  v_known    idempotency_keys[];
-  v_last_use int[];
+  v_keys     pg_catalog.record; -- the result of _find_keys
   v_stream   int[];
-  v_rows     streams[];
-  r          pg_catalog.record;
+  r          pg_catalog.record; -- the result of _number_frames
 begin
   -- Before sealing a stream, publish its pending outbox frames. This is unnecessary if
   -- the batch itself comes from the outbox, which publishes its rows in order.
@@ -65,18 +63,19 @@ begin
   v_now := clock_timestamp(); -- read after locking, so that timestamps follow sequence order
 
   if v_has_keys then
-    select k.known, k.last_use into v_known, v_last_use from _find_keys(p_key_hash) k;
+    v_keys := _find_keys(p_key_hash);
     p_digest := array(
       select case when p_key_hash[i] is not null then coalesce(
                p_digest[i], _digest(p_payload[i], p_content_type[i], p_event_type[i], p_headers[i], p_seal[i])) end
         from generate_subscripts(p_key_hash, 1) i);
+  else
+    select null::idempotency_keys[] as known, null::int[] as last_use into v_keys;
   end if;
   r := _number_frames(v_locked.rows, v_stream, p_payload, p_ephemeral, p_seal, p_expected, p_expected_epoch, p_digest,
-                      v_known, v_last_use, v_origin, v_now);
+                      v_keys.known, v_keys.last_use, v_origin, v_now);
   status := r.status;
   epoch := r.epoch;
   sequence := r.sequence;
-  v_rows := r.rows;
 
   if not status <@ '{stored,announced}' then
     if p_mode = 'atomic' then
@@ -84,25 +83,22 @@ begin
       perform _delete_unused_streams(v_locked.rows, v_locked.tids);
       return;
     end if;
-    perform _delete_unused_streams(v_rows, v_locked.tids);
+    perform _delete_unused_streams(r.rows, v_locked.tids);
   end if;
 
-  v_ignored := _store_frames(status, v_rows, v_stream, sequence, p_payload, p_content_type, p_event_type, p_headers,
+  v_ignored := _store_frames(status, r.rows, v_stream, sequence, p_payload, p_content_type, p_event_type, p_headers,
                              v_origin, v_now);
   if v_has_keys then
     v_ignored := _store_keys(status, p_key_hash, p_digest, p_generated_key, epoch, sequence, v_now);
   end if;
-  v_ignored := _save_streams(v_locked.rows, v_rows, v_locked.tids, r.changed, v_now);
+  v_ignored := _save_streams(v_locked.rows, r.rows, v_locked.tids, r.changed, v_now);
   if exists (select from policies p where p.channel = any (p_channel) and p.feed_backlog is not null) then
     v_ignored := _copy_to_feeds(status, p_channel, p_scope, epoch, sequence, p_payload, p_content_type, p_event_type,
                                 p_headers, p_by_pointer, p_seal);
   end if;
-  v_ignored := _announce_frames(status, v_rows, v_stream, p_channel, p_scope, epoch, sequence, p_payload,
+  v_ignored := _announce_frames(status, r.rows, v_stream, p_channel, p_scope, epoch, sequence, p_payload,
                                 p_content_type, p_event_type, p_headers, p_by_pointer, v_origin, _micros(v_now));
-  if true = any (p_seal) then
-    perform _announce(array_agg(_seal_entry(v_rows[v_stream[i]])), v_origin) from generate_subscripts(status, 1) i
-      where status[i] = 'stored' and p_seal[i];
-  end if;
+  if true = any (p_seal) then v_ignored := _announce_seals(status, r.rows, v_stream, p_seal, v_origin); end if;
 end $$;
 
 -- Decides the status and position of each frame, in order, without accessing any table.
@@ -115,8 +111,8 @@ create or replace function _number_frames(inout rows streams[], p_stream int[], 
   out status publish_status[], out epoch bigint[], out sequence bigint[])
 language plpgsql volatile as $$
 declare
-  s streams;
-  k idempotency_keys;
+  s pg_catalog.record; -- a row of streams
+  k pg_catalog.record; -- a row of idempotency_keys
 begin
   changed := array_fill(false, array[coalesce(cardinality(rows), 0)]);
   status := array_fill('stored'::publish_status, array[cardinality(p_stream)]);
@@ -171,10 +167,9 @@ begin
     sequence[i] := s.head;
 
     if p_last_use[i] > i and p_digest[i] is not null then -- a later frame repeats the key
-      k.digest := p_digest[i];
-      k.epoch := epoch[i];
-      k.sequence := sequence[i];
-      p_known[p_last_use[i]] := k;
+      p_known[p_last_use[i]].digest := p_digest[i];
+      p_known[p_last_use[i]].epoch := epoch[i];
+      p_known[p_last_use[i]].sequence := sequence[i];
     end if;
   end loop;
 end $$;
@@ -214,6 +209,16 @@ begin
      from generate_subscripts(p_status, 1) i where p_status[i] in ('stored', 'announced');
 end $$;
 
+-- Announces the seals of a batch. This is a separate function because accessing an element of an
+-- array takes constant time in a parameter, but linear time in a record's field.
+create or replace function _announce_seals(p_status publish_status[], p_rows streams[], p_stream int[],
+  p_seal boolean[], p_origin bigint) returns void
+language plpgsql volatile as $$
+begin
+  perform _announce(array_agg(_seal_entry(p_rows[p_stream[i]])), p_origin) from generate_subscripts(p_status, 1) i
+    where p_status[i] = 'stored' and p_seal[i];
+end $$;
+
 -- Like _publish for one frame, in 'batch' or 'lane' mode. The multi-row statements in
 -- _publish have a startup cost that exceeds the cost of storing one frame, so this function
 -- handles the common case with single-row statements. It leaves all other cases to
@@ -234,8 +239,8 @@ declare
   v_locked  pg_catalog.record;
   v_origin  bigint;
   v_now     pg_catalog.timestamptz;
-  v_config  announcement_config;
-  s         streams;
+  v_config  pg_catalog.record; -- r is the row of announcement_config
+  s         pg_catalog.record; -- a row of streams
 begin
   if p_mode = 'batch' then
     select t as r, t.ctid as row_tid into v_locked from streams t
@@ -243,13 +248,14 @@ begin
   else
     v_locked := _lock_stream(p_channel, p_scope, _lock_origin());
   end if;
-  s := v_locked.r;
   v_origin := _server_origin();
   v_now := clock_timestamp();
 
   <<fast_path>>
   begin
-    exit fast_path when s.closed is not false or s.sealed or p_seal
+    exit fast_path when v_locked.row_tid is null; -- the stream is new, or another transaction has locked it
+    s := v_locked.r;
+    exit fast_path when s.closed or s.sealed or p_seal
        or s.head = 9223372036854775807 or p_expected is not null;
     if p_ephemeral then
       exit fast_path when _must_record_ephemeral(s, v_now);
@@ -285,9 +291,9 @@ begin
     if not found then perform _raise_row_not_updated(); end if;
     if _trim_is_due(s.stream_id, s.head, sequence) then perform _trim(p_channel, p_scope); end if;
 
-    select * into v_config from announcement_config;
+    select c as r, c.inline_bytes into v_config from announcement_config c;
     if not found then perform _raise_needs_repair(); end if;
-    v_ignored := _send_envelope(v_config, v_origin, coalesce(
+    v_ignored := _send_envelope(v_config.r, v_origin, coalesce(
       _entry(p_channel, p_scope, s.epoch, sequence, _micros(v_now), p_content_type, p_event_type, p_headers,
              p_payload, v_config.inline_bytes),
       _pointer(p_channel, p_scope, s.epoch, s.stream_id, sequence)));
