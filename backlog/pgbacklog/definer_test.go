@@ -78,3 +78,20 @@ func TestDefiner_TakesNoCodeFromCaller(t *testing.T) {
 		assert.Empty(t, functionsWhere(t, conn, "prosecdef and "+condition), problem)
 	}
 }
+
+func TestDefiner_TriggerFunctionsRefuseOtherTables(t *testing.T) {
+	t.Parallel()
+	conn := dialWithWrappers(t)
+	functions := functionsWhere(t, conn, "prosecdef and prorettype = 'trigger'::regtype")
+	require.NotEmpty(t, functions)
+	// The tables have the same names as Fanfare's, but no columns, so reading a column before the
+	// check causes a different error.
+	for _, table := range pgtest.Query[[]string](t, conn, "select array(select tablename::text from pg_tables where schemaname = 'fanfare')") {
+		pgtest.Exec(t, conn, "create temporary table "+table+" ()")
+		for _, function := range functions {
+			pgtest.Exec(t, conn, "create or replace trigger t after insert on "+table+" for each row execute function "+function)
+			_, err := conn.Exec(t.Context(), "insert into "+table+" default values")
+			require.True(t, hasCode(err, codeInsufficientPrivilege), "%s on %s: %v", function, table, err)
+		}
+	}
+}

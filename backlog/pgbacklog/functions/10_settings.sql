@@ -17,11 +17,22 @@ begin
   insert into announcement_keys (key, inner_pad, outer_pad) values (v_key, v_inner, v_outer);
 end $$;
 
+-- Every SECURITY DEFINER trigger function calls this for a table other than its own, before it reads
+-- NEW or OLD. A role with EXECUTE could otherwise attach the function to a temporary table, whose
+-- columns' casts would run as the schema's owner.
+create or replace function _raise_wrong_table() returns void language plpgsql volatile as $$
+begin
+  raise exception using errcode = '42501', message = 'fanfare: permission denied: this trigger function is internal';
+end $$;
+
 -- Copies the settings and the newest key into announcement_config, so that a publish reads
 -- only one row. "F1" is the version of the NOTIFY payload format.
 create or replace function _refresh_announcement_config() returns trigger
 language plpgsql security definer set search_path from current as $$
 begin
+  if tg_relid <> 'settings'::regclass and tg_relid <> 'announcement_keys'::regclass then
+    perform _raise_wrong_table();
+  end if;
   insert into announcement_config as a (notify_channel, inline_bytes, prefix, inner_prefix, outer_pad)
   select g.notify_channel, g.inline_bytes, p.prefix, k.inner_pad || convert_to(p.prefix, 'UTF8'), k.outer_pad
     from settings g, announcement_keys k, concat(E'F1\t', k.key_id, E'\t') p(prefix)

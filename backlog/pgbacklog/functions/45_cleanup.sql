@@ -112,6 +112,7 @@ $$;
 create or replace function _rescan_after_grace_change() returns trigger
 language plpgsql security definer set search_path from current as $$
 begin
+  if tg_relid <> 'settings'::regclass then perform _raise_wrong_table(); end if;
   perform _request_rescan('', true);
   return null;
 end $$;

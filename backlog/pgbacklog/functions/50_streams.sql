@@ -90,6 +90,7 @@ end $$;
 create or replace function _delete_stream_name() returns trigger
 language plpgsql security definer set search_path from current set enable_seqscan = off as $$
 begin
+  if tg_relid <> 'streams'::regclass then perform _raise_wrong_table(); end if;
   delete from stream_names n where n.channel = old.channel and n.scope = old.scope;
   return null;
 end $$;

@@ -255,7 +255,10 @@ end $$;
 create or replace function _check_task() returns trigger
 language plpgsql volatile security definer set search_path from current as $$
 declare
-  v_problem pg_catalog.text := case
+  v_problem pg_catalog.text;
+begin
+  if tg_relid <> 'tasks'::regclass then perform _raise_wrong_table(); end if;
+  v_problem := case
     when octet_length(new.channel) > 255 or new.channel ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]'
       then 'channel must be 1 to 255 bytes without control characters'
     when starts_with(new.channel, 'fanfare.') then 'channel must not begin with "fanfare.", which is reserved'
@@ -283,7 +286,6 @@ declare
                                 else '{completed,dead,canceled}' end)
       then 'state must be waiting or running or, if finished is set, completed, dead or canceled'
   end;
-begin
   if v_problem is not null then
     raise exception using errcode = '23514', message = 'fanfare: ' || v_problem;
   end if;
@@ -297,10 +299,12 @@ end $$;
 create or replace function _check_new_task() returns trigger
 language plpgsql volatile security definer set search_path from current as $$
 declare
-  v_max_bytes int := (select bytes from _max_frame_bytes());
+  v_max_bytes int;
   v_last_id   bigint;
   v_problem   pg_catalog.text;
 begin
+  if tg_relid <> 'tasks'::regclass then perform _raise_wrong_table(); end if;
+  v_max_bytes := (select bytes from _max_frame_bytes());
   begin
     v_last_id := currval('task_ids');
   exception when object_not_in_prerequisite_state then -- the session has generated no ID
