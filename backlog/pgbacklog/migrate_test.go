@@ -665,6 +665,45 @@ func TestMigrationSQL(t *testing.T) {
 	})
 }
 
+// A role with CREATE on public can add a closer match than a built-in function. If the path lists
+// pg_catalog last, the role can also replace an exact match or a type.
+func TestMigrate_IgnoresObjectsOnSearchPath(t *testing.T) {
+	t.Parallel()
+	script, err := MigrationSQL("printed")
+	require.NoError(t, err)
+	for _, path := range []string{"public", "public, pg_catalog"} {
+		t.Run(path, func(t *testing.T) {
+			url := pgtest.NewDatabase(t)
+			conn := pgtest.Dial(t, url)
+			// A sequence also records the calls whose errors Migrate ignores.
+			pgtest.Exec(t, conn, "create sequence calls; create publication cdc for all tables")
+			for _, function := range []string{
+				"unnest(text[]) returns setof text", "hashtextextended(text, int) returns bigint", "quote_ident(name) returns text",
+				"current_setting(text) returns text", "set_config(text, text, boolean) returns text", "pg_backend_pid() returns int",
+			} {
+				pgtest.Exec(t, conn, "create function "+function+" language plpgsql as $$ begin raise 'call %', nextval('public.calls'); end $$")
+			}
+			pgtest.Exec(t, conn, shadowTypesSQL+"; alter database "+conn.Config().Database+" set search_path = "+path)
+
+			for range 2 { // an installation, and then a check of the existing schema
+				execute(t, url, script)
+				migrate(t, url, DefaultSchema)
+			}
+			require.False(t, pgtest.Query[bool](t, conn, "select is_called from calls"))
+		})
+	}
+}
+
+func TestMigrationSQL_RestoresSearchPathIfSchemaIsNewer(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	pgtest.Exec(t, conn, futureMigrationScript(t, "select"))
+	script, err := MigrationSQL(DefaultSchema)
+	require.NoError(t, err)
+	pgtest.Exec(t, conn, "set search_path = app; begin;"+script)
+	require.Equal(t, "app", pgtest.Query[string](t, conn, "show search_path"))
+}
+
 // This test runs the SQL of the installation guide. The writer has locked the streamed table but not
 // yet its partition or the outbox, so a removal that locks either of those first would deadlock with it.
 func TestDocumentedRemoval_FailsNoWrite(t *testing.T) {
