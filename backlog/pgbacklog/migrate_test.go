@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -735,4 +736,22 @@ func TestDocumentedRemoval_FailsNoWrite(t *testing.T) {
 	require.NoError(t, <-removed)
 	pgtest.Exec(t, writer, "insert into orders values (2)")
 	require.True(t, pgtest.Query[bool](t, writer, "select to_regnamespace('fanfare') is null"))
+}
+
+// SECURITY DEFINER functions run as their owner, which on a subscriber is usually a superuser.
+func TestDocumentedSubscriberRepair_GrantsNothingToPublic(t *testing.T) {
+	t.Parallel()
+	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/operations/deployment.md"))
+	require.NoError(t, err)
+	script := regexp.MustCompile("(?s)## Logical replication.*?```sh\n(.*?)```").FindSubmatch(guide)[1]
+	server := pgtest.Start(t)
+	publisher, subscriber := server.NewDatabase(t), server.NewDatabase(t)
+	migrate(t, publisher, "")
+
+	cmd := exec.CommandContext(t.Context(), "sh", "-c", string(script))
+	cmd.Env = append(os.Environ(), "PATH="+server.BinDir()+":"+os.Getenv("PATH"), "PUBLISHER="+publisher, "SUBSCRIBER="+subscriber)
+	output, err := cmd.CombinedOutput()
+	require.NoError(t, err, "%s", output)
+	require.Zero(t, pgtest.Query[int](t, pgtest.Dial(t, subscriber), `select count(*) from pg_proc
+		where pronamespace = 'fanfare'::regnamespace and prosecdef and has_function_privilege('public', oid, 'execute')`))
 }
