@@ -88,7 +88,9 @@ var (
 )
 
 // GapError is the error of [Subscription.Frames] when durable frames are missing. To
-// continue, reload the application's state and subscribe [After] Gap.ResumeAfter.
+// continue, get the stream's head from [Client.GetStream], then reload the application's
+// state, and subscribe [After] that head. Use the zero [Position] if the stream is not
+// found. Frames may repeat the reloaded state.
 type GapError struct{ Gap Gap }
 
 // Error formats the gap's position and reason.

@@ -414,7 +414,10 @@ export class Frame {
   json<T = any>(): T;
 }
 
-/** Frames after `requested` are unavailable. Reload your state from its source. */
+/**
+ * Frames after `requested` are unavailable. Reload your state from its source. Delivery continues
+ * meanwhile, so hold back later frames and gaps until the reload ends.
+ */
 export interface Gap {
   readonly stream: Stream;
   /**

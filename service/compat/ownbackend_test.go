@@ -191,14 +191,20 @@ func TestOwnBackendGuide_RelayEventIDs(t *testing.T) {
 	}
 }
 
-// A page that reopens its EventSource after Back cannot set the Last-Event-ID header.
+// A page that starts after its rendered data, or reopens its EventSource after Back, cannot
+// set the Last-Event-ID header.
 func TestOwnBackendGuide_ResumesFromParameter(t *testing.T) {
 	for _, file := range []string{"pass_through.py", "pass_through.ts", "relay.py", "relay.ts"} {
 		t.Run(file, func(t *testing.T) {
 			b := newOwnBackend(t, file)
 			servicetest.Serve(t, "--store", "sqlite::memory:", "--grpc", b.grpcAddr, "--http", b.httpAddr, "--jwt-secret-file", filepath.Join(b.dir, "secret"))
 			b.start()
-			b.publish(1, 3, "--seal > positions")
+			b.publish(0, 0, "--ephemeral") // causes a gap at every start, which must not reload the page
+			b.publish(1, 3, "> positions")
+			page := servicetest.Launch(t, b.command("exec node browsers.js "+b.origin+" 1 $(sed -n 1p positions)"))
+			b.await(page, `history: 2 3\.`)
+
+			b.run("fanfare seal orders 7 --token-file token --server " + b.grpcAddr)
 			request := `curl -s "` + b.origin + `/orders/7/events?user=0&lastEventId=$(sed -n 1p positions)"`
 			for header, want := range map[string][]string{"": {"data: 2", "data: 3"}, ` -H "Last-Event-ID: $(sed -n 2p positions)"`: {"data: 3"}} {
 				curl := servicetest.Launch(t, b.command(request+header+" | grep '^data: [0-9]'"))

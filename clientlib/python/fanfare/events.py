@@ -86,7 +86,9 @@ class Gap:
 class GapError(FanfareError):
     """Durable frames are missing. Raised by `Subscription.frames`, with the code DATA_LOSS.
 
-    To continue, reload the application's state and subscribe after ``gap.resume_after``.
+    To continue, get the stream's head from ``get_stream``, then reload the application's state,
+    and subscribe after that head. Use ``0-0`` if the stream is not found. Frames may repeat the
+    reloaded state.
     """
 
     def __init__(self, gap: Gap) -> None:

@@ -1,10 +1,11 @@
 // Runs the guide's page as many users, and prints a line whenever all of them have seen the same
-// thing. The arguments are the backend's origin and the number of users.
+// thing. The arguments are the backend's origin, the number of users and, optionally, the page's
+// position. A reload of the page is only recorded, as "gap".
 import { readFileSync } from 'node:fs';
 import { EventSource } from 'eventsource';
 
-const [origin, users] = [process.argv[2], Number(process.argv[3])];
-const page = new Function('EventSource', 'show', 'reloadOrder', readFileSync('page.js', 'utf8'));
+const [origin, users, position] = [process.argv[2], Number(process.argv[3]), process.argv[4] ?? ''];
+const page = new Function('EventSource', 'show', 'document', 'location', readFileSync('page.js', 'utf8'));
 const counts = new Map();
 
 function count(line) {
@@ -24,7 +25,7 @@ for (let user = 0; user < users; user++) {
   });
   class UserEventSource extends EventSource {
     constructor(path) {
-      super(`${origin}${path}?user=${user}`, {
+      super(`${origin}${path}&user=${user}`, {
         async fetch(...args) {
           const response = await fetch(...args);
           count(`status ${response.status}`);
@@ -34,5 +35,5 @@ for (let user = 0; user < users; user++) {
       this.addEventListener('fanfare.subscribed', () => count(`subscribed ${++subscriptions}`));
     }
   }
-  page(UserEventSource, record, () => record('gap'));
+  page(UserEventSource, record, { body: { dataset: { position } } }, { reload: () => record('gap') });
 }
