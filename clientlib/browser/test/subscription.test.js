@@ -24,6 +24,17 @@ test('subscriptions of one tick share a connection, each with its own start', as
   assert.deepEqual([client.status.state, server.open.length, env.pendingTimers], ['idle', 0, 0]);
 });
 
+test('the subscribers of a stream do not share the headers of a frame', async () => {
+  const { env, server, client } = setup();
+  const frames = [];
+  [1, 2].forEach(() => client.subscribe({ channel: 'a' }, { onframe: (frame) => frames.push(frame) }));
+  await env.settle();
+  server.emit('a', 'message', { position: '7-1', payload: '', headers: { color: 'red' } });
+  await env.settle();
+  frames[0].headers.color = 'blue';
+  assert.deepEqual(frames[1].headers, { color: 'red' });
+});
+
 test('encodes names and joins, and keeps the path prefix of the server', async () => {
   const { env, client } = setup({ server: 'https://edge.example/fanfare/', credentials: 'include' });
   client.subscribe({ channel: 'a/b', scope: 'c d&' }, { join: '', member: 'ann' });

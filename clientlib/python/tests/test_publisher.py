@@ -390,6 +390,18 @@ class PublisherTest(unittest.TestCase):
         with mock.patch("fanfare._publisher.MAX_QUEUED_FRAMES", 2):
             asyncio.run(run())
 
+    def test_a_blocking_publish_that_waits_for_room_copies_its_frame(self) -> None:
+        payload, headers = bytearray(b"a"), {"n": "a"}
+
+        def reuse() -> None:  # as another thread could during the wait
+            payload[:], headers["n"] = b"b", "b"
+
+        with Client(self.server.target) as client, client.publisher() as publisher:
+            with mock.patch.multiple(publisher, _is_full=lambda: True, flush=reuse):
+                publisher.publish(FrameInput("reused-blocking", payload=payload, headers=headers)).result()
+            (frame,) = client.read_frames("reused-blocking").frames
+        self.assertEqual((payload, frame.payload, frame.headers["n"]), (b"b", b"a", "a"))
+
     def test_flush_waits_for_a_publish_that_waits_for_room(self) -> None:
         async def run() -> None:
             async with aio.Client(self.server.target) as client, client.publisher() as publisher:

@@ -12,7 +12,9 @@ import (
 	"runtime"
 	"strconv"
 	"strings"
+	"syscall"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -85,6 +87,21 @@ func TestBrokenPipe(t *testing.T) {
 	}
 }
 
+func TestBrokenPipe_ClosedLogStopsWorker(t *testing.T) {
+	t.Parallel()
+	_, address := serveInMemory(t)
+	reader, writer, err := os.Pipe()
+	require.NoError(t, err)
+	defer writer.Close()
+	require.NoError(t, reader.Close())
+	output(t, command(t, "task enqueue c g --data x --server", address))
+	worker := command(t, "task run c g --server", address, "--", "sh", "-c", "echo working >&2")
+	worker.Stderr = writer
+	require.NoError(t, worker.Start())
+	defer time.AfterFunc(testenv.Timeout, func() { _ = worker.Process.Kill() }).Stop()
+	require.EqualError(t, worker.Wait(), "exit status 1")
+}
+
 // Ctrl-C also ends the reader in "fanfare task run ... 2>&1 | tee log", before the worker logs that it stops.
 func TestInterrupt_WorkerFinishesItsTaskWithoutItsLog(t *testing.T) {
 	t.Parallel()
@@ -155,6 +172,10 @@ func TestInterrupt_ExitStatus(t *testing.T) {
 	}
 	subscriber := servicetest.Launch(t, command(t, "subscribe c s --count 1 --json --server", address))
 	require.EqualError(t, interrupt(subscriber, "caught_up"), want)
+	terminated := servicetest.Launch(t, command(t, "subscribe c s --json --server", address))
+	awaitOutput(t, terminated, "caught_up")
+	require.NoError(t, terminated.Signal(syscall.SIGTERM))
+	require.NoError(t, terminated.AwaitExit(t.Context()), "SIGTERM is not Ctrl-C")
 	publisher := servicetest.Launch(t, endlessPublisher(t, address))
 	require.EqualError(t, interrupt(publisher, `-3\n`), want)
 	require.Contains(t, publisher.Stderr.String(), "were stored")
