@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/grpc-ecosystem/go-grpc-middleware/v2/interceptors/recovery"
 	"google.golang.org/grpc"
@@ -137,13 +138,16 @@ func disableCompressionStream(srv any, stream grpc.ServerStream, _ *grpc.StreamS
 // Compression also prevents grpcsend from detecting when a message has been written.
 func disableCompression(ctx context.Context) error {
 	err := grpc.SetSendCompressor(ctx, encoding.Identity)
-	switch {
-	case err == nil:
+	if err == nil {
 		return nil
-	case ctx.Err() != nil:
-		// grpc-go returns a generic error for a canceled call, which would map to INTERNAL.
+	}
+	// grpc-go returns the same error for a canceled call as for headers that were sent too early,
+	// and only the latter is a bug. The context tells them apart, but grpc-go cancels it a moment
+	// after it marks the stream as done.
+	select {
+	case <-ctx.Done():
 		return toRPCError(ctx.Err())
-	default:
+	case <-time.After(5 * time.Second):
 		return toRPCError(err)
 	}
 }

@@ -94,16 +94,23 @@ func TestServerOptions_MaxRequestSize(t *testing.T) {
 // return the context's error instead of INTERNAL.
 func TestDisableCompression_CanceledCall(t *testing.T) {
 	t.Parallel()
-	canceledCtx, cancel := context.WithCancel(t.Context())
-	cancel()
-	expiredCtx, cancelExpired := context.WithDeadline(t.Context(), time.Unix(0, 0))
-	defer cancelExpired()
-	for want, ctx := range map[codes.Code]context.Context{codes.Canceled: canceledCtx, codes.DeadlineExceeded: expiredCtx, codes.Internal: t.Context()} {
-		// These contexts have no gRPC call, so SetSendCompressor always fails.
-		_, err := disableCompressionUnary(ctx, nil, nil, nil)
-		require.Equal(t, want, status.Code(err))
-		require.Equal(t, want, status.Code(disableCompressionStream(nil, &stalledStream{ctx: ctx}, nil, nil)))
-	}
+	synctest.Test(t, func(t *testing.T) {
+		canceledCtx, cancel := context.WithCancel(t.Context())
+		cancel()
+		expiredCtx, cancelExpired := context.WithDeadline(t.Context(), time.Unix(0, 0))
+		defer cancelExpired()
+		for want, ctx := range map[codes.Code]context.Context{codes.Canceled: canceledCtx, codes.DeadlineExceeded: expiredCtx, codes.Internal: t.Context()} {
+			// These contexts have no gRPC call, so SetSendCompressor always fails.
+			_, err := disableCompressionUnary(ctx, nil, nil, nil)
+			require.Equal(t, want, status.Code(err))
+			require.Equal(t, want, status.Code(disableCompressionStream(nil, &stalledStream{ctx: ctx}, nil, nil)))
+		}
+
+		// grpc-go marks the stream as done before it cancels the context.
+		lateCtx, cancelLate := context.WithCancel(t.Context())
+		time.AfterFunc(time.Millisecond, cancelLate)
+		require.Equal(t, codes.Canceled, status.Code(disableCompression(lateCtx)))
+	})
 }
 
 // observedStream passes a copy of each response to onSend.

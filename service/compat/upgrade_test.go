@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -247,6 +248,7 @@ type deployment struct {
 	oldBinary, secret string
 	flags, addresses  []string
 	processes         []*servicetest.Process
+	binaries          []string // of the processes
 	adminToken        string
 	client            *clientlib.Client                // balances across the replicas
 	stubs             []fanfarev1.FanfareServiceClient // one per replica
@@ -270,7 +272,7 @@ func startDeployment(t *testing.T, oldBinary string, replicas int, flags ...stri
 		"--subscribe", "fanfare.feed")
 	// A subject would add a header to each frame, which the validators would take for a change.
 	trafficToken := bearer(d.token("", "--publish", "*", "--quota-publish-rate", "1000000000"))
-	d.processes = make([]*servicetest.Process, replicas)
+	d.processes, d.binaries = make([]*servicetest.Process, replicas), make([]string, replicas)
 	for i := range replicas {
 		d.addresses = append(d.addresses, pgtest.FreeAddress(t))
 		d.replace(i, oldBinary)
@@ -307,6 +309,7 @@ func (d *deployment) replace(i int, binary string) {
 	if d.processes[i] != nil {
 		d.stop(i)
 	}
+	d.binaries[i] = binary
 	d.processes[i] = servicetest.Launch(d.t, fanfareCommand(binary, append([]string{"serve", "--grpc", d.addresses[i],
 		"--http", "off", "--drain-delay", "0", "--backlog", "1000000000", "--jwt-secret-file", d.secret}, d.flags...)...))
 	_, err := d.processes[i].AwaitReady(d.t.Context())
@@ -318,7 +321,10 @@ func (d *deployment) stop(i int) {
 	p := d.processes[i]
 	require.NoError(d.t, p.Signal(syscall.SIGTERM))
 	require.NoError(d.t, p.AwaitExit(d.t.Context()))
-	assert.Empty(d.t, p.Stderr.Lines("level=ERROR"))
+	assert.Empty(d.t, slices.DeleteFunc(p.Stderr.Lines("level=ERROR"), func(line string) bool {
+		// 0.9.0 can log this for a call that is canceled just as it starts.
+		return d.binaries[i] == d.oldBinary && strings.Contains(line, "set send compressor called after headers sent or stream done")
+	}))
 }
 
 var (
