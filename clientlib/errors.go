@@ -95,7 +95,7 @@ type GapError struct{ Gap Gap }
 
 // Error formats the gap's position and reason.
 func (e *GapError) Error() string {
-	return fmt.Sprintf("frames are missing after position %s (%s); to skip them, subscribe after %s", e.Gap.Requested, e.Gap.Reason, e.Gap.ResumeAfter)
+	return fmt.Sprintf("frames are missing after position %s (%s); get the stream's head, reload your state, and subscribe after that head", e.Gap.Requested, e.Gap.Reason)
 }
 
 // Error is an error from the server or the transport.

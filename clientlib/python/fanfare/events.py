@@ -94,7 +94,8 @@ class GapError(FanfareError):
     def __init__(self, gap: Gap) -> None:
         super().__init__(
             grpc.StatusCode.DATA_LOSS,
-            f"frames are missing after position {gap.requested}; to skip them, subscribe after {gap.resume_after}",
+            f"frames are missing after position {gap.requested}; "
+            "get the stream's head, reload your state, and subscribe after that head",
             reason=gap.reason.name,
             position=gap.requested,
         )
