@@ -579,7 +579,7 @@ func TestSubscribe_DetectsSilentlyDroppedConnection(t *testing.T) {
 func TestSubscribe_ResumesAfterDrain(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)
-	replacementHandler := sse.New(f.client, sse.Config{})
+	replacementHandler := sse.New(f.client, sse.Config{Authorize: sse.AllowAll})
 	t.Cleanup(replacementHandler.Close)
 	f.publish("before drain")
 	page := openPage(t, f.url)

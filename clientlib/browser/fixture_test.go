@@ -70,7 +70,7 @@ type options struct {
 
 func newFixture(t testing.TB, configure func(*options)) *fixture {
 	t.Helper()
-	o := options{sseConfig: sse.Config{Retry: 50 * time.Millisecond}}
+	o := options{sseConfig: sse.Config{Authorize: sse.AllowAll, Retry: 50 * time.Millisecond}}
 	if configure != nil {
 		configure(&o)
 	}

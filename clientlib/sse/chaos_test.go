@@ -51,7 +51,7 @@ func (e *edge) start(t *testing.T) {
 	require.NoError(t, err)
 	// RelayBytes and MaxRelayBytes keep the handler's event caches tiny, so that
 	// reconnecting clients have to replay frames from a replica.
-	e.handler = sse.New(e.client, sse.Config{Retry: time.Millisecond, RelayBytes: 4 << 10, MaxRelayBytes: 12 << 10})
+	e.handler = sse.New(e.client, sse.Config{Authorize: sse.AllowAll, Retry: time.Millisecond, RelayBytes: 4 << 10, MaxRelayBytes: 12 << 10})
 	server := &http.Server{Handler: e.handler, ErrorLog: log.New(&e.errorLog, "", 0), Protocols: protocols(true, true)}
 	e.server = server
 	go func() { _ = server.Serve(listener) }()

@@ -29,11 +29,12 @@ const (
 	defaultMaxReplayBytes   = 256 << 20
 )
 
-// Config configures a [Handler]. Zero or negative values select the defaults.
+// Config configures a [Handler]. Authorize is required. For the other fields, zero or negative
+// values select the defaults.
 type Config struct {
 	// Authorize decides whether a request may read all the given streams. Return a
 	// *[Rejection] to deny the request permanently. Any other error is logged, and the
-	// client is told to reconnect later.
+	// client is told to reconnect later. If every stream is public, use [AllowAll].
 	//
 	// Check every element of streams. With per_stream=true, which the browser client uses, streams
 	// may contain repeats and omits invalid streams; it is never empty. After a 403, Authorize is
@@ -41,7 +42,7 @@ type Config struct {
 	// used, so Authorize should have no side effects.
 	//
 	// Authorize is called concurrently, should honor the request's context, and must not
-	// retain the slice. If Authorize is nil, all requests are allowed.
+	// retain the slice.
 	Authorize func(r *http.Request, streams []clientlib.Stream) (Grant, error)
 	// Parameters lists extra query parameters that Authorize reads. The parameters that
 	// a [Signer] adds are always allowed. Unknown parameters are rejected with 400.
@@ -145,6 +146,11 @@ type Config struct {
 	// Experimental: this field may change in any release.
 	OnHijackedClose func(net.Conn)
 }
+
+// AllowAll is a [Config.Authorize] function that lets every request read every stream that the
+// handler's client may read. Middleware that requires a login does not make it safe, because each
+// user could still read the streams of all others.
+func AllowAll(*http.Request, []clientlib.Stream) (Grant, error) { return Grant{}, nil }
 
 // Grant is the result of a successful [Config.Authorize].
 type Grant struct {

@@ -25,7 +25,16 @@ func Example() {
 		log.Panic(err)
 	}
 	defer client.Close()
-	handler := sse.New(client, sse.Config{AllowedOrigins: []string{"https://app.example.com"}})
+	// The channel "chat" is public here. The example of Config checks a session too.
+	authorize := func(_ *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
+		for _, stream := range streams {
+			if stream.Channel != "chat" {
+				return sse.Grant{}, &sse.Rejection{Status: http.StatusForbidden, Message: "not a public stream"}
+			}
+		}
+		return sse.Grant{}, nil
+	}
+	handler := sse.New(client, sse.Config{Authorize: authorize, AllowedOrigins: []string{"https://app.example.com"}})
 	defer handler.Close()
 	mux := http.NewServeMux()
 	mux.Handle("/v1/events", handler)

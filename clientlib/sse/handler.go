@@ -85,9 +85,12 @@ type counters struct {
 // With a nil client the handler is a placeholder for use during startup or shutdown: it
 // tells every valid request to reconnect later, without calling Authorize.
 //
-// New panics if [Config.AllowedOrigins] is invalid. Validate user input with
-// [CheckOrigins] first.
+// New panics if [Config.Authorize] is nil, except in a placeholder. It also panics if
+// [Config.AllowedOrigins] is invalid, so validate user input with [CheckOrigins] first.
 func New(client *clientlib.Client, config Config) *Handler {
+	if client != nil && config.Authorize == nil {
+		panic("sse: Config.Authorize is nil; check each request's streams, or use sse.AllowAll if every stream is public")
+	}
 	h := &Handler{
 		client: client, config: config.withDefaults(), maxDirectWakes: turns.MaxDirect, wakeToken: turns.NewToken(),
 		relays: map[clientlib.Stream]*relay{}, retired: map[*relay]struct{}{},
@@ -377,7 +380,7 @@ func isForbidden(err error) bool {
 }
 
 func (h *Handler) authorize(r *http.Request, streams []clientlib.Stream) (Grant, error) {
-	if h.config.Authorize == nil || len(streams) == 0 {
+	if len(streams) == 0 {
 		return Grant{}, nil
 	}
 	g, err := h.config.Authorize(r, streams)

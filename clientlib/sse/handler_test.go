@@ -54,6 +54,11 @@ func failWith(err *error) func(*http.Request, []clientlib.Stream) (sse.Grant, er
 	return func(*http.Request, []clientlib.Stream) (sse.Grant, error) { return sse.Grant{}, *err }
 }
 
+func TestNew_RequiresAuthorize(t *testing.T) {
+	_, client := startUpstream(t)
+	require.Panics(t, func() { sse.New(client, sse.Config{}) })
+}
+
 func TestHandler_AuthorizeErrors(t *testing.T) {
 	var authErr error
 	f, _ := newFakeFixture(t, sse.Config{Authorize: failWith(&authErr)})

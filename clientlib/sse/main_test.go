@@ -59,6 +59,9 @@ func newFakeFixture(t *testing.T, config sse.Config, options ...func(*http.Serve
 }
 
 func serveOn(t *testing.T, listener net.Listener, client *clientlib.Client, config sse.Config, options ...func(*http.Server)) *fixture {
+	if config.Authorize == nil {
+		config.Authorize = sse.AllowAll
+	}
 	if hijacks(t) {
 		config.OnHijackedClose = func(net.Conn) {}
 	}

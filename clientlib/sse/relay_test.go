@@ -398,7 +398,7 @@ func TestRelay_HurriesOnlyWithEphemeralFrames(t *testing.T) {
 func BenchmarkRoomsOnBusyProcessors(b *testing.B) {
 	const rooms, members = 100, 5
 	upstream, client := startUpstream(b)
-	handler := sse.New(client, sse.Config{})
+	handler := sse.New(client, sse.Config{Authorize: sse.AllowAll})
 	server := httptest.NewServer(handler)
 	defer server.Close()
 	defer handler.Close()

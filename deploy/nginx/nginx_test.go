@@ -187,6 +187,9 @@ type sseServer struct {
 func newSSEServer(t *testing.T, replica *servicetest.Replica, config sse.Config) *sseServer {
 	t.Helper()
 	client := clientlib.New(replica.Conn)
+	if config.Authorize == nil {
+		config.Authorize = sse.AllowAll
+	}
 	handler := sse.New(client, config)
 	server := httptest.NewServer(handler)
 	t.Cleanup(func() {
