@@ -25,6 +25,8 @@ import (
 // concurrent use. Create one per process and share it.
 type Conn struct {
 	cfg Config
+	// tokenGuard is nil if calls may carry tokens.
+	tokenGuard *tokenGuard
 	// goroutines tracks the goroutines that Close waits for.
 	goroutines sync.WaitGroup
 	// returnToHubSem is a semaphore that serializes ReturnToHub.
@@ -61,6 +63,10 @@ func New(cfg Config) (*Conn, error) {
 		return nil, err
 	}
 	c := &Conn{cfg: cfg, returnToHubSem: make(chan struct{}, 1), routes: map[*route]struct{}{}, since: time.Now(), backoff: newStartBackoff()}
+	if !cfg.HubOnly && !cfg.SendsOwnToken {
+		c.tokenGuard = &tokenGuard{logger: cfg.Logger}
+		c.cfg.DialOptions = slices.Concat(cfg.DialOptions, c.tokenGuard.dialOptions())
+	}
 	if cfg.Hub == NoHub {
 		return c, nil
 	}

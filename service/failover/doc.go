@@ -37,6 +37,12 @@
 // hub reports that the database is unavailable, a local server would not help, and its
 // extra connections would slow the database's recovery.
 //
+// # Tokens
+//
+// A local server cannot check tokens, so by default a Conn refuses calls that carry one. Set
+// [Config.SendsOwnToken] if the token is the worker's own, or [Config.HubOnly] if the worker
+// passes on its users' tokens.
+//
 // # Database connections
 //
 // When a hub crashes, all its workers need PostgreSQL connections at once. To avoid

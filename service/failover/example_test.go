@@ -43,10 +43,12 @@ func Example() {
 }
 
 // The hub is a Fanfare server that the worker processes on a host share. Use HubOnly for
-// workers without database access, and NoHub to ignore FANFARE_HUB.
+// workers that have no database access or pass on their users' tokens, SendsOwnToken for workers
+// with a token of their own, and NoHub to ignore FANFARE_HUB.
 func ExampleConfig() {
 	for _, cfg := range []failover.Config{
 		{Hub: "unix:///run/fanfare/fanfare.sock", HubOnly: true},
+		{Hub: "127.0.0.1:7420", Database: "postgres://app@db.internal/app", SendsOwnToken: true},
 		{Hub: failover.NoHub, Database: "postgres://app@db.internal/app"},
 	} {
 		conn, err := failover.New(cfg)
@@ -57,6 +59,7 @@ func ExampleConfig() {
 		conn.Close()
 	}
 	// Output:
+	// true
 	// true
 	// false
 }
