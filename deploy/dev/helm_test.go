@@ -208,6 +208,26 @@ fanfare: {enabled: true, replicaCount: "4", image: {repository: fanfare}, postgr
 	require.Contains(t, run(t, exec.Command("helm", "template", parent, "--kube-version", "1.27.0")), "replicas: 4")
 }
 
+func TestHelm_JWKSRequiresAudienceOrIssuer(t *testing.T) {
+	t.Parallel()
+	for values, valid := range map[string]bool{
+		"auth.secretName=":                                             false,
+		"flags.jwt-audience=":                                          false,
+		"extraEnv[0].name=TZ,extraEnv[0].value=UTC":                    false,
+		"extraEnv[0].name=FANFARE_JWT_AUDIENCE":                        false,
+		"flags.jwt-audience=shop":                                      true,
+		"flags.jwt-issuer=https://id":                                  true,
+		"extraEnv[0].name=FANFARE_JWT_AUDIENCE,extraEnv[0].value=shop": true,
+		"extraEnv[0].name=FANFARE_JWT_ISSUER,extraEnv[0].valueFrom.secretKeyRef.key=iss": true,
+	} {
+		out, err := helm("template", "flags.jwt-jwks-url=https://id/keys,"+values).CombinedOutput()
+		require.Equal(t, valid, err == nil, "%s: %s", values, out)
+		if !valid {
+			require.Contains(t, string(out), "flags.jwt-audience")
+		}
+	}
+}
+
 func TestHelm_RejectsInvalidValues(t *testing.T) {
 	t.Parallel()
 	for values, want := range map[string]string{

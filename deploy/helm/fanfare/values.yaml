@@ -29,7 +29,7 @@ sqlite:
 
 auth:
   # A Secret whose "jwt-secret" key holds the HMAC key used to verify JWTs.
-  # Alternatively, set jwt-jwks-url or jwt-public-key-file under "flags" below.
+  # Alternatively, set jwt-jwks-url and jwt-audience, or jwt-public-key-file, under "flags" below.
   secretName: ""
 
 tls:

@@ -50,7 +50,7 @@ func (o *authOptions) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
 	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "require JWTs signed with the HMAC secret in a file, given as `[KID=]PATH` where KID is an optional key ID (repeatable); alternatively, set "+secretVariable+" to the secret")
 	f.StringArrayVar(&o.publicKeyFiles, "jwt-public-key-file", nil, "require JWTs verified by a PEM public key in a file, given as `[KID=]PATH` where KID is an optional key ID (repeatable)")
-	f.StringVar(&o.jwksURL, "jwt-jwks-url", "", "require JWTs verified by the JSON Web Key Set at `URL`, which must use https unless the host is a loopback address")
+	f.StringVar(&o.jwksURL, "jwt-jwks-url", "", "require JWTs verified by the JSON Web Key Set at `URL`, which must use https unless the host is a loopback address; needs --jwt-audience or --jwt-issuer")
 	f.StringVar(&o.issuer, "jwt-issuer", "", "accept only JWTs with this \"iss\" claim (default: not checked)")
 	f.StringVar(&o.audience, "jwt-audience", "", "accept only JWTs with this \"aud\" claim (default: not checked)")
 	f.StringVar(&o.permissionsClaim, "jwt-permissions-claim", "", "read permissions from this JWT `CLAIM`: a claim name, or a JSON Pointer such as /app_metadata/fanfare (default: fanfare)")
@@ -78,6 +78,9 @@ func (o *authOptions) check() error {
 		if !isSecureURL(o.jwksURL) {
 			// Do not echo the URL, which may contain a password.
 			return usagef("--jwt-jwks-url must be an https:// URL, or an http:// URL on a loopback address")
+		}
+		if o.issuer == "" && o.audience == "" {
+			return usagef("--jwt-jwks-url requires --jwt-audience or --jwt-issuer, because a provider can sign other applications' tokens with the same keys")
 		}
 	}
 	return cmp.Or(o.loadKeys(), o.loadRules())

@@ -41,13 +41,23 @@ func TestKeyFiles_Invalid(t *testing.T) {
 	sh.run("serve --signed-url-key-file", validKeyFile).expectError(exitUsage, "requires --jwt-secret-file")
 }
 
+func TestAuthOptions_JWKSRequiresAudienceOrIssuer(t *testing.T) {
+	t.Parallel()
+	const url = "https://issuer.example/keys"
+	for _, command := range []string{serveUnableToListen, edgeUnableToListen} {
+		newShell(t).run(command, "--jwt-jwks-url", url).expectError(exitUsage, "--jwt-audience")
+		newShell(t).withEnv("FANFARE_JWT_JWKS_URL="+url, "FANFARE_JWT_AUDIENCE=").run(command).expectError(exitUsage, "--jwt-audience")
+	}
+	require.NoError(t, (&authOptions{jwksURL: url, issuer: "https://issuer.example/shop"}).check())
+}
+
 func TestAuthOptions_JWKSRequiresTLSOrLoopback(t *testing.T) {
 	t.Parallel()
 	for _, url := range []string{"https://issuer.example/keys", "http://localhost:8080/keys", "http://127.0.0.1/keys", "http://[::1]:1/keys"} {
-		require.NoError(t, (&authOptions{jwksURL: url}).check(), url)
+		require.NoError(t, (&authOptions{jwksURL: url, audience: "shop"}).check(), url)
 	}
 	for _, url := range []string{"issuer.example/keys", "ftp://localhost/keys", "http://127.0.0.1.issuer.example/keys"} {
-		require.Error(t, (&authOptions{jwksURL: url}).check(), url)
+		require.Error(t, (&authOptions{jwksURL: url, audience: "shop"}).check(), url)
 	}
 }
 
@@ -98,7 +108,7 @@ func TestSecretVariable_IgnoredBesideAnotherKey(t *testing.T) {
 	for _, flags := range [][]string{
 		{"--jwt-secret-file", otherKey},
 		{"--jwt-public-key-file", tempFile(t, string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: der})))},
-		{"--jwt-jwks-url", jwks.URL},
+		{"--jwt-jwks-url", jwks.URL, "--jwt-audience", "shop"},
 		{"--signed-url-key-file", otherKey},
 	} {
 		edge := sh.withServer(upstream.address).withToken(otherToken).start(edgeOnFreePort, flags...)

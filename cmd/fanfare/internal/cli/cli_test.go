@@ -175,11 +175,15 @@ func TestEnvironment_WarnsAboutUnknownVariables(t *testing.T) {
 		expect(exitOK, "unknown environment variables: FANFARE_HELP, FANFARE_SEVER, FANFARE_VERSION\n")
 }
 
+// These servers stop after they have checked their flags and printed their warnings.
+const (
+	serveUnableToListen = "serve --store sqlite::memory: --grpc 127.0.0.1:0 --http unix://" + os.DevNull + "/http"
+	edgeUnableToListen  = "edge --http unix://" + os.DevNull + "/http"
+)
+
 func TestEnvironment_WarnsAboutEmptySecuritySettings(t *testing.T) {
 	t.Parallel()
-	// Each server stops after its warnings, because it cannot listen.
-	http := " --http unix://" + os.DevNull + "/http"
-	serve, edge, secret := "serve --store sqlite::memory: --grpc 127.0.0.1:0"+http, "edge"+http, tempFile(t, testSecret)
+	serve, edge, secret := serveUnableToListen, edgeUnableToListen, tempFile(t, testSecret)
 	for _, tc := range []struct{ env, command, want string }{
 		{"FANFARE_STORE=", serve, ""},
 		{"FANFARE_JWT_SECRET_FILE=", serve, "FANFARE_JWT_SECRET_FILE"},

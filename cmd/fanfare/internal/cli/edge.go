@@ -62,7 +62,7 @@ On SIGTERM or SIGINT, /healthz returns 503, the edge keeps serving for
 --drain-delay, and browsers are then asked to reconnect. On a second signal, the
 edge exits immediately.`,
 		Example: `  fanfare edge --http 127.0.0.1:7580
-  fanfare edge --server 10.0.0.1:7420 --server 10.0.0.2:7420 --http 0.0.0.0:7480 --jwt-jwks-url https://id.example.com/keys
+  fanfare edge --server 10.0.0.1:7420 --server 10.0.0.2:7420 --http 0.0.0.0:7480 --jwt-jwks-url https://id.example.com/keys --jwt-audience shop
   fanfare edge --server dns:///fanfare:7420 --token-file /run/secrets/token --signed-url-key-file /run/secrets/urls`,
 		Annotations: map[string]string{daemonAnnotation: "true"},
 		Args:        requireNoArgs,

@@ -154,10 +154,10 @@ func TestServe_DefaultHTTPPortInUse(t *testing.T) {
 func TestServeOptions_RemoteAccess(t *testing.T) {
 	t.Parallel()
 	for flags, loopbackOnly := range map[string]bool{
-		"--grpc [::1]:1 --http localhost:2":                            true,
-		"--grpc 0.0.0.0:1 --insecure-allow-remote":                     true,
-		"--http 127.0.0.1:2 --insecure-allow-remote":                   false,
-		"--grpc 0.0.0.0:1 --http :2 --jwt-jwks-url https://id.example": false,
+		"--grpc [::1]:1 --http localhost:2":                                                true,
+		"--grpc 0.0.0.0:1 --insecure-allow-remote":                                         true,
+		"--http 127.0.0.1:2 --insecure-allow-remote":                                       false,
+		"--grpc 0.0.0.0:1 --http :2 --jwt-jwks-url https://id.example --jwt-audience shop": false,
 	} {
 		var o serveOptions
 		cmd := &cobra.Command{}

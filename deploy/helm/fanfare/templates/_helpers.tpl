@@ -90,6 +90,13 @@ timeoutSeconds: 3
 {{- if not (or .auth.secretName (pick .flags "jwt-jwks-url" "jwt-public-key-file" "jwt-secret-file" "insecure-allow-remote" | values | compact)) }}
   {{- fail "authentication is required; set auth.secretName, flags.jwt-jwks-url or flags.jwt-public-key-file" }}
 {{- end }}
+{{- $checksClaim := pick .flags "jwt-audience" "jwt-issuer" | values | compact }}
+{{- range .extraEnv }}
+  {{- if has .name (list "FANFARE_JWT_AUDIENCE" "FANFARE_JWT_ISSUER") }}{{ $checksClaim = or $checksClaim .value .valueFrom }}{{ end }}
+{{- end }}
+{{- if and (get .flags "jwt-jwks-url") (not $checksClaim) }}
+  {{- fail "flags.jwt-jwks-url requires flags.jwt-audience or flags.jwt-issuer, because a provider can sign other applications' tokens with the same keys" }}
+{{- end }}
 {{- if and .tls.clientCASecretName (not .tls.secretName) }}
   {{- fail "tls.clientCASecretName requires tls.secretName" }}
 {{- end }}
