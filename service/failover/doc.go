@@ -5,7 +5,7 @@
 // A [Conn] is a gRPC connection for use with clientlib or the generated stubs. The hub is
 // an ordinary server, usually on a Unix socket:
 //
-//	fanfare serve --store postgres://... --grpc unix:///run/fanfare/fanfare.sock
+//	fanfare serve --store postgres://... --grpc unix:///run/fanfare/fanfare.sock --http off
 //
 // Workers find the hub through [Config.Hub] or, by default, an environment variable:
 //

@@ -181,20 +181,34 @@ const (
 	edgeUnableToListen  = "edge --http unix://" + os.DevNull + "/http"
 )
 
+func TestEnvironment_RefusesEmptyKeySettings(t *testing.T) {
+	t.Parallel()
+	for _, command := range []string{serveUnableToListen, edgeUnableToListen} {
+		for name, flags := range map[string]string{
+			"FANFARE_JWT_SECRET":          "",
+			"FANFARE_JWT_SECRET_FILE":     " --insecure-allow-remote",
+			"FANFARE_JWT_PUBLIC_KEY_FILE": " --http 0.0.0.0:0",
+			"FANFARE_JWT_JWKS_URL":        " --jwt-audience shop",
+			"FANFARE_SIGNED_URL_KEY_FILE": "",
+			"FANFARE_TLS_CLIENT_CA_FILE":  " --insecure-allow-remote",
+		} {
+			newShell(t).withEnv(name+"=").run(command+flags).expectError(exitUsage, name+" is empty")
+		}
+		newShell(t).run(command+" --jwt-jwks-url=").expectError(exitUsage, "--jwt-jwks-url is empty")
+	}
+}
+
 func TestEnvironment_WarnsAboutEmptySecuritySettings(t *testing.T) {
 	t.Parallel()
 	serve, edge, secret := serveUnableToListen, edgeUnableToListen, tempFile(t, testSecret)
 	for _, tc := range []struct{ env, command, want string }{
 		{"FANFARE_STORE=", serve, ""},
-		{"FANFARE_JWT_SECRET_FILE=", serve, "FANFARE_JWT_SECRET_FILE"},
 		{"FANFARE_JWT_SECRET_FILE= FANFARE_JWT_JWKS_URL=", serve + " --jwt-secret-file " + secret, ""},
-		{"FANFARE_JWT_SECRET=", serve, "FANFARE_JWT_SECRET"},
 		{"FANFARE_JWT_SECRET=", serve + " --jwt-secret-file " + secret, ""},
 		{"FANFARE_JWT_AUDIENCE=", serve + " --jwt-secret-file " + secret, "FANFARE_JWT_AUDIENCE"},
-		{"", serve + " --jwt-jwks-url=", "--jwt-jwks-url"},
 		{"", serve + " --tls-cert-file=", "--tls-cert-file"},
 		{"", serve + " --tls-client-ca-file=", "--tls-client-ca-file"},
-		{"FANFARE_SIGNED_URL_KEY_FILE=", edge, "FANFARE_SIGNED_URL_KEY_FILE"},
+		{"FANFARE_JWT_SECRET=", edge + " --signed-url-key-file " + secret, ""},
 		{"FANFARE_TLS_CA_FILE=", edge, "FANFARE_TLS_CA_FILE"},
 		{"FANFARE_TLS_CA_FILE=", edge + " --tls", ""},
 	} {

@@ -69,10 +69,13 @@ edge exits immediately.`,
 		RunE: withFailureExitCode(func(cmd *cobra.Command, _ []string) error {
 			// Unlike a replica, an edge can authorize browsers with signed URLs alone.
 			o.auth.envSecret = p.envSecret(cmd, o.auth.configured() || len(o.signingKeyFiles) > 0)
-			if err := o.check(cmd.Context(), cmd.Flags()); err != nil {
+			if err := o.check(cmd.Context(), p.env, cmd.Flags()); err != nil {
 				return err
 			}
 			p.warnEmptySecurityFlags(cmd, &o.serverOptions)
+			if o.token.credentials() != nil && !o.authRequired() {
+				p.warn(cmd, "warning: the edge has no keys, so any client can read every stream that the edge's token allows; unless those streams are public, give the edge the servers' --jwt-* flags")
+			}
 			if o.upstreamTLS == (clientTLS{}) {
 				p.warnIfEmpty(cmd, "TLS to --server is off", "tls", "tls-ca-file", "tls-client-cert-file", "tls-server-name")
 			}
@@ -88,7 +91,7 @@ edge exits immediately.`,
 	return cmd
 }
 
-func (o *edgeOptions) check(ctx context.Context, flags *pflag.FlagSet) error {
+func (o *edgeOptions) check(ctx context.Context, env map[string]string, flags *pflag.FlagSet) error {
 	if list := strings.Join(o.servers, ","); !strings.Contains(list, "/") { // a path may contain commas
 		o.servers = strings.Split(strings.ReplaceAll(list, " ", ""), ",")
 	}
@@ -103,7 +106,7 @@ func (o *edgeOptions) check(ctx context.Context, flags *pflag.FlagSet) error {
 			return &usageError{fmt.Sprintf("invalid --server %q", server), hint}
 		}
 	}
-	if err := o.serverOptions.check(ctx, flags); err != nil {
+	if err := o.serverOptions.check(ctx, env, flags); err != nil {
 		return err
 	}
 	if o.http == httpOff {

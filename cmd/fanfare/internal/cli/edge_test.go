@@ -182,3 +182,14 @@ func TestEdge_SigningKeyWithoutJWT(t *testing.T) {
 	require.NoError(t, err)
 	openEvents(t, base+signed.String()).await("fanfare.caught_up")
 }
+
+func TestEdge_WarnsIfItHasTokenButNoKeys(t *testing.T) {
+	t.Parallel()
+	const warning = "the edge has no keys"
+	require.NotContains(t, newShell(t).run(edgeUnableToListen).expect(exitFailed).stderr, warning)
+	sh := newShell(t).withEnv("FANFARE_TOKEN=token")
+	sh.run(edgeUnableToListen).expect(exitFailed, warning)
+	for _, flag := range []string{"--jwt-secret-file", "--signed-url-key-file"} {
+		require.NotContains(t, sh.run(edgeUnableToListen, flag, tempFile(t, testSecret)).expect(exitFailed).stderr, warning)
+	}
+}

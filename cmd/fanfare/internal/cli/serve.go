@@ -145,7 +145,7 @@ func (o *serveOptions) addFlags(cmd *cobra.Command) {
 // check validates the flags and fills in derived values.
 func (o *serveOptions) check(ctx context.Context, env map[string]string, flags *pflag.FlagSet) error {
 	o.backlogSet = flags.Changed("backlog")
-	if err := o.serverOptions.check(ctx, flags); err != nil {
+	if err := o.serverOptions.check(ctx, env, flags); err != nil {
 		return err
 	}
 	if o.signer != nil && !o.auth.configured() {

@@ -84,7 +84,10 @@ func (o *serverOptions) addFlags(cmd *cobra.Command) {
 }
 
 // check validates the flags and loads the key files.
-func (o *serverOptions) check(ctx context.Context, flags *pflag.FlagSet) error {
+func (o *serverOptions) check(ctx context.Context, env map[string]string, flags *pflag.FlagSet) error {
+	if err := o.checkEmptyKeyFlags(env, flags); err != nil {
+		return err
+	}
 	o.httpSet = flags.Changed("http")
 	o.maxConnectionsSet = flags.Changed("http-max-connections")
 	switch {
@@ -286,12 +289,28 @@ func httpURL(address, path string, secure bool) string {
 	return "http://" + address + path
 }
 
-// warnEmptySecurityFlags warns if an empty value leaves authentication or TLS off.
+// checkEmptyKeyFlags refuses an empty value that leaves authentication off. It does so on a loopback
+// address too, because a proxy can expose that.
+func (o *serverOptions) checkEmptyKeyFlags(env map[string]string, flags *pflag.FlagSet) error {
+	if o.auth.configured() || len(o.signingKeyFiles) > 0 {
+		return nil
+	}
+	names := []string{"jwt-secret", "jwt-secret-file", "jwt-public-key-file", "jwt-jwks-url", "signed-url-key-file"}
+	if o.allowRemote { // client certificates would be the only protection
+		names = append(names, "tls-client-ca-file")
+	}
+	for _, name := range names {
+		if setting := emptySetting(env, flags, name); setting != "" {
+			return usagef("%s is empty, so authentication would be off; give it a value, or remove it", setting)
+		}
+	}
+	return nil
+}
+
+// warnEmptySecurityFlags warns if an empty value turns off TLS or the check of a claim.
 func (p *program) warnEmptySecurityFlags(cmd *cobra.Command, o *serverOptions) {
 	if o.auth.configured() {
 		p.warnIfEmpty(cmd, "that claim is not checked", "jwt-issuer", "jwt-audience")
-	} else if o.signer == nil {
-		p.warnIfEmpty(cmd, "authentication is off", "jwt-secret", "jwt-secret-file", "jwt-public-key-file", "jwt-jwks-url", "signed-url-key-file")
 	}
 	if o.tls.files == (app.TLSFiles{}) {
 		p.warnIfEmpty(cmd, "TLS is off", "tls-cert-file", "tls-key-file")
