@@ -59,7 +59,7 @@
 // Ephemeral frames are not stored, so a subscription receives them only while it is
 // connected, that is, from [Subscribed] until [Interrupted]. They are never delivered
 // twice. After reconnecting to a stream that is known to carry ephemeral frames, the
-// subscription reports a Gap with the reason [EphemeralMaybeMissed].
+// subscription reports a Gap with the reason [GapEphemeralMaybeMissed].
 //
 // To resume after a restart, save [Subscription.Position] after processing each frame.
 // This gives at-least-once processing, or exactly-once processing if the position is

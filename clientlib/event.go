@@ -67,7 +67,7 @@ type Subscribed struct {
 	// frames after that position are missing.
 	Resumed bool
 	// Ephemeral is true if the stream has ever carried an ephemeral frame. After a
-	// reconnect to such a stream, a Gap with the reason [EphemeralMaybeMissed] follows.
+	// reconnect to such a stream, a Gap with the reason [GapEphemeralMaybeMissed] follows.
 	Ephemeral bool
 	// Trimmed is true if the stream's first frames are no longer retained, so a
 	// subscription started with [Oldest] does not receive the whole stream.
@@ -98,7 +98,7 @@ type Gap struct {
 	// Head is the stream's newest position.
 	Head Position
 	// ResumeAfter is the position after which delivery continues. For
-	// EphemeralMaybeMissed it equals Requested.
+	// GapEphemeralMaybeMissed it equals Requested.
 	ResumeAfter Position
 }
 
@@ -107,17 +107,17 @@ type GapReason int32
 
 // Gap reasons.
 const (
-	// Trimmed means that frames after the position are no longer in the backlog.
-	Trimmed = GapReason(fanfarev1.GapReason_GAP_REASON_TRIMMED)
-	// EpochChanged means that the position belongs to another epoch: the stream was
+	// GapTrimmed means that frames after the position are no longer in the backlog.
+	GapTrimmed = GapReason(fanfarev1.GapReason_GAP_REASON_TRIMMED)
+	// GapEpochChanged means that the position belongs to another epoch: the stream was
 	// closed and reopened, or the database lost commits.
-	EpochChanged = GapReason(fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED)
-	// Ahead means that the position is past the stream's newest frame, because the
+	GapEpochChanged = GapReason(fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED)
+	// GapAhead means that the position is past the stream's newest frame, because the
 	// database lost commits, for example in a failover or restore.
-	Ahead = GapReason(fanfarev1.GapReason_GAP_REASON_AHEAD)
-	// EphemeralMaybeMissed means that ephemeral frames may have been missed. No durable
+	GapAhead = GapReason(fanfarev1.GapReason_GAP_REASON_AHEAD)
+	// GapEphemeralMaybeMissed means that ephemeral frames may have been missed. No durable
 	// frame was lost, and the position is unchanged.
-	EphemeralMaybeMissed = GapReason(fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED)
+	GapEphemeralMaybeMissed = GapReason(fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED)
 )
 
 // String returns the reason's protocol name, such as TRIMMED.

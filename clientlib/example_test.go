@@ -470,11 +470,11 @@ func ExampleGap() {
 		switch event := event.(type) {
 		case *clientlib.Gap:
 			switch event.Reason {
-			case clientlib.EphemeralMaybeMissed:
+			case clientlib.GapEphemeralMaybeMissed:
 				fmt.Println("no durable frame is missing")
-			case clientlib.Trimmed:
+			case clientlib.GapTrimmed:
 				fmt.Println("frames before", event.Oldest, "were trimmed")
-			case clientlib.EpochChanged, clientlib.Ahead:
+			case clientlib.GapEpochChanged, clientlib.GapAhead:
 				fmt.Println("history changed; continuing after", event.ResumeAfter.Sequence)
 			default:
 				fmt.Println("frames are missing:", event.Reason)

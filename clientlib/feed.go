@@ -3,8 +3,8 @@ package clientlib
 // Event types of the marker frames in a feed. A marker has no payload, and reports that the
 // stream in [Frame.Source] was sealed or closed.
 const (
-	EventSourceSealed = "fanfare.source_sealed"
-	EventSourceClosed = "fanfare.source_closed"
+	EventTypeSourceSealed = "fanfare.source_sealed"
+	EventTypeSourceClosed = "fanfare.source_closed"
 )
 
 // Feed returns the stream that carries a copy of every durable frame of a channel, from all

@@ -68,7 +68,7 @@ func (q *queue) dropPreviousInterruptionLocked() {
 		switch e := q.items[n].event.(type) {
 		case *Subscribed, *CaughtUp, *Status:
 		case *Gap:
-			if e.Reason != EphemeralMaybeMissed {
+			if e.Reason != GapEphemeralMaybeMissed {
 				return
 			}
 		case *Interrupted:

@@ -32,7 +32,7 @@ func drain(q *queue) (events []string) {
 
 func TestQueue_CoalescesInterruptions(t *testing.T) {
 	interrupted, subscribed, caughtUp := &Interrupted{}, &Subscribed{}, &CaughtUp{}
-	ephemeralGap, durableGap := &Gap{Reason: EphemeralMaybeMissed}, &Gap{Reason: Trimmed}
+	ephemeralGap, durableGap := &Gap{Reason: GapEphemeralMaybeMissed}, &Gap{Reason: GapTrimmed}
 	for name, test := range map[string]struct {
 		events []Event
 		want   []string

@@ -184,7 +184,7 @@ func (s *resumeState) handleSubscribed(n *fanfarev1.Subscribed, token string) er
 		Trimmed: n.GetOldest() > 1, Closed: n.GetClosed(), Sealed: n.GetSealed(),
 	})
 	if reconnected && s.ephemeral {
-		s.add(&Gap{Reason: EphemeralMaybeMissed, Requested: after, Oldest: n.GetOldest(), Head: head, ResumeAfter: after})
+		s.add(&Gap{Reason: GapEphemeralMaybeMissed, Requested: after, Oldest: n.GetOldest(), Head: head, ResumeAfter: after})
 	}
 	return nil
 }
@@ -192,7 +192,7 @@ func (s *resumeState) handleSubscribed(n *fanfarev1.Subscribed, token string) er
 func (s *resumeState) handleGap(n *fanfarev1.Gap, token string) {
 	g := gapFromProto(n)
 	g.Requested = s.position
-	if g.Reason == EphemeralMaybeMissed {
+	if g.Reason == GapEphemeralMaybeMissed {
 		s.ephemeral = true
 	} else {
 		s.expectGap = false

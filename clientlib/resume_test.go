@@ -133,13 +133,13 @@ func TestResumeState_VerifiesOrder(t *testing.T) {
 		"gap": {
 			start: After(Position{7, 2}),
 			responses: responses{
-				subscribedMsg(pos(7, 2), pos(7, 9), false), gapMsg(Trimmed, pos(7, 2), pos(7, 9), pos(7, 7)),
+				subscribedMsg(pos(7, 2), pos(7, 9), false), gapMsg(GapTrimmed, pos(7, 2), pos(7, 9), pos(7, 7)),
 				framesMsg(pos(7, 8)),
 			},
 			want: []string{"Subscribed", "gap TRIMMED", "7-8"},
 		},
 		"gap into a new epoch": {
-			start: After(Position{7, 2}), responses: responses{subscribed, gapMsg(EpochChanged, pos(7, 2), pos(9, 1), pos(9, 0)), framesMsg(pos(9, 1))},
+			start: After(Position{7, 2}), responses: responses{subscribed, gapMsg(GapEpochChanged, pos(7, 2), pos(9, 1), pos(9, 0)), framesMsg(pos(9, 1))},
 			want: []string{"Subscribed", "gap EPOCH_CHANGED", "9-1"},
 		},
 		"missing Gap after a failed resume": {
@@ -147,7 +147,7 @@ func TestResumeState_VerifiesOrder(t *testing.T) {
 			want: []string{"Subscribed"}, wantOrderError: true,
 		},
 		"gap for ephemeral frames": {
-			start: After(Position{7, 2}), responses: responses{subscribed, gapMsg(EphemeralMaybeMissed, pos(7, 2), pos(7, 9), pos(7, 2)), framesMsg(pos(7, 3))},
+			start: After(Position{7, 2}), responses: responses{subscribed, gapMsg(GapEphemeralMaybeMissed, pos(7, 2), pos(7, 9), pos(7, 2)), framesMsg(pos(7, 3))},
 			want: []string{"Subscribed", "gap EPHEMERAL_MAYBE_MISSED", "7-3"},
 		},
 		"CaughtUp ahead of received frames": {
@@ -198,7 +198,7 @@ func TestResumeState_NextRequest(t *testing.T) {
 	expectResume(Position{7, 4}, subscribedMsg(pos(7, 4), pos(7, 4), false))
 	expectResume(Position{7, 6}, subscribedMsg(pos(7, 4), pos(7, 6), true), framesMsg(pos(7, 5), pos(7, 6)))
 	expectResume(Position{7, 7}, subscribedMsg(pos(7, 6), pos(7, 9), true), framesMsg(pos(7, 7), pos(7, 9)))
-	expectResume(Position{7, 20}, subscribedMsg(pos(7, 7), pos(7, 30), false), gapMsg(Trimmed, pos(7, 7), pos(7, 30), pos(7, 20)))
+	expectResume(Position{7, 20}, subscribedMsg(pos(7, 7), pos(7, 30), false), gapMsg(GapTrimmed, pos(7, 7), pos(7, 30), pos(7, 20)))
 	// This RPC ends before the Gap arrives. The position must not change, so that the server
 	// sends the Gap again on the next RPC.
 	expectResume(Position{7, 20}, subscribedMsg(pos(7, 20), pos(9, 3), false))
@@ -214,7 +214,7 @@ func TestResumeState_FollowsResumeToken(t *testing.T) {
 		token, want string
 	}{
 		{"closed stream", subscribedMsg(zero, head, false), "3-0", "3-0"},
-		{"missed epoch", gapMsg(EpochChanged, zero, head, zero), "4-0", "4-0"},
+		{"missed epoch", gapMsg(GapEpochChanged, zero, head, zero), "4-0", "4-0"},
 		{"token past an unseen frame", caughtUpMsg(zero), "8-1", "4-0"},
 		{"stream removed", heartbeatMsg(zero), "0-0", "0-0"},
 		{"closed without a durable frame", closedMsg(pos(9, 0)), "5-0", "9-0"},

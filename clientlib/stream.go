@@ -2,6 +2,7 @@ package clientlib
 
 import (
 	"context"
+	"math"
 	"time"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -87,7 +88,7 @@ type ReadOptions struct {
 	// retained frame.
 	After *Position
 	// Limit is the maximum number of frames, up to 1,000. Zero means 1,000.
-	Limit uint32
+	Limit int
 }
 
 // Page is a part of a stream's backlog.
@@ -114,7 +115,7 @@ func (c *Client) ReadFrames(ctx context.Context, stream Stream, options ReadOpti
 	if e := stream.validateStrings(); e != nil {
 		return Page{}, e
 	}
-	request := &fanfarev1.ReadFramesRequest{Channel: stream.Channel, Scope: stream.Scope, Limit: options.Limit}
+	request := &fanfarev1.ReadFramesRequest{Channel: stream.Channel, Scope: stream.Scope, Limit: toUint32(options.Limit)}
 	if options.After != nil {
 		request.After = options.After.proto()
 	}
@@ -139,3 +140,6 @@ func (c *Client) ReadFrames(ctx context.Context, stream Stream, options ReadOpti
 func (s Stream) validateStrings() *Error {
 	return validateStrings("", stringField{"channel", s.Channel}, stringField{"scope", s.Scope})
 }
+
+// toUint32 maps a value that is out of range to one that the server refuses.
+func toUint32(n int) uint32 { return uint32(min(uint64(n), math.MaxUint32)) }

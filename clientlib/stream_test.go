@@ -2,6 +2,7 @@ package clientlib_test
 
 import (
 	"context"
+	"math"
 	"testing"
 	"testing/synctest"
 
@@ -27,6 +28,12 @@ func TestStreamCalls_Errors(t *testing.T) {
 	requireCode(t, err, codes.Aborted)
 	_, err = c.ReadFrames(ctx, clienttest.Stream("\xff"), clientlib.ReadOptions{})
 	require.Equal(t, "scope", requireClientError(t, err, codes.InvalidArgument).Field)
+	for _, n := range []int{-1, math.MinInt, math.MaxInt} {
+		_, err = c.ReadFrames(ctx, stream, clientlib.ReadOptions{Limit: n})
+		require.Equal(t, "limit", requireClientError(t, err, codes.InvalidArgument).Field)
+		_, err = c.Enqueue(ctx, "c", "g", nil, clientlib.EnqueueOptions{MaxAttempts: n})
+		require.Equal(t, "max_attempts", requireClientError(t, err, codes.InvalidArgument).Field)
+	}
 }
 
 func (*fakeServer) GetStream(context.Context, *fanfarev1.GetStreamRequest) (*fanfarev1.GetStreamResponse, error) {

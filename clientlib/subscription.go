@@ -149,7 +149,7 @@ func (s *Subscription) All(ctx context.Context) iter.Seq2[Event, error] {
 func (s *Subscription) Frames(ctx context.Context) iter.Seq2[*Frame, error] {
 	return func(yield func(*Frame, error) bool) {
 		for event, err := range s.All(ctx) {
-			if gap, ok := event.(*Gap); ok && gap.Reason != EphemeralMaybeMissed {
+			if gap, ok := event.(*Gap); ok && gap.Reason != GapEphemeralMaybeMissed {
 				err = &GapError{Gap: *gap}
 				s.queue.abortAt(gap.Requested, err)
 				_ = s.Close()

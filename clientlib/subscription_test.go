@@ -405,7 +405,7 @@ func TestSubscription_FramesFailsOnDurableGap(t *testing.T) {
 			require.Nil(t, frame)
 			require.ErrorAs(t, err, &gapErr)
 		}
-		require.Equal(t, clientlib.Ahead, gapErr.Gap.Reason)
+		require.Equal(t, clientlib.GapAhead, gapErr.Gap.Reason)
 		require.Equal(t, stale, sub.Position())
 		require.ErrorIs(t, sub.drain(), gapErr)
 		f.awaitSubscribers(t, 0)

@@ -26,7 +26,7 @@ type EnqueueOptions struct {
 	// Delay postpones the first attempt by up to 365 days.
 	Delay time.Duration
 	// MaxAttempts is 1 to 1,000; 0 means 10.
-	MaxAttempts uint32
+	MaxAttempts int
 	// UniqueKey, if not empty, prevents the task from being stored while the group has a
 	// waiting or running task with the same key. It is at most 255 bytes.
 	UniqueKey string
@@ -92,7 +92,7 @@ func (c *Client) Enqueue(ctx context.Context, channel, group string, payload []b
 	}
 	response, err := callUnary(ctx, c, nonIdempotentCall, c.taskStub.Enqueue, &fanfarev1.EnqueueRequest{
 		Channel: channel, Group: group, Payload: payload, ContentType: options.ContentType, Headers: c.telemetry.inject(ctx, withoutSender(options.Headers), ""),
-		Delay: durationpb.New(options.Delay), MaxAttempts: options.MaxAttempts, UniqueKey: options.UniqueKey, ReleaseKeyOnClaim: options.ReleaseKeyOnClaim,
+		Delay: durationpb.New(options.Delay), MaxAttempts: toUint32(options.MaxAttempts), UniqueKey: options.UniqueKey, ReleaseKeyOnClaim: options.ReleaseKeyOnClaim,
 	})
 	return Enqueued{ID: response.GetTaskId(), Duplicate: response.GetDuplicate()}, err
 }

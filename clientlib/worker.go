@@ -41,7 +41,7 @@ const (
 	maxTimerLag = 100 * time.Millisecond
 )
 
-// Handler runs one attempt of a task. Returning nil completes the task. An error or a panic
+// TaskHandler runs one attempt of a task. Returning nil completes the task. An error or a panic
 // fails the attempt; see also [Permanent] and [RetryAfter].
 //
 // A handler must return soon after ctx is canceled. context.Cause then matches
@@ -52,7 +52,7 @@ const (
 // A handler may instead complete its task by calling the SQL function complete_task in
 // its own transaction, and then return nil. Committing that transaction ends the lease,
 // so the commit should be the handler's last step.
-type Handler func(ctx context.Context, task *Task) error
+type TaskHandler func(ctx context.Context, task *Task) error
 
 // WorkOptions configures [Client.Work].
 type WorkOptions struct {
@@ -91,7 +91,7 @@ type WorkOptions struct {
 // *[Error], such as PERMISSION_DENIED, cancels the handlers at once and is returned.
 // [Client.Close] also cancels the handlers at once, and Work then returns [ErrClosed]. Do
 // not call Close from a handler.
-func (c *Client) Work(ctx context.Context, channel, group string, handler Handler, options WorkOptions) error {
+func (c *Client) Work(ctx context.Context, channel, group string, handler TaskHandler, options WorkOptions) error {
 	if e := validateStrings("", stringField{"channel", channel}, stringField{"group", group}); e != nil {
 		return e
 	}
@@ -129,7 +129,7 @@ func (c *Client) Work(ctx context.Context, channel, group string, handler Handle
 // of which starts a new Work RPC.
 type worker struct {
 	client         *Client
-	handler        Handler
+	handler        TaskHandler
 	handlerTimeout time.Duration
 	maxClaims      int
 	callerContext  context.Context

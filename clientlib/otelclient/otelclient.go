@@ -120,10 +120,10 @@ func (t *telemetry) StartPublish(ctx context.Context, frames []clientlib.FrameIn
 	name := publishOperation
 	if len(frames) == 1 {
 		f := &frames[0]
-		name += " " + f.Channel
+		name += " " + f.Stream.Channel
 		attributes = append(attributes,
-			semconv.MessagingDestinationName(f.Channel),
-			attribute.String("fanfare.scope", f.Scope),
+			semconv.MessagingDestinationName(f.Stream.Channel),
+			attribute.String("fanfare.scope", f.Stream.Scope),
 			semconv.MessagingMessageBodySize(len(f.Payload)))
 	} else {
 		attributes = append(attributes, semconv.MessagingBatchMessageCount(len(frames)))

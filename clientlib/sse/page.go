@@ -359,7 +359,7 @@ func (p *pageBuilder) handle(event clientlib.Event) (complete bool) {
 		}
 		return p.handleFrame(e)
 	case *clientlib.Gap:
-		if e.Reason == clientlib.EphemeralMaybeMissed {
+		if e.Reason == clientlib.GapEphemeralMaybeMissed {
 			p.page.skipsEphemerals = true
 		} else {
 			p.expectsClosedEvent = !awaitsReopen(e.ResumeAfter, e.Head, e.Oldest) && r.closedAt(e.Head)

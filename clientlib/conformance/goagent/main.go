@@ -255,7 +255,7 @@ func (a *agent) runStreamCommand(ctx context.Context, c command) (map[string]any
 		s, err := a.client.GetStream(ctx, c.stream())
 		return map[string]any{"head": s.Head, "oldest": strconv.FormatUint(s.Oldest, 10), "closed": s.Closed, "sealed": s.Sealed}, err
 	default:
-		page, err := a.client.ReadFrames(ctx, c.stream(), clientlib.ReadOptions{After: c.After, Limit: c.Limit})
+		page, err := a.client.ReadFrames(ctx, c.stream(), clientlib.ReadOptions{After: c.After, Limit: int(c.Limit)})
 		return encodePage(c.ID, page), err
 	}
 }

@@ -139,7 +139,7 @@ func TestTerminal_ShowsStatusMessages(t *testing.T) {
 	require.Equal(t, "\x1b[2mpublished, not stored\x1b[22m\n", s.runOnTerminal("publish c e --ephemeral"))
 	require.Contains(t, s.withInput("a\nb\n").runOnTerminal("publish c e --ephemeral --lines"), "2 lines published, not stored")
 	s.mustRun("publish c s")
-	require.Regexp(t, `\x1b\[33mgap: .*: `+gapDetails[clientlib.EpochChanged], s.runOnTerminal("subscribe c s --count 1 --from 1-1"))
+	require.Regexp(t, `\x1b\[33mgap: .*: `+gapDetails[clientlib.GapEpochChanged], s.runOnTerminal("subscribe c s --count 1 --from 1-1"))
 
 	interactiveJob := s.withStdin(newPTY(t).device).start("publish c s")
 	interactiveJob.await("press Ctrl-D")

@@ -255,7 +255,7 @@ func (p *eventPrinter) printNext(ctx context.Context) error {
 		p.subscribed = true
 		p.startReplayProgress(e.ResumeAfter, e.Head)
 	case *clientlib.Gap:
-		if e.Reason != clientlib.EphemeralMaybeMissed {
+		if e.Reason != clientlib.GapEphemeralMaybeMissed {
 			p.startReplayProgress(e.ResumeAfter, e.Head)
 		}
 	case *clientlib.CaughtUp:
@@ -294,9 +294,9 @@ func (p *eventPrinter) printFrame(frame *clientlib.Frame) error {
 	}
 	if source, ok := frame.Source(); ok {
 		switch frame.EventType {
-		case clientlib.EventSourceSealed:
+		case clientlib.EventTypeSourceSealed:
 			return p.printNotice(&notice{text: fmt.Sprintf("scope %q sealed at %s", source.Scope, source.Position)})
-		case clientlib.EventSourceClosed:
+		case clientlib.EventTypeSourceClosed:
 			return p.printNotice(&notice{text: fmt.Sprintf("scope %q closed at %s", source.Scope, source.Position)})
 		}
 		if _, err := p.out.WriteString(p.outDisplay.Escape(source.Scope) + "\t"); err != nil {
@@ -433,7 +433,7 @@ func newNotice(event clientlib.Event, position clientlib.Position) *notice {
 		return &notice{object: eventJSON{"caught_up", resumePoint}, text: "caught up at " + resumePoint}
 	case *clientlib.Gap:
 		missing := fmt.Sprintf("frames after %s are not available", e.Requested)
-		if e.Reason == clientlib.EphemeralMaybeMissed {
+		if e.Reason == clientlib.GapEphemeralMaybeMissed {
 			missing = "ephemeral frames may have been missed"
 		}
 		return &notice{
@@ -476,7 +476,7 @@ func subscribedNotice(e *clientlib.Subscribed, position clientlib.Position) *not
 		n.text += "; the stream is closed, waiting for a publish to reopen it"
 	case e.Trimmed && position.Sequence+1 == e.Oldest:
 		n.text += fmt.Sprintf("; frames before sequence %d were trimmed", e.Oldest)
-		n.detail, n.warning = gapDetails[clientlib.Trimmed], true
+		n.detail, n.warning = gapDetails[clientlib.GapTrimmed], true
 	}
 	return n
 }
@@ -498,8 +498,8 @@ func interruptionCause(err error) string {
 }
 
 var gapDetails = map[clientlib.GapReason]string{
-	clientlib.Trimmed:              "the frames are outside the retention limits; see fanfare policy",
-	clientlib.EpochChanged:         "the stream was closed and reopened, or the position belongs to another stream",
-	clientlib.Ahead:                "the position is beyond the end of the stream",
-	clientlib.EphemeralMaybeMissed: "live delivery was interrupted; no stored frames were missed",
+	clientlib.GapTrimmed:              "the frames are outside the retention limits; see fanfare policy",
+	clientlib.GapEpochChanged:         "the stream was closed and reopened, or the position belongs to another stream",
+	clientlib.GapAhead:                "the position is beyond the end of the stream",
+	clientlib.GapEphemeralMaybeMissed: "live delivery was interrupted; no stored frames were missed",
 }
