@@ -8,6 +8,8 @@ import (
 // Telemetry observes a [Client] and propagates trace contexts. Package
 // [github.com/fanfare-io/fanfare/clientlib/otelclient] implements it for OpenTelemetry. Its
 // methods are called concurrently. They must not block or call the client.
+//
+// Experimental: this interface may change in any release. Package otelclient is stable.
 type Telemetry interface {
 	// StartPublish is called once for each frame or batch, before the first attempt. The
 	// client publishes with the returned context, and calls end with the final result.
@@ -26,6 +28,8 @@ type Telemetry interface {
 
 // WithTelemetry reports the client's activity to t. By default, or if t is nil, nothing is
 // reported and no trace context is propagated.
+//
+// Experimental: see [Telemetry].
 func WithTelemetry(t Telemetry) Option { return func(c *config) { c.telemetry.hooks = t } }
 
 // The server's limits on a frame's headers. Injected trace headers count toward these

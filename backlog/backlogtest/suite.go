@@ -1,5 +1,7 @@
 // Package backlogtest is the conformance suite for implementations of backlog.Store and
 // backlog.TaskStore. A store's tests call [Run], [RunEphemeral], [RunFeeds] and [RunTasks].
+//
+// This package is not part of the supported Go API and may change in any release.
 package backlogtest
 
 import (

@@ -90,15 +90,21 @@ type Config struct {
 	// upstream subscription and an event cache that the stream's clients share. At the
 	// limit, a client that requests a new stream is told to reconnect later. Keep MaxRelays
 	// below the server's subscription limit. Default: 50,000.
+	//
+	// Experimental: this field may change in any release.
 	MaxRelays int
 	// RelayBytes limits each stream's cache of recent events. The newest event is cached
 	// regardless of size. Default: 1 MiB.
+	//
+	// Experimental: this field may change in any release.
 	RelayBytes int
 	// MaxRelayBytes limits the total size of all streams' caches. Default: 256 MiB.
 	MaxRelayBytes int
 	// MaxReplays limits how many replay pages are read from the server at once. Further
 	// reads wait. A replay page is a batch of stored frames, read for a client that needs
 	// events older than the cached ones. Default: 32.
+	//
+	// Experimental: this field may change in any release.
 	MaxReplays int
 	// MaxReplayBytes limits the memory held by data that is waiting to be written to
 	// clients. It counts replay pages, and cached events larger than 16 KiB whose write is
@@ -107,6 +113,8 @@ type Config struct {
 	// At the limit, page reads and large writes wait. To free memory for them, the
 	// client with the oldest blocked write is disconnected if it has read less than 16
 	// KiB in one second. Default: 256 MiB.
+	//
+	// Experimental: this field may change in any release.
 	MaxReplayBytes int
 	// Logger receives errors and rejected requests. Each combination of log message and
 	// rejection reason is logged at most once every 5 s, with a count of suppressed records.

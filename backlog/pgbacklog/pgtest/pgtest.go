@@ -15,6 +15,8 @@
 //   - FANFARE_TEST_POSTGRES_BIN is the directory of initdb and postgres. By default
 //     they are found through PATH, pg_config and common install locations.
 //   - FANFARE_TEST_DATABASE_URL makes NewDatabase use an existing server.
+//
+// This package is not part of the supported Go API and may change in any release.
 package pgtest
 
 import (

@@ -6,6 +6,8 @@
 //
 // Methods fail the test on error or after [testenv.Timeout], so call them only from the
 // test's goroutine.
+//
+// This package is not part of the supported Go API and may change in any release.
 package browsertest
 
 import (

@@ -1,4 +1,6 @@
 // Package clienttest connects Go clients to servers started with servicetest.
+//
+// This package is not part of the supported Go API and may change in any release.
 package clienttest
 
 import (

@@ -1,5 +1,7 @@
 // Package haproxytest runs deploy/haproxy/haproxy.cfg in tests. It needs Linux, where all of
 // 127.0.0.0/8 is loopback, and HAProxy 3.1 or later in FANFARE_TEST_HAPROXY or on PATH.
+//
+// This package is not part of the supported Go API and may change in any release.
 package haproxytest
 
 import (

@@ -1,4 +1,6 @@
 // Package relaytest checks that an example's SSE relay follows the rules for event IDs.
+//
+// This package is not part of the supported Go API and may change in any release.
 package relaytest
 
 import (

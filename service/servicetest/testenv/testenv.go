@@ -1,5 +1,7 @@
 // Package testenv provides the test helpers that all packages share. It imports no
 // product code, so any test can use it.
+//
+// This package is not part of the supported Go API and may change in any release.
 package testenv
 
 import (

@@ -1,4 +1,6 @@
 // Package tlstest creates certificates for tests.
+//
+// This package is not part of the supported Go API and may change in any release.
 package tlstest
 
 import (
