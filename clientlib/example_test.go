@@ -8,7 +8,9 @@ import (
 	"io"
 	"log"
 	"log/slog"
+	"net/mail"
 	"os"
+	"slices"
 	"time"
 
 	"go.opentelemetry.io/otel/propagation"
@@ -193,13 +195,13 @@ func ExampleClient_NewPublisher() {
 		}
 		pending = append(pending, p)
 	}
-	if err := publisher.Close(); err != nil {
-		log.Panic(err)
-	}
 	for _, p := range pending {
 		if _, err := p.Wait(ctx); err != nil {
 			fmt.Printf("failed to publish %s (idempotency key %s): %v\n", p.Frame().Payload, p.Frame().IdempotencyKey, err)
 		}
+	}
+	if err := publisher.Close(); err != nil {
+		log.Panic(err)
 	}
 	last, err := pending[999].Wait(ctx)
 	fmt.Println(last.Position.Sequence, err)
@@ -511,4 +513,122 @@ func ExampleInterrupted() {
 	// Output:
 	// false
 	// true
+}
+
+// Read a stream's backlog page by page, without subscribing.
+func ExampleClient_ReadFrames() {
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"))
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	history := clientlib.Stream{Channel: "orders/history", Scope: "4711"}
+	for _, state := range []string{"placed", "paid", "shipped"} {
+		if _, err := client.Publish(ctx, clientlib.FrameInput{Stream: history, Payload: []byte(state)}); err != nil {
+			log.Panic(err)
+		}
+	}
+
+	options := clientlib.ReadOptions{Limit: 2}
+	for {
+		page, err := client.ReadFrames(ctx, history, options)
+		if err != nil {
+			log.Panic(err)
+		}
+		if page.Gap != nil {
+			fmt.Println("frames are missing:", page.Gap.Reason)
+		}
+		for _, frame := range page.Frames {
+			fmt.Println(frame.Position.Sequence, string(frame.Payload))
+		}
+		if len(page.Frames) == 0 {
+			break
+		}
+		options.After = &page.Next
+	}
+	// Output:
+	// 1 placed
+	// 2 paid
+	// 3 shipped
+}
+
+// Join a room, and follow its members.
+func ExampleClient_WatchPresence() {
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"))
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+
+	room := clientlib.Stream{Channel: "documents", Scope: "budget"}
+	// With authentication, leave the name empty: it is the token's subject.
+	me := clientlib.Member{Name: "ann", Info: "editing"}
+	for update, err := range client.WatchPresence(ctx, room, clientlib.WithJoin(me)) {
+		if err != nil {
+			log.Panic(err)
+		}
+		if slices.Contains(update.Members, me) {
+			fmt.Println("present:", update.Members)
+			break // Leaving the loop ends the watch and, after a grace period, the membership.
+		}
+	}
+	// Output: present: [{ann editing}]
+}
+
+// Store a task for one worker of a group. A unique key prevents a second copy of an unfinished task.
+func ExampleClient_Enqueue() {
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"))
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+
+	options := clientlib.EnqueueOptions{Delay: time.Hour, UniqueKey: "cart-42"}
+	for range 2 {
+		task, err := client.Enqueue(ctx, "reminders", "senders", []byte("cart 42"), options)
+		if err != nil {
+			log.Panic(err)
+		}
+		fmt.Println("duplicate:", task.Duplicate)
+	}
+	// Output:
+	// duplicate: false
+	// duplicate: true
+}
+
+// Run a worker. The handler's result completes the task, retries it or marks it as dead.
+func ExampleClient_Work() {
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"))
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	if _, err := client.Enqueue(ctx, "mail", "senders", []byte("ann@example.com"), clientlib.EnqueueOptions{}); err != nil {
+		log.Panic(err)
+	}
+
+	err = client.Work(ctx, "mail", "senders", func(_ context.Context, task *clientlib.Task) error {
+		address, err := mail.ParseAddress(string(task.Payload))
+		if err != nil {
+			return clientlib.Permanent(err) // a retry would not help
+		}
+		if task.Attempt == 1 { // stands for a response with status 429
+			return clientlib.RetryAfter(100*time.Millisecond, nil)
+		}
+		fmt.Println("sent to", address.Address, "in attempt", task.Attempt)
+		cancel() // A real worker runs until the process gets a signal.
+		return nil
+	}, clientlib.WorkOptions{Concurrency: 8})
+	if err != nil {
+		log.Panic(err)
+	}
+	// Output: sent to ann@example.com in attempt 2
 }

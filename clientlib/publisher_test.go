@@ -7,11 +7,13 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -399,7 +401,7 @@ func TestPublisher_IsolatesOversizedFrame(t *testing.T) {
 			oversizedPublishes = append(oversizedPublishes, enqueueFrame(t, p, oversizedFrame))
 		}
 	}
-	require.NoError(t, p.Close())
+	require.ErrorContains(t, p.Close(), "2 of the publisher's frames failed")
 	requirePublished(t, validPublishes...)
 	for _, pending := range oversizedPublishes {
 		requireCode(t, waitErr(t, pending), codes.ResourceExhausted)
@@ -744,6 +746,82 @@ func TestPublisher_ContinuesAfterRefusal(t *testing.T) {
 			requireCode(t, waitErr(t, pending[0]), codes.Unauthenticated)
 			require.Equal(t, round+1, refreshes)
 		}
+	})
+}
+
+func TestPublisher_ReportsUnreadFailures(t *testing.T) {
+	const message = "unchecked failures"
+	run := func(name string, test func(*testing.T, *fakeServer, *clientlib.Client, *clientlib.Publisher, *testenv.Logs)) {
+		runSynctest(t, name, func(t *testing.T) {
+			server, logs := new(fakeServer), new(testenv.Logs)
+			client := server.client(t, clientlib.WithLogger(logs.Logger()))
+			test(t, server, client, client.NewPublisher(t.Context()), logs)
+		})
+	}
+	run("logs each failure once", func(t *testing.T, _ *fakeServer, _ *clientlib.Client, p *clientlib.Publisher, logs *testenv.Logs) {
+		first := enqueue(t, p, "first\xff", "1", "2")
+		time.Sleep(time.Minute)
+		require.Len(t, logs.Lines(message), 1)
+		require.Len(t, logs.Lines("level=WARN", "2 of the publisher's frames", "first", "INVALID_FIELD"), 1)
+		// Reading an old failure must not hide a new one.
+		require.Error(t, waitErr(t, first[0]))
+		enqueue(t, p, "second\xff", "3")
+		time.Sleep(time.Minute)
+		require.Len(t, logs.Lines(message, "second"), 1)
+		require.ErrorContains(t, p.Close(), "2 of the publisher's frames")
+		require.Len(t, logs.Lines(message), 2)
+	})
+	run("Close names an unread failure", func(t *testing.T, _ *fakeServer, _ *clientlib.Client, p *clientlib.Publisher, logs *testenv.Logs) {
+		unread := enqueue(t, p, "unread\xff", "1")[0]
+		handled := enqueue(t, p, "handled\xff", "2")[0]
+		require.Error(t, waitErr(t, handled))
+		require.Error(t, waitErr(t, handled))
+		err := p.Close()
+		require.Len(t, logs.Lines(message, "1 of the publisher's frames", "unread"), 1)
+		require.ErrorIs(t, err, waitErr(t, unread))
+		require.NoError(t, p.Close())
+	})
+	run("counts more failures than it keeps", func(t *testing.T, _ *fakeServer, _ *clientlib.Client, p *clientlib.Publisher, _ *testenv.Logs) {
+		pending := enqueue(t, p, "bad\xff", make([]string, 3000)...)
+		for _, f := range pending[1:] {
+			require.Error(t, waitErr(t, f))
+		}
+		require.ErrorContains(t, p.Close(), "1 of the publisher's frames")
+	})
+	run("Wait has time to follow", func(t *testing.T, _ *fakeServer, _ *clientlib.Client, p *clientlib.Publisher, logs *testenv.Logs) {
+		for range 10 {
+			pending := enqueue(t, p, "bad\xff", "1")[0]
+			time.Sleep(4 * time.Second)
+			require.Error(t, waitErr(t, pending))
+		}
+		require.NoError(t, p.Close())
+		require.Empty(t, logs.Lines(message))
+	})
+	run("a Wait that gave up does not count", func(t *testing.T, server *fakeServer, _ *clientlib.Client, p *clientlib.Publisher, _ *testenv.Logs) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, err := enqueue(t, p, "s", "1")[0].Wait(ctx)
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		call := server.acceptPublishPipeline()
+		call.expect("1")
+		call.reject("1", &fanfarev1.Error{Code: int32(codes.InvalidArgument)})
+		call.end(nil)
+		require.ErrorContains(t, p.Close(), "1 of the publisher's frames")
+	})
+	run("a blocked Wait counts", func(t *testing.T, _ *fakeServer, client *clientlib.Client, p *clientlib.Publisher, logs *testenv.Logs) {
+		var waiters sync.WaitGroup
+		for _, pending := range enqueue(t, p, "s", make([]string, 1000)...) {
+			waiters.Go(func() { assert.Error(t, waitErr(t, pending)) })
+		}
+		synctest.Wait()
+		require.NoError(t, client.Close())
+		waiters.Wait()
+		require.Empty(t, logs.Lines(message))
+	})
+	run("only the client is closed", func(t *testing.T, _ *fakeServer, client *clientlib.Client, p *clientlib.Publisher, logs *testenv.Logs) {
+		enqueue(t, p, "s", "1", "2", "3")
+		require.NoError(t, client.Close())
+		require.Len(t, logs.Lines(message, "3 of the publisher's frames", "closed"), 1)
 	})
 }
 

@@ -81,6 +81,7 @@ type pipeline struct {
 	callError *Error
 	// refusal is the latest error of an RPC that failed the waiting frames. Close returns it.
 	refusal error
+	unread  *unreadFailures
 	backoff retryBackoff
 	closed  bool
 	// wake signals the sending goroutine.
@@ -116,6 +117,7 @@ func newPipeline(c *Client) pipeline {
 		client:     c,
 		inFlight:   map[uint64]*Pending{},
 		streams:    map[Stream]*streamState{},
+		unread:     newUnreadFailures(),
 		backoff:    c.newBackoff(),
 		wake:       make(chan struct{}, 1),
 		failureCtx: failureCtx,
@@ -559,13 +561,17 @@ func (p *Pending) abortError(err error) error {
 func (p *Publisher) failure() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return cmp.Or(context.Cause(p.failureCtx), p.refusal)
+	return cmp.Or(context.Cause(p.failureCtx), p.refusal, p.unread.err())
 }
 
 func (p *Publisher) resolveLocked(f *Pending, result Published, err error) {
 	f.result, f.err = result, err
 	if err != nil {
 		p.recordFailureLocked(f)
+		// Close can return before a blocked Wait wakes up, so that Wait already counts.
+		if f.waiters.Load() == 0 {
+			f.markRead = p.unread.add(f.input.Stream, err)
+		}
 	}
 	close(f.done)
 	f.endSpan(err)

@@ -68,6 +68,8 @@ type retryPolicy struct {
 	resumeOn string
 	// refusedBy lists the replicas that tryOtherReplica has left since the last delay.
 	refusedBy []string
+	// background is true for workers and publishers, which log an outage even without WithLogger.
+	background bool
 }
 
 func (c *Client) newRetryPolicy() retryPolicy {
@@ -147,7 +149,12 @@ func (r *retryPolicy) logFailure(msg string, e *Error, delay time.Duration, args
 		level = slog.LevelInfo // routine server behavior
 	}
 	args = append(args, "error", e, "retry_in", delay, "failures", r.failures)
-	r.client.logger.Log(context.Background(), level, msg, args...)
+	logger := r.client.logger
+	// One failure is routine: a token has expired, or a proxy has ended an idle call.
+	if r.background && r.failures > 1 {
+		logger = r.client.backgroundLogger
+	}
+	logger.Log(context.Background(), level, msg, args...)
 }
 
 func (r *retryPolicy) shouldLog() bool { return r.failures&(r.failures-1) == 0 }

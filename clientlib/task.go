@@ -136,7 +136,7 @@ func (c *Client) ExtendTask(ctx context.Context, id int64, leaseToken string, le
 }
 
 // Permanent wraps err so that the task is marked dead and is not retried, even if it has
-// attempts left. Permanent returns nil if err is nil.
+// attempts left. Permanent returns nil if err is nil, and a handler that returns nil completes its task.
 func Permanent(err error) error {
 	if err == nil {
 		return nil
@@ -144,11 +144,14 @@ func Permanent(err error) error {
 	return &retryOverrideError{error: err, permanent: true}
 }
 
-// RetryAfter wraps err so that the task's next attempt, if it has one left, is due after
-// delay. The delay is clamped to between 0 and 365 days. It returns nil if err is nil.
-func RetryAfter(err error, delay time.Duration) error {
+// RetryAfter returns an error that makes the task's next attempt, if it has one left, due after
+// delay. The delay is clamped to between 0 and 365 days. The error wraps err.
+//
+// The attempt fails even if err is nil, so do not wrap a call that may succeed. The worker logs the
+// failure at level INFO instead of WARN.
+func RetryAfter(delay time.Duration, err error) error {
 	if err == nil {
-		return nil
+		err = fmt.Errorf("retry in %s", delay)
 	}
 	return &retryOverrideError{error: err, delay: min(max(delay, 0), maxRetryDelay)}
 }

@@ -44,7 +44,8 @@ const (
 // TaskHandler runs one attempt of a task. Returning nil completes the task. An error or a panic
 // fails the attempt; see also [Permanent] and [RetryAfter].
 //
-// A handler must return soon after ctx is canceled. context.Cause then matches
+// A handler must return soon after ctx is canceled. Unless its work is done, it must return an
+// error, such as ctx.Err(), because nil still completes the task. context.Cause matches
 // [ErrHandlerTimeout], [ErrLeaseLost] or [ErrWorkerStopped]. A handler that is still running
 // 10 s later is abandoned: the worker logs it and proceeds as if it had returned an error.
 // Its goroutine keeps running, but no longer counts toward the concurrency limit.
@@ -75,8 +76,8 @@ type WorkOptions struct {
 // Work runs handler for the tasks of a group, each in its own goroutine, until ctx is done.
 // It extends leases while handlers run, and reconnects after transient errors without
 // interrupting the handlers. It leaves a replica that has lost its database as
-// [Client.Subscribe] does, and keeps its leases. Use [WithLogger] to see those errors, failed
-// attempts, lost leases and abandoned handlers.
+// [Client.Subscribe] does, and keeps its leases. It logs outages, failed attempts, lost leases and
+// abandoned handlers to standard error, or to the logger of [WithLogger].
 //
 // Work resends a result until the server accepts or refuses it, even after the lease has
 // expired. It takes no tasks while it holds Concurrency + 1,000 that are running or unconfirmed.
@@ -113,7 +114,7 @@ func (c *Client) Work(ctx context.Context, channel, group string, handler TaskHa
 	w := &worker{
 		client: c, handler: handler, handlerTimeout: options.HandlerTimeout,
 		callerContext: ctx, baseContext: context.WithoutCancel(ctx),
-		logger: c.logger.With("channel", channel, "group", group),
+		logger: c.backgroundLogger.With("channel", channel, "group", group),
 		start:  &fanfarev1.WorkStart{Channel: channel, Group: group, Lease: durationpb.New(options.Lease), PollInterval: durationpb.New(options.PollInterval)},
 		wake:   make(chan struct{}, 1), claims: map[uint64]*claim{}, freeSlots: max(options.Concurrency, 1),
 	}
@@ -253,6 +254,7 @@ func (w *worker) abandonClaims() error {
 // reconnectLoop repeats the Work RPC until the worker has stopped or fails permanently.
 func (w *worker) reconnectLoop(ctx context.Context) error {
 	retry := w.client.newRetryPolicy()
+	retry.background = true
 	for {
 		err := w.runCall(ctx, &retry)
 		maxDelay := w.endCall()
@@ -456,8 +458,12 @@ func (w *worker) runHandler(ctx context.Context, c *claim, task *Task) {
 		if cause != nil {
 			err = fmt.Errorf("%w; handler: %w", cause, err)
 		}
-		w.logger.Warn("task attempt failed", append(logAttrs, "error", err)...)
 		failure = newFailRequest(c.taskID, c.leaseToken, err)
+		level := slog.LevelWarn
+		if failure.GetRetryAfter() != nil && cause == nil {
+			level = slog.LevelInfo // the handler expected this failure, as for a rate limit
+		}
+		w.logger.Log(w.baseContext, level, "task attempt failed", append(logAttrs, "error", err)...)
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()

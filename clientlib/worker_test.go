@@ -5,6 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
+	"os"
+	"path/filepath"
 	"runtime"
 	"strings"
 	"testing"
@@ -12,11 +15,13 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -148,7 +153,8 @@ func TestWork_Results(t *testing.T) {
 			return f.expect("fail", 1).GetFail()
 		}
 		require.True(t, fail(func() error { return fmt.Errorf("wrapped: %w", clientlib.Permanent(io.EOF)) }).GetPermanent())
-		require.Equal(t, time.Hour, fail(func() error { return clientlib.RetryAfter(io.EOF, time.Hour) }).GetRetryAfter().AsDuration())
+		require.Equal(t, time.Hour, fail(func() error { return clientlib.RetryAfter(time.Hour, io.EOF) }).GetRetryAfter().AsDuration())
+		require.Equal(t, time.Hour, fail(func() error { return clientlib.RetryAfter(time.Hour, nil) }).GetRetryAfter().AsDuration())
 		require.Contains(t, fail(func() error { panic("broken") }).GetError(), "panic: broken")
 		require.Contains(t, fail(func() error { runtime.Goexit(); return nil }).GetError(), "Goexit")
 		// A long error message with invalid UTF-8 must still be sent, in truncated form.
@@ -306,5 +312,57 @@ func TestWork_Stop(t *testing.T) {
 		go f.client.Close()
 		f.expect("release", 0)
 		require.ErrorIs(t, <-f.workErr, clientlib.ErrClosed)
+	})
+}
+
+// captureStderr replaces standard error until the test ends, and returns a function that reads it.
+func captureStderr(t *testing.T) func() string {
+	file, err := os.Create(filepath.Join(t.TempDir(), "stderr"))
+	require.NoError(t, err)
+	original := os.Stderr
+	os.Stderr = file
+	t.Cleanup(func() { os.Stderr, _ = original, file.Close() })
+	return func() string {
+		synctest.Wait()
+		text, err := os.ReadFile(file.Name())
+		require.NoError(t, err)
+		return string(text)
+	}
+}
+
+func TestDefaultLogger(t *testing.T) {
+	runSynctest(t, "reports an unreachable server, but not for subscriptions", func(t *testing.T) {
+		stderr := captureStderr(t)
+		refuse := grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) { return nil, errors.New("wrong address") })
+		client := clienttest.FromConn(t, clienttest.Connect(t, []string{"fake"}, refuse))
+		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+		defer cancel()
+		client.Subscribe(ctx, clienttest.Stream("s"), clientlib.Oldest())
+		enqueue(t, client.NewPublisher(t.Context()), "s", "1")
+		require.NoError(t, client.Work(ctx, "c", "g", func(context.Context, *clientlib.Task) error { return nil }, clientlib.WorkOptions{}))
+		require.Regexp(t, "worker interrupted.*wrong address", stderr())
+		require.Regexp(t, "publisher interrupted.*wrong address", stderr())
+		require.NotContains(t, stderr(), "subscription")
+	})
+	runSynctest(t, "reports a panic, but no routine event", func(t *testing.T) {
+		stderr := captureStderr(t)
+		f := &workerFixture{actions: make(chan func() error), cancelCauses: make(chan error, 2)}
+		client := f.server.client(t, clientlib.WithToken("token"))
+		go func() { _ = client.Work(t.Context(), "c", "g", f.handle, clientlib.WorkOptions{}) }()
+		f.acceptWorkCall(1)
+		for _, code := range []codes.Code{codes.Unauthenticated, codes.Unavailable} { // an expired token, a proxy's timeout
+			time.Sleep(10 * time.Second)
+			f.end(plainError(code))
+			f.acceptWorkCall(1)
+		}
+		f.assignTask(1)
+		f.finishHandler(clientlib.RetryAfter(time.Hour, nil))
+		f.respondTo(f.expect("fail", 1), nil)
+		require.Empty(t, stderr())
+
+		f.assignTask(2)
+		f.actions <- func() error { panic("broken") }
+		f.respondTo(f.expect("fail", 1), nil)
+		require.Regexp(t, "WARN.*task=2.*panic: broken", stderr())
 	})
 }

@@ -41,6 +41,10 @@ type Config struct {
 	// called for each stream alone and then for all that were allowed. Only the last call's grant is
 	// used, so Authorize should have no side effects.
 	//
+	// The client chooses the streams, so one allowed stream says nothing about the others. Allow
+	// only the channels that you know, because "fanfare.feed" and "fanfare.presence.CHANNEL" reveal
+	// the frames and members of other channels. A nil error allows the request, whatever the Grant.
+	//
 	// Authorize is called concurrently, should honor the request's context, and must not
 	// retain the slice.
 	Authorize func(r *http.Request, streams []clientlib.Stream) (Grant, error)

@@ -253,7 +253,7 @@ func runChaosWorker(ctx context.Context, databaseURL string, addresses []string)
 		})
 		if err != nil {
 			fmt.Println("commit effect:", err)
-			return clientlib.RetryAfter(err, 100*time.Millisecond)
+			return clientlib.RetryAfter(100*time.Millisecond, err)
 		}
 		return nil
 	}

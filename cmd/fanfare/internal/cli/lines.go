@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"os"
 	"slices"
 	"strings"
@@ -56,7 +57,7 @@ func (p *program) publishLines(parent context.Context, o *publishOptions, templa
 		return err
 	}
 	defer conn.Close()
-	client := clientlib.New(conn, clientlib.WithTokenSource(o.token.source()))
+	client := clientlib.New(conn, clientlib.WithTokenSource(o.token.source()), clientlib.WithLogger(slog.New(slog.DiscardHandler)))
 	defer client.Close()
 	publisher := client.NewPublisher(ctx)
 

@@ -384,6 +384,8 @@ deleted soon afterward, and raising a limit does not restore them.`,
 			}
 			if strings.HasSuffix(target.channel, "*") {
 				fmt.Fprintln(p.stderr, `warning: "*" is not a wildcard; --prefix selects several channels, but each feed must be enabled separately`)
+			} else if strings.HasSuffix(target.channel, "/") && !target.prefix {
+				fmt.Fprintf(p.stderr, "warning: this policy is only for the channel named %q; for all channels that start with it, use --prefix\n", target.channel)
 			}
 			return p.updatePolicy(cmd.Context(), &o, policy, mask...)
 		}),

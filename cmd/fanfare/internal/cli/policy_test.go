@@ -69,3 +69,11 @@ func FuzzParseDuration(f *testing.F) {
 		require.Equal(t, d, reparsed)
 	})
 }
+
+func TestPolicySet_WarnsAboutForgottenPrefix(t *testing.T) {
+	t.Parallel()
+	s := startServer(t)
+	s.run("policy set audit/ --backlog 5000").expect(exitOK, "use --prefix")
+	require.Empty(t, s.run("policy set audit/ --prefix --backlog 5000").expect(exitOK).stderr)
+	require.Empty(t, s.run("policy set audit --backlog 5000").expect(exitOK).stderr)
+}
