@@ -141,7 +141,7 @@ test-newest-grpc: # Run the tests of grpcsend's assumptions, and the short tests
 	go get -modfile '$(TOOLS)/newest-grpc/go.mod' google.golang.org/grpc@latest
 	go list -modfile '$(TOOLS)/newest-grpc/go.mod' -m google.golang.org/grpc
 	$(GO_TEST) -modfile '$(TOOLS)/newest-grpc/go.mod' -mod mod -short ./service/... ./clientlib/...
-	$(WITH_POSTGRES) $(GO_TEST) -modfile '$(TOOLS)/newest-grpc/go.mod' -mod mod ./service/internal/grpcsend ./service/embedded
+	$(WITH_POSTGRES) $(GO_TEST) -modfile '$(TOOLS)/newest-grpc/go.mod' -mod mod ./service/internal/grpcsend ./service/embedded ./service/failover
 
 .PHONY: test-upgrade
 test-upgrade: $(FANFARE_TEST_PREVIOUS_SOURCE)/bin/fanfare # Upgrade from the previous release and roll back, test its clients and edge, and run 40 trial migrations beside an application

@@ -2,8 +2,8 @@ package failover_test
 
 import (
 	"context"
+	"io"
 	"log/slog"
-	"net/http"
 	"net/http/httptest"
 	"testing"
 
@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/stats"
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/fanfare-io/fanfare/clientlib"
@@ -95,10 +96,14 @@ func (w *worker) requireClientRefused(options ...clientlib.Option) {
 	defer handler.Close()
 	server := httptest.NewServer(handler)
 	defer server.Close()
-	response, err := server.Client().Get(server.URL + "/v1/events/c")
+	server.Client().Timeout = testenv.Timeout
+	response, err := server.Client().Get(server.URL + "/v1/events/c/")
 	require.NoError(w.t, err)
 	defer response.Body.Close()
-	require.GreaterOrEqual(w.t, response.StatusCode, http.StatusBadRequest)
+	events, err := io.ReadAll(response.Body)
+	require.NoError(w.t, err)
+	require.Contains(w.t, string(events), "event: fanfare.reconnect")
+	require.NotContains(w.t, string(events), "secret")
 }
 
 func TestConn_RefusesTokensBeforeAndAfterFailover(t *testing.T) {
@@ -106,13 +111,16 @@ func TestConn_RefusesTokensBeforeAndAfterFailover(t *testing.T) {
 	hub, log := fx.startHub(), &testenv.Logs{}
 	w := fx.newWorker(failover.Config{Logger: log.Logger()})
 	intercepted := fx.newWorker(failover.Config{DialOptions: tokenInterceptors})
+	dialed := fx.newWorker(failover.Config{DialOptions: []grpc.DialOption{grpc.WithPerRPCCredentials(bearer("user"))}})
 	requireRefused := func() {
 		w.requireEveryRPCRefused(withToken(fx.ctx))
 		w.requireEveryRPCRefused(fx.ctx, grpc.PerRPCCredentials(bearer("user")))
 		w.requireClientRefused(clientlib.WithToken(""))
 		w.requireClientRefused(clientlib.WithToken("user"), clientlib.WithSession())
 		intercepted.requireEveryRPCRefused(fx.ctx)
+		dialed.requireEveryRPCRefused(fx.ctx)
 	}
+	w.publish("secret")
 	sub := w.subscribe(nil)
 	requireRefused()
 	w.requireOnHub()
@@ -123,15 +131,25 @@ func TestConn_RefusesTokensBeforeAndAfterFailover(t *testing.T) {
 	requireRefused()
 
 	w.publish("marker")
-	w.subscribe(nil).requirePayloads("marker")
+	w.subscribe(nil).requirePayloads("secret", "marker")
 	require.Len(t, log.Lines("SendsOwnToken"), 1)
 }
 
-func TestConn_LocalServerRefusesCredentialsOfConnection(t *testing.T) {
+// tokenTagger adds a token after the interceptors have run.
+type tokenTagger struct{}
+
+func (tokenTagger) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context {
+	return withToken(ctx)
+}
+func (tokenTagger) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
+func (tokenTagger) HandleRPC(context.Context, stats.RPCStats)                         {}
+func (tokenTagger) HandleConn(context.Context, stats.ConnStats)                       {}
+
+func TestConn_LocalServerRefusesHiddenTokens(t *testing.T) {
 	fx := newFixture(t)
 	log := &testenv.Logs{}
 	w := fx.newWorker(failover.Config{
-		DialOptions: []grpc.DialOption{grpc.WithPerRPCCredentials(bearer("user"))},
+		DialOptions: []grpc.DialOption{grpc.WithStatsHandler(tokenTagger{})},
 		Logger:      log.Logger(),
 	})
 	w.requireEveryRPCRefused(fx.ctx)
