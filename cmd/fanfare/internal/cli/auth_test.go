@@ -46,7 +46,9 @@ func TestAuthOptions_JWKSRequiresAudienceOrIssuer(t *testing.T) {
 	const url = "https://issuer.example/keys"
 	for _, command := range []string{serveUnableToListen, edgeUnableToListen} {
 		newShell(t).run(command, "--jwt-jwks-url", url).expectError(exitUsage, "--jwt-audience")
-		newShell(t).withEnv("FANFARE_JWT_JWKS_URL="+url, "FANFARE_JWT_AUDIENCE=").run(command).expectError(exitUsage, "--jwt-audience")
+		newShell(t).withEnv("FANFARE_JWT_JWKS_URL="+url, "FANFARE_JWT_AUDIENCE=").run(command, "--jwt-issuer", "idp").
+			expectError(exitUsage, "FANFARE_JWT_AUDIENCE is empty")
+		newShell(t).run(command, "--jwt-jwks-url", url, "--jwt-audience", "shop", "--jwt-issuer=").expectError(exitUsage, "--jwt-issuer is empty")
 	}
 	require.NoError(t, (&authOptions{jwksURL: url, issuer: "https://issuer.example/shop"}).check())
 }

@@ -85,7 +85,7 @@ func (o *serverOptions) addFlags(cmd *cobra.Command) {
 
 // check validates the flags and loads the key files.
 func (o *serverOptions) check(ctx context.Context, env map[string]string, flags *pflag.FlagSet) error {
-	if err := o.checkEmptyKeyFlags(env, flags); err != nil {
+	if err := o.checkEmptyAuthFlags(env, flags); err != nil {
 		return err
 	}
 	o.httpSet = flags.Changed("http")
@@ -289,19 +289,23 @@ func httpURL(address, path string, secure bool) string {
 	return "http://" + address + path
 }
 
-// checkEmptyKeyFlags refuses an empty value that leaves authentication off. It does so on a loopback
+// checkEmptyAuthFlags refuses an empty value that would let strangers in. It does so on a loopback
 // address too, because a proxy can expose that.
-func (o *serverOptions) checkEmptyKeyFlags(env map[string]string, flags *pflag.FlagSet) error {
-	if o.auth.configured() || len(o.signingKeyFiles) > 0 {
-		return nil
-	}
-	names := []string{"jwt-secret", "jwt-secret-file", "jwt-public-key-file", "jwt-jwks-url", "signed-url-key-file"}
-	if o.allowRemote { // client certificates would be the only protection
-		names = append(names, "tls-client-ca-file")
+func (o *serverOptions) checkEmptyAuthFlags(env map[string]string, flags *pflag.FlagSet) error {
+	var names []string
+	effect := "authentication would be off"
+	switch {
+	case o.auth.jwksURL != "":
+		names, effect = []string{"jwt-audience", "jwt-issuer"}, "other applications' tokens could be accepted"
+	case !o.auth.configured() && len(o.signingKeyFiles) == 0:
+		names = []string{"jwt-secret", "jwt-secret-file", "jwt-public-key-file", "jwt-jwks-url", "signed-url-key-file"}
+		if o.allowRemote { // client certificates would be the only protection
+			names = append(names, "tls-client-ca-file")
+		}
 	}
 	for _, name := range names {
 		if setting := emptySetting(env, flags, name); setting != "" {
-			return usagef("%s is empty, so authentication would be off; give it a value, or remove it", setting)
+			return usagef("%s is empty, so %s; give it a value, or remove it", setting, effect)
 		}
 	}
 	return nil
