@@ -10,6 +10,9 @@
 
 A stream is identified by a channel and a scope. Subscriptions reconnect automatically and
 yield each durable frame once, in order. `fanfare.aio` provides the same API for asyncio.
+
+Only the names in ``fanfare.__all__`` and ``fanfare.aio.__all__``, and the generated code in
+`fanfare.v1`, are stable. Import them from those modules.
 """
 
 from .client import Client, PresenceWatch, Publisher, Subscription, Worker

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import abc
+import inspect
 import itertools
 import math
 import time
@@ -121,7 +122,7 @@ class WorkerBase(abc.ABC):
         """Runs the handler in the background and calls `_handle_handler_exit` when the handler ends."""
 
     def _cancel_handler(self, lease: Lease) -> None:
-        lease.task.canceled.set()
+        lease.task.cancel_event.set()
         lease.handler_deadline = time.monotonic() + ABANDON_SECONDS
 
     def _abandon_handler(self, lease: Lease) -> None:
@@ -204,7 +205,7 @@ class WorkerBase(abc.ABC):
         self._running.discard(lease)
         self._abandoned.discard(lease)
         task = lease.task
-        if task.canceled.is_set():
+        if task.canceled:
             return  # report no result, because a canceled handler may not have finished its work
         if error is None:
             _set_result(lease, task_pb2.WorkRequest(complete=complete_request(task.id, task.lease_token)))
@@ -237,7 +238,7 @@ class WorkerBase(abc.ABC):
 
     def _drop_lease(self, lease: Lease) -> None:
         self._leases.discard(lease)
-        if lease.result is None and not lease.task.canceled.is_set():
+        if lease.result is None and not lease.task.canceled:
             self._cancel_handler(lease)
 
     def _step(self) -> Optional[float]:
@@ -302,7 +303,7 @@ class WorkerBase(abc.ABC):
 
     def _clean_up(self) -> None:
         self._route.close()
-        for lease in [lease for lease in self._running if lease.task.canceled.is_set()]:
+        for lease in [lease for lease in self._running if lease.task.canceled]:
             self._abandon_handler(lease)
         if self._leases:
             logger.warning("%s: exited with %d unfinished tasks, which may run again", self._name, len(self._leases))
@@ -326,6 +327,17 @@ class WorkerBase(abc.ABC):
         log = logger.info if error.reason in ("DRAINING", "MAX_CALL_AGE") else logger.warning
         log("%s: %s; reconnecting in %.1f s", self._name, error, delay)
         return delay
+
+
+def check_result(result: object) -> None:
+    """Raises if a handler's result shows that it has not done its work."""
+    if isinstance(result, Exception) or (isinstance(result, type) and issubclass(result, Exception)):
+        raise result
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError("the handler returned a generator, which the worker does not run")
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError("the handler returned a coroutine; await it")
 
 
 def _set_result(lease: Lease, result: task_pb2.WorkRequest) -> None:

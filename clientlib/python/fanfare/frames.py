@@ -6,7 +6,7 @@ import datetime
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Optional, Union
+from typing import Any, Optional, Union
 
 from .v1 import fanfare_pb2 as pb
 
@@ -134,12 +134,21 @@ class Frame:
         return self.headers.get(SENDER_HEADER, "")
 
 
+class _Required:
+    def __repr__(self) -> str:
+        return "<required>"
+
+
+# The default of a required argument that follows an optional one.
+REQUIRED: Any = _Required()
+
+
 @dataclass(frozen=True)
 class FrameInput:
     """A frame to publish.
 
     Attributes:
-        payload: A bytes-like object, or a str, which is encoded as UTF-8.
+        payload: A bytes-like object, or a str, which is encoded as UTF-8. It is required, but may be empty.
         idempotency_key: None generates a random key; "" publishes without one.
         expected_sequence: Publish only if the stream's newest position has this sequence
             number. Use 0 for a stream that has no frames yet.
@@ -151,7 +160,7 @@ class FrameInput:
 
     channel: str
     scope: str = ""
-    payload: Payload = b""
+    payload: Payload = REQUIRED
     content_type: str = ""
     event_type: str = ""
     headers: Mapping[str, str] = field(default_factory=dict)
@@ -160,6 +169,11 @@ class FrameInput:
     expected_epoch: Optional[int] = None
     ephemeral: bool = False
     seal: bool = False
+
+    def __post_init__(self) -> None:
+        # Otherwise publish("news", "hello") would store an empty frame in the scope "hello".
+        if self.payload is REQUIRED:
+            raise TypeError('payload is required; it follows the channel and the scope, and may be b""')
 
 
 @dataclass(frozen=True)

@@ -35,7 +35,7 @@ class Task:
         created: When the task was enqueued, in UTC.
         lease_token: Proves that the caller holds the task's current lease. Pass it to
             `complete_task`, `fail_task`, `extend_task` or the SQL function ``complete_task``.
-        canceled: Set when the handler times out, or the worker loses the lease or stops waiting
+        cancel_event: Set when the handler times out, or the worker loses the lease or stops waiting
             for the handler. The handler should then exit; its result is ignored. If it is
             still running 10 s later, the worker logs it and gives its slot to another task.
     """
@@ -52,7 +52,12 @@ class Task:
     last_error: str
     created: datetime.datetime
     lease_token: str = field(repr=False)
-    canceled: threading.Event = field(default_factory=threading.Event, repr=False, compare=False)
+    cancel_event: threading.Event = field(default_factory=threading.Event, repr=False, compare=False)
+
+    @property
+    def canceled(self) -> bool:
+        """Whether ``cancel_event`` is set."""
+        return self.cancel_event.is_set()
 
 
 class PermanentFailure(Exception):

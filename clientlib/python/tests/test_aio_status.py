@@ -73,4 +73,4 @@ class LateWriteTest(unittest.IsolatedAsyncioTestCase):
         await self.assert_first_status(self.client.work("c", "g", mock.AsyncMock()).wait())
 
     async def test_publisher_write_fails_after_status(self) -> None:
-        await self.assert_first_status(await self.client.publisher().publish(FrameInput("c")))
+        await self.assert_first_status(await self.client.publisher().publish(FrameInput("c", "", b"")))

@@ -123,26 +123,29 @@ class TokenTest(unittest.TestCase):
 
     def test_token_is_sent_with_each_call(self) -> None:
         client = self.new_client(TokenSource("token 1"))
-        client.publish("c")
+        client.publish("c", "", b"")
         next_event(client.subscribe("c"), Subscribed)
         self.assertEqual(self.server.auth_headers, ["Bearer token 1"] * 2)
 
     def test_token_is_omitted_without_callback(self) -> None:
         with Client(self.target) as client, self.assertRaises(FanfareError):
-            client.publish("c")
+            client.publish("c", "", b"")
         self.assertEqual(self.server.auth_headers, [None])
 
     def test_token_is_refreshed_once_after_rejection(self) -> None:
         source = TokenSource("old", "token 1")
         client = self.new_client(source)
-        client.publish("c")
+        client.publish("c", "", b"")
         self.assertEqual(source.refresh_args, [False, True])
         self.assertEqual(self.server.auth_headers, ["Bearer old", "Bearer token 1"])
-        client.publish("c")
+        client.publish("c", "", b"")
         self.assertEqual(source.refresh_args, [False, True, False])
 
     def test_second_rejection_is_final(self) -> None:
-        for call in (lambda client: client.publish("c"), lambda client: next_event(client.subscribe("c"), Frame)):
+        for call in (
+            lambda client: client.publish("c", "", b""),
+            lambda client: next_event(client.subscribe("c"), Frame),
+        ):
             source = TokenSource("old", "older", "token 1")
             with self.assertRaises(FanfareError) as raised:
                 call(self.new_client(source))
@@ -174,8 +177,8 @@ class TokenTest(unittest.TestCase):
         client = Client(self.target, backoff=(0.01, 0.01), token=source)
         self.addCleanup(client.close)
         cached = ["old", "token 1", "revoked"]
-        self.server.on_rejection = lambda: client.publish("c")
-        client.publish("c")
+        self.server.on_rejection = lambda: client.publish("c", "", b"")
+        client.publish("c", "", b"")
         self.assertEqual(self.server.auth_headers, ["Bearer old", "Bearer token 1", "Bearer revoked", "Bearer token 1"])
 
     def test_subscription_retries_failed_callback(self) -> None:
@@ -195,7 +198,7 @@ class TokenTest(unittest.TestCase):
 
     def test_callback_error_fails_publish(self) -> None:
         with self.assertRaisesRegex(FanfareError, "get token: there are no more tokens") as raised:
-            self.new_client(TokenSource()).publish("c")
+            self.new_client(TokenSource()).publish("c", "", b"")
         self.assertIsInstance(raised.exception.__cause__, RuntimeError)
         # If an earlier attempt may have succeeded, the error must be OutcomeUnknown
         # instead.
@@ -204,7 +207,7 @@ class TokenTest(unittest.TestCase):
         client = Client(self.target, backoff=(0.01, 0.01), token=lambda refresh: tokens.pop())
         self.addCleanup(client.close)
         with self.assertRaises(OutcomeUnknown):
-            client.publish("c")
+            client.publish("c", "", b"")
 
     def test_hung_callback_is_named_by_other_calls(self) -> None:
         called = threading.Event()
@@ -217,33 +220,33 @@ class TokenTest(unittest.TestCase):
         with Client(self.target, token=source, idle_timeout=0.1) as client:
             client.work("c", "g", print)
             called.wait(TIMEOUT)
-            self.assertRaisesRegex(FanfareError, "get token", client.publish, "c")
+            self.assertRaisesRegex(FanfareError, "get token", client.publish, "c", "", b"")
 
     def test_callback_must_return_str(self) -> None:
         with self.assertRaisesRegex(FanfareError, "must be a str, not bytes"):
-            Client(self.target, token=lambda refresh: b"token 1").publish("c")  # type: ignore[arg-type, return-value]
+            Client(self.target, token=lambda refresh: b"token 1").publish("c", "", b"")  # type: ignore[arg-type, return-value]
 
     def test_token_may_be_text_from_a_file(self) -> None:
         async def publish(token: Any) -> None:
             async with aio.Client(self.target, token=token) as client:
-                await client.publish("c")
+                await client.publish("c", "", b"")
 
         tokens: list[Any] = ["token 1\n", TokenSource("token 1\r\n")]
         for token in tokens:
             with Client(self.target, token=token) as client:
-                client.publish("c")
+                client.publish("c", "", b"")
             asyncio.run(publish(token))
 
     def test_invalid_token_is_not_quoted(self) -> None:
         with self.assertRaisesRegex(ValueError, "^token must have only printable ASCII characters$"):
             Client(self.target, token="secret\nsecret")
         with self.assertRaisesRegex(FanfareError, "get token: token must have only printable ASCII characters$"):
-            self.new_client(TokenSource("secret\nsecret")).publish("c")
+            self.new_client(TokenSource("secret\nsecret")).publish("c", "", b"")
 
     def test_token_is_refreshed_before_expiry(self) -> None:
         self.server.valid_token = make_jwt(time.time() + 3600)
         source = TokenSource(make_jwt(time.time() + 5), self.server.valid_token)
-        self.new_client(source).publish("c")
+        self.new_client(source).publish("c", "", b"")
         self.assertEqual(source.refresh_args, [False, True])
         self.assertEqual(len(self.server.auth_headers), 1)
 
@@ -269,7 +272,7 @@ class AioTokenTest(unittest.IsolatedAsyncioTestCase):
             return token
 
         async with aio.Client(self.target, backoff=(0.01, 0.01), token=source) as client:
-            await client.publish("c")
+            await client.publish("c", "", b"")
             subscriptions = [client.subscribe("c", str(n)) for n in range(5)]
             for frame in await asyncio.gather(*(test_aio.next_event(s, Frame) for s in subscriptions)):
                 self.assertEqual(frame.payload, b"1")
@@ -284,8 +287,10 @@ class AioTokenTest(unittest.IsolatedAsyncioTestCase):
 
         async with aio.Client(self.target, backoff=(0.01, 0.01), token=source) as client:
             cached, loop = ["old", "token 1", "revoked"], asyncio.get_running_loop()
-            self.server.on_rejection = lambda: asyncio.run_coroutine_threadsafe(client.publish("c"), loop).result()
-            await client.publish("c")
+            self.server.on_rejection = lambda: asyncio.run_coroutine_threadsafe(
+                client.publish("c", "", b""), loop
+            ).result()
+            await client.publish("c", "", b"")
         self.assertEqual(self.server.auth_headers, ["Bearer old", "Bearer token 1", "Bearer revoked", "Bearer token 1"])
 
     async def test_second_rejection_fails_publish(self) -> None:
@@ -293,7 +298,7 @@ class AioTokenTest(unittest.IsolatedAsyncioTestCase):
         source = TokenSource("old", "older", "token 1")
         async with aio.Client(self.target, backoff=(0.01, 0.01), token=source) as client:
             with self.assertRaises(FanfareError) as raised:
-                await client.publish("c")
+                await client.publish("c", "", b"")
             self.assertEqual((raised.exception.code, source.refresh_args), (UNAUTHENTICATED, [False, True]))
 
     async def test_second_rejection_fails_subscription(self) -> None:
@@ -313,7 +318,7 @@ class AioTokenTest(unittest.IsolatedAsyncioTestCase):
 
         async with aio.Client(self.target, token=source) as client:
             with self.assertRaisesRegex(FanfareError, "get token"):
-                await client.publish("c")
+                await client.publish("c", "", b"")
 
     async def test_canceled_fetch_is_retried(self) -> None:
         token_ready = asyncio.Event()
@@ -335,7 +340,7 @@ class AioTokenTest(unittest.IsolatedAsyncioTestCase):
             return "token 1" if refresh else make_jwt(time.time())
 
         async with aio.Client(self.target, idle_timeout=2, token=source) as client:
-            await client.publish("c")
+            await client.publish("c", "", b"")
 
     async def test_canceled_wait_does_not_restart_presence_load(self) -> None:
         token_ready = asyncio.Event()

@@ -35,14 +35,14 @@ class CallLimitTest(unittest.IsolatedAsyncioTestCase):
             subscriptions = [client.subscribe("c") for _ in range(101)]
             for subscription in subscriptions:
                 self.assertIsInstance(next(subscription), Subscribed)
-            client.publish("c")
+            client.publish("c", "", b"")
 
     async def test_works_beyond_100_calls_with_asyncio(self) -> None:
         async with aio.Client(serve(self, NoFramesService(), max_streams=100), idle_timeout=15) as client:
             subscriptions = [client.subscribe("c") for _ in range(101)]
             for subscription in subscriptions:
                 self.assertIsInstance(await subscription.__anext__(), Subscribed)
-            await client.publish("c")
+            await client.publish("c", "", b"")
 
     def test_timeout_error_mentions_http2_stream_limit(self) -> None:
         with Client(serve(self, NoFramesService(), max_streams=1), idle_timeout=0.5) as client:
@@ -50,4 +50,4 @@ class CallLimitTest(unittest.IsolatedAsyncioTestCase):
             next_event(subscription, Subscribed)
             self.assertIn("HTTP/2", next_event(client.subscribe("c"), Interrupted).error.message)
             with self.assertRaisesRegex(FanfareError, "HTTP/2"):
-                client.publish("c", timeout=0.2)
+                client.publish("c", "", b"", timeout=0.2)

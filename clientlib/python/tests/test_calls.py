@@ -110,15 +110,15 @@ class RetryStateTest(unittest.TestCase):
 
 class RequestsTest(unittest.TestCase):
     def test_generates_unique_idempotency_keys(self) -> None:
-        first, idempotent = publish_request(FrameInput("c"))
-        second, _ = publish_request(FrameInput("c"))
+        first, idempotent = publish_request(FrameInput("c", "", b""))
+        second, _ = publish_request(FrameInput("c", "", b""))
         self.assertTrue(idempotent)
         self.assertNotEqual(first.frame.idempotency_key, second.frame.idempotency_key)
 
     def test_keeps_explicit_key(self) -> None:
-        request, idempotent = publish_request(FrameInput("c", idempotency_key="k"))
+        request, idempotent = publish_request(FrameInput("c", "", b"", idempotency_key="k"))
         self.assertEqual((request.frame.idempotency_key, idempotent), ("k", True))
-        request, idempotent = publish_request(FrameInput("c", idempotency_key=""))
+        request, idempotent = publish_request(FrameInput("c", "", b"", idempotency_key=""))
         self.assertEqual((request.frame.idempotency_key, idempotent), ("", False))
 
     def test_type_errors_name_the_field(self) -> None:
@@ -126,13 +126,13 @@ class RequestsTest(unittest.TestCase):
         # stream.
         invalid: Any = None
         for frame, field in (
-            (FrameInput(invalid), "frame.channel"),
-            (FrameInput("c", invalid), "frame.scope"),
+            (FrameInput(invalid, "", b""), "frame.channel"),
+            (FrameInput("c", invalid, b""), "frame.scope"),
             (FrameInput("c", "s", 7), "frame.payload"),  # type: ignore[arg-type]
-            (FrameInput("c", headers={"a": invalid}), "frame.headers['a']"),
-            (FrameInput("c", headers=[("a", "b")]), "frame.headers"),  # type: ignore[arg-type]
-            (FrameInput("c", idempotency_key=7), "frame.idempotency_key"),  # type: ignore[arg-type]
-            (FrameInput("c", expected_sequence="7"), "frame.expected_sequence"),  # type: ignore[arg-type]
+            (FrameInput("c", "", b"", headers={"a": invalid}), "frame.headers['a']"),
+            (FrameInput("c", "", b"", headers=[("a", "b")]), "frame.headers"),  # type: ignore[arg-type]
+            (FrameInput("c", "", b"", idempotency_key=7), "frame.idempotency_key"),  # type: ignore[arg-type]
+            (FrameInput("c", "", b"", expected_sequence="7"), "frame.expected_sequence"),  # type: ignore[arg-type]
         ):
             with self.assertRaisesRegex(TypeError, "^" + re.escape(field) + " must be"):
                 publish_request(frame)
@@ -141,26 +141,26 @@ class RequestsTest(unittest.TestCase):
 
     def test_value_errors_name_the_field(self) -> None:
         for frame, field in (
-            (FrameInput("c\ud800"), "frames[1].channel"),
-            (FrameInput("c", headers={"a": "\udfff"}), "frames[1].headers['a']"),
-            (FrameInput("c", expected_sequence=-1), "frames[1].expected_sequence"),
-            (FrameInput("c", expected_epoch=1 << 63), "frames[1].expected_epoch"),
+            (FrameInput("c\ud800", "", b""), "frames[1].channel"),
+            (FrameInput("c", "", b"", headers={"a": "\udfff"}), "frames[1].headers['a']"),
+            (FrameInput("c", "", b"", expected_sequence=-1), "frames[1].expected_sequence"),
+            (FrameInput("c", "", b"", expected_epoch=1 << 63), "frames[1].expected_epoch"),
         ):
             with self.assertRaises(InvalidField) as raised:
-                batch_request([FrameInput("c"), frame])
+                batch_request([FrameInput("c", "", b""), frame])
             self.assertEqual(raised.exception.field, field)
 
     def test_accepts_bytes_like_payloads(self) -> None:
         for payload in (b"ab", bytearray(b"ab"), memoryview(b"xaby")[1:3]):
-            self.assertEqual(publish_request(FrameInput("c", payload=payload))[0].frame.payload, b"ab")
+            self.assertEqual(publish_request(FrameInput("c", "", payload=payload))[0].frame.payload, b"ab")
 
     def test_ephemeral_frame_is_not_idempotent(self) -> None:
-        request, idempotent = publish_request(FrameInput("c", ephemeral=True))
+        request, idempotent = publish_request(FrameInput("c", "", b"", ephemeral=True))
         self.assertEqual((request.frame.idempotency_key, idempotent), ("", False))
 
     def test_batch_is_idempotent_if_durable_frames_have_keys(self) -> None:
-        durable, ephemeral = FrameInput("c"), FrameInput("c", ephemeral=True)
-        keyless = FrameInput("c", idempotency_key="")
+        durable, ephemeral = FrameInput("c", "", b""), FrameInput("c", "", b"", ephemeral=True)
+        keyless = FrameInput("c", "", b"", idempotency_key="")
         for frames, expected in (
             ([durable, ephemeral], True),
             ([ephemeral], False),
@@ -173,8 +173,10 @@ class RequestsTest(unittest.TestCase):
         self.assertTrue(close_request("c", "s", 7)[1])
 
     def test_distinguishes_expected_sequence_zero_from_none(self) -> None:
-        self.assertFalse(publish_request(FrameInput("c"))[0].frame.HasField("expected_sequence"))
-        self.assertTrue(publish_request(FrameInput("c", expected_sequence=0))[0].frame.HasField("expected_sequence"))
+        self.assertFalse(publish_request(FrameInput("c", "", b""))[0].frame.HasField("expected_sequence"))
+        self.assertTrue(
+            publish_request(FrameInput("c", "", b"", expected_sequence=0))[0].frame.HasField("expected_sequence")
+        )
 
 
 def empty_message(name: str) -> Any:
@@ -286,4 +288,4 @@ class ArgumentsTest(unittest.TestCase):
                 with self.assertRaisesRegex(ValueError, f"^{name} must be positive"):
                     Client("127.0.0.1:1", **options)
             with Client("127.0.0.1:1") as client, self.assertRaisesRegex(ValueError, "^timeout must"):
-                client.publish("c", timeout=seconds)
+                client.publish("c", "", b"", timeout=seconds)

@@ -155,12 +155,12 @@ class ClientTest(unittest.TestCase):
 
     def test_raises_typed_errors(self) -> None:
         client = self.new_client()
-        published = client.publish("c", self.scope, expected_sequence=0)
+        published = client.publish("c", self.scope, b"", expected_sequence=0)
         with self.assertRaises(ExpectationFailed) as expectation_error:
-            client.publish("c", self.scope, expected_sequence=0)
+            client.publish("c", self.scope, b"", expected_sequence=0)
         self.assertEqual(expectation_error.exception.position, published.position)
         with self.assertRaises(InvalidField) as field_error:
-            client.publish_batch([FrameInput("c"), FrameInput("c", event_type="fanfare.x")])
+            client.publish_batch([FrameInput("c", "", b""), FrameInput("c", "", b"", event_type="fanfare.x")])
         self.assertEqual(field_error.exception.field, "frames[1].event_type")
 
     def test_permanent_error_ends_subscription(self) -> None:
@@ -259,7 +259,7 @@ class ClientTest(unittest.TestCase):
         for _ in range(5):  # repeat, because each client starts with a random target
             # The client sorts its targets. The "ipv4:" prefix puts the live server last.
             client = self.new_client(*dead_targets, f"ipv4:{self.server.target}")
-            client.publish("c", self.scope, ephemeral=True)
+            client.publish("c", self.scope, b"", ephemeral=True)
             next_event(self.new_client(*dead_targets, self.server.target).subscribe("c", self.scope), Subscribed)
 
     def test_closing_subscription_does_not_fail_over(self) -> None:

@@ -12,7 +12,7 @@ class EventletTest(unittest.TestCase):
         for patched, error in (({"thread"}, RuntimeError), ({"socket"}, FanfareError)):
             patcher = mock.Mock(is_monkey_patched=patched.__contains__)
             with mock.patch.dict(sys.modules, {"eventlet.patcher": patcher}), Client("127.0.0.1:1") as client:
-                self.assertRaises(error, client.publish, "c", timeout=0.1)
+                self.assertRaises(error, client.publish, "c", "", b"", timeout=0.1)
 
     def test_a_subscription_is_refused_only_in_a_green_thread(self) -> None:
         green = mock.Mock(GreenThread=int)

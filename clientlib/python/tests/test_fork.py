@@ -41,16 +41,16 @@ class ForkTest(unittest.TestCase):
 
     def test_unused_client_works_in_child(self) -> None:
         self.run_script("""
-in_child(lambda: client.publish("c"))
-assert client.publish("c").position.sequence == 2
+in_child(lambda: client.publish("c", "", b""))
+assert client.publish("c", "", b"").position.sequence == 2
 """)
 
     def test_child_works_right_after_parent_closes_a_client(self) -> None:
         self.run_script("""
 for _ in range(60):  # the fork races with grpc's shutdown
     with Client(sys.argv[1]) as temporary:
-        temporary.publish("c")
-    in_child(lambda: client.publish("c"))
+        temporary.publish("c", "", b"")
+    in_child(lambda: client.publish("c", "", b""))
 """)
 
     def test_sys_exit_in_child_leaves_queued_frames_to_the_parent(self) -> None:
@@ -64,7 +64,7 @@ with publisher._sender_lock:  # keeps the frame queued
     publisher.publish(frame)
     in_child(exit_in_block)
 publisher.flush()
-assert client.publish("c").position.sequence == 2
+assert client.publish("c", "", b"").position.sequence == 2
 client.close()
 """)
 
@@ -76,7 +76,7 @@ publisher.publish(frame).result()
 for function in (
     lambda: publisher.publish(frame).result(),
     publisher.flush,
-    lambda: client.publish("c"),
+    lambda: client.publish("c", "", b""),
     lambda: client.subscribe("c"),
     lambda: next(subscription),
     lambda: next(client.watch_presence("c")),
@@ -85,15 +85,15 @@ for function in (
 ):
     fails_in_child(function)
 in_child(client.close)
-assert client.publish("c").position.sequence == 2
+assert client.publish("c", "", b"").position.sequence == 2
 client.close()
 """)
 
     def test_used_asyncio_client_fails_in_child(self) -> None:
         self.run_script("""
 client, loop = aio.Client(sys.argv[1]), asyncio.new_event_loop()
-loop.run_until_complete(client.publish("c"))
-fails_in_child(lambda: asyncio.run(client.publish("c")))
+loop.run_until_complete(client.publish("c", "", b""))
+fails_in_child(lambda: asyncio.run(client.publish("c", "", b"")))
 in_child(lambda: asyncio.run(client.close()))
 loop.run_until_complete(client.close())
 """)

@@ -45,13 +45,13 @@ class Replica(rpc.FanfareServiceServicer):
 
 def publish_sync(targets: list[str], key: Any = None, **options: Any) -> None:
     with Client(targets, **options) as client:
-        client.publish("c", idempotency_key=key)
+        client.publish("c", "", b"", idempotency_key=key)
 
 
 def publish_async(targets: list[str], key: Any = None, **options: Any) -> None:
     async def run() -> None:
         async with aio.Client(targets, **options) as client:
-            await client.publish("c", idempotency_key=key)
+            await client.publish("c", "", b"", idempotency_key=key)
 
     asyncio.run(run())
 
@@ -86,7 +86,7 @@ class PublishTest(unittest.TestCase):
             # The client avoids a failed replica for 30 seconds.
             for now, expected_attempts in ((0, (1, 1)), (29, (1, 2)), (30, (2, 2))):
                 clock.monotonic.return_value = now
-                client.publish("c")
+                client.publish("c", "", b"")
                 self.assertEqual((len(first.frames), len(second.frames)), expected_attempts)
 
     def test_retry_after_system_suspend_requires_explicit_key(self) -> None:

@@ -168,7 +168,7 @@ class ThreadedRouteTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(len(self.third.calls), 3)
         self.assertEqual(self.third.checks[0], b"\x0a\x06stable")
         await until("the old calls have ended", lambda: not self.first.calls)
-        await self.call(client.publish, "c")
+        await self.call(client.publish, "c", "", b"")
         self.assertEqual(self.first.publishes, 0)
 
     async def test_subscription_stays_unless_another_replica_is_ready(self) -> None:
@@ -199,7 +199,7 @@ class ThreadedRouteTest(unittest.IsolatedAsyncioTestCase):
         await self.next_event(subscription, Status)
         self.first.send(status(True))
         await asyncio.sleep(10 * WAIT_SECONDS)  # the application is busy
-        await self.call(client.publish, "c")
+        await self.call(client.publish, "c", "", b"")
         self.assertEqual((self.first.publishes, self.second.checks), (1, []))
 
     async def test_close_stops_the_checks(self) -> None:
@@ -251,16 +251,16 @@ class ThreadedRouteTest(unittest.IsolatedAsyncioTestCase):
         await self.next_event(subscription, Interrupted)
         await self.next_event(subscription, Subscribed)
         await until("both calls have resumed", lambda: len(self.second.calls) == 2)
-        await self.call(client.publish, "c")
+        await self.call(client.publish, "c", "", b"")
         self.assertEqual(self.first.publishes, 0)
 
     async def test_publishes_that_a_proxy_cancels(self) -> None:
         async def publish(client: Any, key: Optional[str]) -> None:
-            await self.call(client.publish, "c", idempotency_key=key)
+            await self.call(client.publish, "c", "", b"", idempotency_key=key)
 
         async def publish_in_order(client: Any, key: Optional[str]) -> None:
             publisher = client.publisher()
-            await self.call(publisher.publish, FrameInput("c", idempotency_key=key))
+            await self.call(publisher.publish, FrameInput("c", "", b"", idempotency_key=key))
             await self.call(publisher.flush)
 
         self.first.cancel_publishes = True
@@ -283,7 +283,7 @@ class ThreadedRouteTest(unittest.IsolatedAsyncioTestCase):
         await self.next_event(subscription, Interrupted)
         await self.next_event(subscription, Subscribed)
         await until("both calls have resumed", lambda: len(self.third.calls) == 2)
-        await self.call(client.publish, "c")
+        await self.call(client.publish, "c", "", b"")
         self.assertEqual(self.first.publishes, 1)
 
     async def test_first_subscription_waits_for_dns(self) -> None:

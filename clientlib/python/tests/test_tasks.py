@@ -17,7 +17,18 @@ from unittest import mock
 
 import grpc
 
-from fanfare import Client, Enqueued, InvalidField, OutcomeUnknown, PermanentFailure, RetryAfter, Task, TaskNotOpen, aio
+from fanfare import (
+    Client,
+    Enqueued,
+    FrameInput,
+    InvalidField,
+    OutcomeUnknown,
+    PermanentFailure,
+    RetryAfter,
+    Task,
+    TaskNotOpen,
+    aio,
+)
 from fanfare.errors import FanfareError
 from fanfare.v1 import task_pb2 as pb
 from fanfare.v1.task_pb2_grpc import TaskServiceStub
@@ -62,7 +73,7 @@ class ThreadedTest(unittest.TestCase):
 
     def blocking_handler(self, task: Task) -> None:
         self.started_tasks.put(task)
-        eventually("the handler may return", lambda: self.finish.is_set() or task.canceled.is_set())
+        eventually("the handler may return", lambda: self.finish.is_set() or task.canceled)
 
     def stuck_handler(self, task: Task) -> None:
         """Ignores cancellation."""
@@ -158,7 +169,7 @@ class ThreadedTest(unittest.TestCase):
     def test_worker_extends_lease(self) -> None:
         # On a busy machine the short lease can expire before it is extended, so allow many attempts.
         self.enqueue(max_attempts=1000)
-        self.start_worker(lambda task: task.canceled.wait(0.7), lease=0.3)
+        self.start_worker(lambda task: task.cancel_event.wait(0.7), lease=0.3)
         eventually("the slow task has completed", lambda: self.stored_tasks()[0].state == pb.TASK_STATE_COMPLETED)
 
     def test_completion_outside_worker_cancels_handler_without_warnings(self) -> None:
@@ -167,7 +178,7 @@ class ThreadedTest(unittest.TestCase):
             self.start_worker(self.blocking_handler, lease=9)
             task = self.started_tasks.get(timeout=TIMEOUT)
             self.client.complete_task(task.id, task.lease_token)
-            self.assertTrue(task.canceled.wait(TIMEOUT))
+            self.assertTrue(task.cancel_event.wait(TIMEOUT))
         logger.warning.assert_not_called()
         self.finish.set()
         self.enqueue()
@@ -180,6 +191,32 @@ class ThreadedTest(unittest.TestCase):
         self.cancel(self.started_tasks.get(timeout=TIMEOUT))
         self.finish.set()
         wait_for_log("lease lost.*is canceled")
+
+    def test_returned_exception_or_unstarted_work_fails_attempt(self) -> None:
+        async def stream() -> Any:
+            yield
+
+        wait_for_log = self.capture_logs()
+        coroutine = asyncio.sleep(0)
+        self.addCleanup(coroutine.close)
+        results = [PermanentFailure("bad"), ValueError, (n for n in [1]), stream(), coroutine, False]
+        for index in range(len(results)):
+            self.enqueue(bytes([index]), max_attempts=1 if index else 2)
+        self.start_worker(lambda task: results[task.payload[0]])
+        self.wait_for_states(*["DEAD 1"] * 5, "COMPLETED 1")
+        wait_for_log("returned a generator")
+
+    def test_handler_that_checks_canceled_does_its_work(self) -> None:
+        self.enqueue()
+        self.start_worker(lambda task: None if task.canceled else self.finish.set())
+        self.wait_for_states("COMPLETED 1")
+        self.assertTrue(self.finish.is_set())
+
+    def test_payload_is_required(self) -> None:
+        for call in (self.client.enqueue, self.client.publish, FrameInput):
+            with self.assertRaisesRegex(TypeError, "payload"):
+                call("c", "hello")
+        self.client.publish(self.group, payload="the scope is still optional")
 
     def test_handler_timeout_fails_attempt(self) -> None:
         self.capture_logs()
@@ -221,7 +258,7 @@ class ThreadedTest(unittest.TestCase):
         self.start_worker(self.blocking_handler, lease=0.2)
         task = self.started_tasks.get(timeout=TIMEOUT)
         self.proxy.drop_responses = True
-        self.assertTrue(task.canceled.wait(TIMEOUT))
+        self.assertTrue(task.cancel_event.wait(TIMEOUT))
         eventually("the task is claimed again", lambda: self.stored_tasks()[0].attempt > task.attempt)
         wait_for_log("lease lost.*unreachable")
 
@@ -243,7 +280,7 @@ class ThreadedTest(unittest.TestCase):
         task = self.started_tasks.get(timeout=TIMEOUT)
         worker.stop()
         worker.wait()
-        self.assertTrue(task.canceled.is_set())
+        self.assertTrue(task.canceled)
         self.wait_for_states("WAITING 0")
 
     def test_closing_client_ends_worker(self) -> None:
@@ -252,7 +289,7 @@ class ThreadedTest(unittest.TestCase):
         task = self.started_tasks.get(timeout=TIMEOUT)
         self.client.close()
         worker.wait()
-        self.assertTrue(task.canceled.is_set())
+        self.assertTrue(task.canceled)
 
     def test_server_drain_logs_at_info_and_caps_retry_delay(self) -> None:
         self.enqueue()
@@ -277,7 +314,7 @@ class ThreadedTest(unittest.TestCase):
         self.server.wait()
         self.server.start()
         with Client(self.server.target) as producer:
-            producer.enqueue("c", self.group)
+            producer.enqueue("c", self.group, b"")
         self.started_tasks.get(timeout=TIMEOUT)
         self.server.suspend()
         self.finish.set()
@@ -320,13 +357,13 @@ class AsyncioTest(ThreadedTest):
         return BlockingAdapter(aio.Client(self.proxy.target, backoff=(0.01, 0.1)), self.loop)
 
     def adapt_handler(self, handler: Callable[[Task], object]) -> Any:
-        async def run(task: Task) -> None:
+        async def run(task: Task) -> object:
             # Like a thread, the coroutine ends only when the handler returns.
             thread = asyncio.ensure_future(asyncio.to_thread(handler, task))
             while not thread.done():
                 with contextlib.suppress(asyncio.CancelledError):
                     await asyncio.wait((thread,))
-            thread.result()
+            return thread.result()
 
         return run
 
