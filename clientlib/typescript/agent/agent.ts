@@ -64,6 +64,7 @@ client?.close();
 process.exit(0);
 
 async function run(command: Command): Promise<void> {
+  const stream = { channel: command.channel, scope: command.scope };
   switch (command.op) {
     case 'connect':
       client = new Client({
@@ -92,26 +93,26 @@ async function run(command: Command): Promise<void> {
       emit('published', command.id, encodeResult(await publisher.publish(parseFrame(command))));
       break;
     case 'seal_stream':
-      emit('result', command.id, { last: await requireClient().sealStream(command) });
+      emit('result', command.id, { last: await requireClient().sealStream(stream) });
       break;
     case 'revoke':
       emit('result', command.id, { until: (await requireClient().revoke(command.subject)).getTime() / 1000 });
       break;
     case 'close_stream':
-      emit('result', command.id, { last: await requireClient().closeStream(command) });
+      emit('result', command.id, { last: await requireClient().closeStream(stream) });
       break;
     case 'get_stream': {
-      const state = await requireClient().getStream(command);
+      const state = await requireClient().getStream(stream);
       emit('result', command.id, { ...state, oldest: String(state.oldest) });
       break;
     }
     case 'read_frames': {
-      const page = await requireClient().readFrames(command);
+      const page = await requireClient().readFrames({ ...stream, after: command.after, limit: command.limit });
       emit('result', command.id, { ...page, frames: page.frames.map(encodeEvent), gap: page.gap?.reason ?? '' });
       break;
     }
     case 'get_presence':
-      emit('result', command.id, { members: await requireClient().getPresence(command) });
+      emit('result', command.id, { members: await requireClient().getPresence(stream) });
       break;
     case 'watch_presence':
       await runWatch(command);

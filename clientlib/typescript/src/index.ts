@@ -11,7 +11,7 @@ export { FEED_CHANNEL } from './events.js';
 export { parseJSON, type RowChange } from './json.js';
 export { Position } from './position.js';
 export type { Member, PresenceUpdate, WatchPresenceOptions } from './presence.js';
-export type { FrameInput, Published, PublishOptions } from './publish.js';
+export type { FrameInput, Published, RequestOptions } from './publish.js';
 export { Publisher } from './publisher.js';
 export type { BackoffOptions } from './retry.js';
 export type { Page, PageRequest, StreamName, StreamState } from './streams.js';

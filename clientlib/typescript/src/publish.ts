@@ -6,6 +6,7 @@ import { checkText, invalidField } from './errors.js';
 import { senderHeader } from './events.js';
 import { positionFromProto } from './events.js';
 import { FrameInputSchema, type FrameInput as WireFrameInput, type PublishResponse } from './gen/fanfare/v1/fanfare_pb.js';
+import { checkKeys, checkObject, type Keys } from './options.js';
 import type { Position } from './position.js';
 
 /** A frame to publish. */
@@ -52,15 +53,21 @@ export interface Published {
 }
 
 /** Options of a publish or another unary call. */
-export interface PublishOptions {
+export interface RequestOptions {
   /** Cancels the call. The server may still carry out a canceled call. */
   signal?: AbortSignal | undefined;
   /** Overrides the client's timeout, in milliseconds. */
   timeout?: number | undefined;
 }
 
+const frameKeys: Keys<FrameInput> = {
+  channel: true, scope: true, payload: true, contentType: true, eventType: true, headers: true, idempotencyKey: true, expected: true,
+  ephemeral: true, seal: true,
+};
+
 /** Validates and converts a frame. `path` prefixes the field names in errors. */
 export function frameToProto(frame: FrameInput, path = 'frame'): WireFrameInput {
+  checkKeys(path, frame, frameKeys);
   checkText(`${path}.channel`, frame.channel);
   checkText(`${path}.scope`, frame.scope);
   checkText(`${path}.content_type`, frame.contentType);
@@ -80,6 +87,10 @@ export function frameToProto(frame: FrameInput, path = 'frame'): WireFrameInput 
     seal: frame.seal ?? false,
   };
   if (frame.expected !== undefined) {
+    if (frame.expected?.sequence == null) {
+      throw invalidField(`${path}.expected`, 'must be a Position or { sequence }');
+    }
+    checkKeys(`${path}.expected`, frame.expected, { sequence: true, epoch: true });
     wire.expectedSequence = frame.expected.sequence;
     if (frame.expected.epoch !== undefined) {
       wire.expectedEpoch = frame.expected.epoch;
@@ -88,16 +99,21 @@ export function frameToProto(frame: FrameInput, path = 'frame'): WireFrameInput 
   return create(FrameInputSchema, wire);
 }
 
+/** Copies the headers, without the sender and without entries that have no value. */
 export function withoutSender(headers: FrameInput['headers']): Record<string, string> {
-  const copy = { ...headers };
-  delete copy[senderHeader];
-  return copy;
+  return Object.fromEntries(Object.entries(headers ?? {}).filter(([name, value]) => name !== senderHeader && value != null));
 }
 
 export function checkHeaders(field: string, headers: FrameInput['headers']): void {
-  for (const [name, value] of Object.entries(headers ?? {})) {
+  if (!headers) {
+    return;
+  }
+  checkObject(field, headers);
+  for (const [name, value] of Object.entries(headers)) {
     checkText(field, name);
-    checkText(`${field}[${JSON.stringify(name)}]`, value);
+    if (typeof value !== 'boolean') { // unlike a name, a header may well be 'true' or 'false'
+      checkText(`${field}[${JSON.stringify(name)}]`, value);
+    }
   }
 }
 
@@ -108,7 +124,7 @@ export function toBytes(payload: Uint8Array | string, field: string): Uint8Array
   }
   // Check Symbol.toStringTag, because instanceof rejects arrays that were created in another
   // JavaScript context, such as a test runner's sandbox.
-  if (payload[Symbol.toStringTag] !== 'Uint8Array') {
+  if (payload?.[Symbol.toStringTag] !== 'Uint8Array') {
     throw invalidField(field, 'must be a Uint8Array or a string');
   }
   return payload;

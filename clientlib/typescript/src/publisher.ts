@@ -1,6 +1,7 @@
 import { encode } from './calls.js';
 import { toFanfareError, FanfareError, OutOfOrderError } from './errors.js';
 import { FrameInputSchema, type FrameInput as WireFrameInput } from './gen/fanfare/v1/fanfare_pb.js';
+import { checkOneArgument } from './options.js';
 import { maxCallBytes, maxCallFrames, type BatchOutcome } from './pipeline.js';
 import { frameToProto, isIdempotent, type FrameInput, type Published } from './publish.js';
 import { afterAmbiguousAttempt, isAmbiguous, isTransientAndHadNoEffect, outcomeUnknown } from './retry.js';
@@ -64,7 +65,7 @@ export class Publisher {
    */
   publish(frame: FrameInput): Promise<Published> {
     const lengthBefore = this.#queue.length;
-    const result = new Promise<Published>((resolve, reject) => this.#queue.push({ ...this.#prepare(frame), resolve, reject }));
+    const result = new Promise<Published>((resolve, reject) => this.#queue.push({ ...this.#prepare(frame, arguments), resolve, reject }));
     const settled = result.catch(() => {});
     // If #prepare threw, the frame was not queued and result is already rejected.
     if (this.#queue.length > lengthBefore) {
@@ -84,11 +85,12 @@ export class Publisher {
     }
   }
 
-  #prepare(frame: FrameInput): Pick<QueuedFrame, 'wire' | 'bytes'> {
+  #prepare(frame: FrameInput, args: IArguments): Pick<QueuedFrame, 'wire' | 'bytes'> {
     if (this.#failure) {
       throw stoppedError(this.#failure);
     }
     try {
+      checkOneArgument(args, 'publish takes one object with the stream, the payload and the other fields of the frame');
       const wire = frameToProto(frame);
       if (typeof frame.payload === 'object') {
         wire.payload = new Uint8Array(wire.payload); // the caller may reuse its buffer

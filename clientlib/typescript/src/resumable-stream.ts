@@ -19,7 +19,8 @@
 // which has no ephemeral frames.
 
 import type { Client } from './client.js';
-import { toFanfareError, FanfareError, GapError } from './errors.js';
+import { checkText, invalidField, toFanfareError, FanfareError, GapError } from './errors.js';
+import { checkKeys } from './options.js';
 import type { Publisher } from './publisher.js';
 import { maxTimerMs, sleep } from './retry.js';
 import { onAbort } from './signals.js';
@@ -65,7 +66,7 @@ export interface CreateResumableStreamContextOptions {
 export type MakeStream = (signal: AbortSignal) => ReadableStream<string>;
 
 /**
- * Creates and reads resumable streams. A stream ID has at most 255 bytes, without control characters.
+ * Creates and reads resumable streams. A stream ID has 1 to 255 bytes, without control characters.
  *
  * A reader yields the source's text from the start, less `skipCharacters` UTF-16 code units. Chunk
  * boundaries are not kept, and unpaired surrogates become U+FFFD. A reader holds no resources until
@@ -109,10 +110,22 @@ const flushIntervalMs = 50;
  * @throws RangeError if a timeout is out of range.
  */
 export function createResumableStreamContext(options: CreateResumableStreamContextOptions): ResumableStreamContext {
+  checkKeys('options', options, {
+    client: true, channel: true, waitUntil: true, producerTimeout: true, sourceTimeout: true, errorChunk: true, onError: true,
+  });
   const { client, channel = 'resumable-stream', waitUntil, errorChunk, producerTimeout = 30_000, sourceTimeout = 3_600_000 } = options;
   const onError = options.onError ?? ((error, streamId) => console.warn('fanfare: resumable stream %j failed:', streamId, error));
   checkRange('producerTimeout', producerTimeout, 3 * flushIntervalMs, maxTimerMs);
   checkRange('sourceTimeout', sourceTimeout, 1, maxTimerMs);
+
+  // Without this check, all callers that lack an ID would share the default scope, and read each other's text.
+  function streamOf(streamId: string): StreamName {
+    if (streamId == null || streamId === '') {
+      throw invalidField('streamId', 'is missing or empty');
+    }
+    checkText('streamId', streamId);
+    return { channel, scope: streamId };
+  }
 
   function newReader(scope: string, skipCharacters = 0): ReadableStream<string> {
     checkRange('skipCharacters', skipCharacters, 0, Number.MAX_SAFE_INTEGER);
@@ -121,7 +134,7 @@ export function createResumableStreamContext(options: CreateResumableStreamConte
 
   async function hasExistingStream(scope: string): Promise<null | true | 'DONE'> {
     try {
-      const { closed, sealed } = await client.getStream({ channel, scope });
+      const { closed, sealed } = await client.getStream(streamOf(scope));
       return closed ? null : sealed ? 'DONE' : true;
     } catch (error) {
       if (hasReason(error, 'STREAM_NOT_FOUND')) {
@@ -133,7 +146,7 @@ export function createResumableStreamContext(options: CreateResumableStreamConte
 
   async function resumableStream(scope: string, makeStream: MakeStream, skipCharacters?: number): Promise<ReadableStream<string> | null> {
     const reader = newReader(scope, skipCharacters);
-    const producer = new Producer(client, { channel, scope }, producerTimeout, sourceTimeout);
+    const producer = new Producer(client, streamOf(scope), producerTimeout, sourceTimeout);
     if (!(await producer.claim())) {
       return (await hasExistingStream(scope)) === true ? reader : null;
     }
@@ -154,7 +167,7 @@ export function createResumableStreamContext(options: CreateResumableStreamConte
       return (await hasExistingStream(scope)) === null ? undefined : newReader(scope, skipCharacters);
     },
     async stopStream(scope) {
-      await client.sealStream({ channel, scope });
+      await client.sealStream(streamOf(scope));
     },
   };
 }

@@ -3,6 +3,7 @@ import { timestampDate } from '@bufbuild/protobuf/wkt';
 import { checkText } from './errors.js';
 import { frameFromProto, gapFromProto, positionFromProto, type DurableFrame, type Gap } from './events.js';
 import type { ReadFramesResponse, Stream } from './gen/fanfare/v1/fanfare_pb.js';
+import { checkKeys } from './options.js';
 import type { Position } from './position.js';
 
 /** Identifies a stream. */
@@ -56,6 +57,13 @@ export interface Page {
   readonly closed: boolean;
   /** True if the stream is complete and its frames remain readable. */
   readonly sealed: boolean;
+}
+
+/** A larger object can name a stream. Without a scope, however, its other keys may be meant as one. */
+export function checkStreamName(stream: StreamName): void {
+  if (!('scope' in Object(stream))) {
+    checkKeys('stream', stream, { channel: true, scope: true });
+  }
 }
 
 export function streamToProto({ channel, scope = '' }: StreamName): { channel: string; scope: string } {

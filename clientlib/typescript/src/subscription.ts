@@ -5,6 +5,7 @@ import { checkText, toFanfareError, FanfareError, GapError, IdleTimeoutError } f
 import { frameFromProto, gapFromProto, positionFromProto, subscribedFromProto, type Event, type Frame, type Gap, type Subscribed } from './events.js';
 import { SubscribeRequestSchema, type Frame as WireFrame, type SubscribeRequest, type SubscribeResponse } from './gen/fanfare/v1/fanfare_pb.js';
 import { MovedError } from './health.js';
+import { checkKeys } from './options.js';
 import { Position } from './position.js';
 import { Backoff, backoffResetMs, isPermanent, sleep, type BackoffOptions } from './retry.js';
 import { endOnReturn, onAbort } from './signals.js';
@@ -404,6 +405,9 @@ function newEphemeralGap(subscribed: Subscribed, position: Position): Gap {
 
 /** Copies a join, because each connection sends it, and the caller may reuse the object. */
 export function copyJoin(join: SubscribeOptions['join']): SubscribeOptions['join'] {
+  if (join || typeof join === 'string') { // the browser client joins with a string, which may be empty
+    checkKeys('join', join, { name: true, info: true });
+  }
   return join && { name: join.name, info: join.info };
 }
 
@@ -420,14 +424,16 @@ function startToProto(start: Start): SubscribeRequest['start'] {
   if (start === 'live') {
     return { case: 'live', value: true };
   }
-  if (typeof start === 'object' && 'last' in start) {
-    return { case: 'last', value: BigInt(start.last) };
+  const fields: { after?: Position | string; last?: number | bigint } = start;
+  const after = typeof fields.after === 'string' ? Position.parse(fields.after) : fields.after;
+  const hasOneField = Object.values(fields).filter((value) => value != null).length <= 1;
+  if (hasOneField && fields.last != null) {
+    return { case: 'last', value: BigInt(fields.last) };
   }
-  const after = typeof start.after === 'string' ? Position.parse(start.after) : start.after;
-  if (typeof after?.epoch !== 'bigint' || typeof after.sequence !== 'bigint') {
-    throw new TypeError("start must be 'oldest', 'live', { after: position } or { last: number }");
+  if (hasOneField && typeof after?.epoch === 'bigint' && typeof after.sequence === 'bigint') {
+    return afterPosition(after);
   }
-  return afterPosition(after);
+  throw new TypeError("start must be 'oldest', 'live', { after: position } or { last: number }");
 }
 
 function afterPosition({ epoch, sequence }: Position): SubscribeRequest['start'] {

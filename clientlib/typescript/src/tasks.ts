@@ -3,7 +3,7 @@ import { durationFromMs, timestampDate, type Duration } from '@bufbuild/protobuf
 
 import { checkText, invalidField } from './errors.js';
 import { EnqueueRequestSchema, FailTaskRequestSchema, type EnqueueRequest, type FailTaskRequest, type TaskClaim } from './gen/fanfare/v1/task_pb.js';
-import { checkHeaders, toBytes, withoutSender, type PublishOptions } from './publish.js';
+import { checkHeaders, toBytes, withoutSender, type RequestOptions } from './publish.js';
 
 const maxDelayMs = 365 * 24 * 3_600_000;
 // Error messages are truncated to this length. The server stores at most 4 KiB of a
@@ -37,7 +37,7 @@ export interface Task extends TaskLease {
 }
 
 /** Options of `Client.enqueue`. */
-export interface EnqueueOptions extends PublishOptions {
+export interface EnqueueOptions extends RequestOptions {
   /** The payload's format, by convention a media type. Default: empty. */
   contentType?: string | undefined;
   /** At most 32 entries and 8 KiB. */
@@ -61,13 +61,13 @@ export interface Enqueued {
 }
 
 /** Options of `Client.claimTask` and `Client.extendTask`. */
-export interface LeaseOptions extends PublishOptions {
+export interface LeaseOptions extends RequestOptions {
   /** The lease's duration in milliseconds, from 100 ms to 24 hours. Default 30,000. */
   lease?: number | undefined;
 }
 
 /** Options of `Client.failTask`. */
-export interface FailOptions extends PublishOptions {
+export interface FailOptions extends RequestOptions {
   /**
    * Overrides the default backoff. A number is the delay in milliseconds, up to 365 days.
    * `'permanent'` marks the task as dead, so it is not retried. `'release'` lets the task be

@@ -1,5 +1,5 @@
 import { PassThrough, type Readable, type Writable } from 'node:stream';
-import { inspect } from 'node:util';
+import { inspect, types } from 'node:util';
 
 import { create, type MessageInitShape } from '@bufbuild/protobuf';
 import { durationMs } from '@bufbuild/protobuf/wkt';
@@ -14,7 +14,8 @@ import { failRequest, leaseToProto, PermanentFailure, RetryAfter, taskFromProto,
 
 /**
  * Runs one task. Returning or resolving completes the task, and throwing fails the
- * attempt; see {@link PermanentFailure} and {@link RetryAfter}.
+ * attempt; see {@link PermanentFailure} and {@link RetryAfter}. A returned Error counts as thrown,
+ * and a generator fails the attempt too.
  *
  * `signal` is aborted when the handler times out, or the worker loses the lease or stops
  * waiting for the handler. The handler should then exit; its result is ignored. If it is
@@ -267,7 +268,7 @@ export class Worker {
     const { task, controller: { signal } } = lease;
     this.#running.add(lease);
     try {
-      await this.#handler(task, signal);
+      checkResult(await this.#handler(task, signal));
       signal.throwIfAborted(); // the handler may have returned without finishing its work
       setResult(lease, { case: 'complete', value: leaseToProto(task) });
     } catch (thrown) {
@@ -430,6 +431,17 @@ export class Worker {
     if (credits > 0) {
       requests.write(encodeRequest({ credits }));
     }
+  }
+}
+
+/** Throws if a handler's result shows that it has not done its work. */
+function checkResult(result: unknown): void {
+  // instanceof misses errors from another JavaScript context, such as a test runner's sandbox.
+  if (result instanceof Error || types.isNativeError(result)) {
+    throw result;
+  }
+  if (types.isGeneratorObject(result)) {
+    throw new TypeError('the handler returned a generator, which the worker does not run');
   }
 }
 

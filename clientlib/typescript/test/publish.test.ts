@@ -327,11 +327,11 @@ test('a payload and headers may be reused while their call is queued', async (t)
   const publisher = client.publisher();
   const frame = { channel: 'c', payload: Buffer.from('1'), headers: { n: '1' } };
   const published = Array.from({ length: 300 }, () => [client.publish(frame), client.publishBatch([frame]), publisher.publish(frame)]);
-  const enqueued = client.enqueue('c', 'g', frame.payload, frame);
+  const enqueued = client.enqueue('c', 'g', frame.payload, { headers: frame.headers });
   frame.payload.write('2');
   frame.headers.n = '2';
   await Promise.all(published.flat());
-  const { frames } = await client.readFrames(frame);
+  const { frames } = await client.readFrames({ channel: 'c' });
   const task = await client.claimTask((await enqueued).taskId);
   assert.deepEqual([...frames, task].map(({ payload, headers }) => `${Buffer.from(payload)} ${headers.n}`), Array(901).fill('1 1'));
 });

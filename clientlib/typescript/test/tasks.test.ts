@@ -228,7 +228,7 @@ test('a handler survives reconnects, and its unacknowledged result is resent', a
   await waitForHandlers();
   await server.drain();
   await server.start();
-  await newClient(t, server.address).enqueue('c', 'g');
+  await newClient(t, server.address).enqueue('c', 'g', '');
   await waitForHandlers(2);
   assert.ok(!errors.some((error) => (error as FanfareError).reason === 'DRAINING'), 'a drain is not an error');
   server.suspend();
@@ -247,4 +247,15 @@ test('the example runs a task and exits on SIGTERM', async (t) => {
   example.kill('SIGTERM');
   assert.deepEqual(await once(example, 'exit'), [0, null]);
   assert.deepEqual(await states(), ['COMPLETED 1']);
+});
+
+test('does not complete a task whose handler returns an error or a generator', async (t) => {
+  const { enqueue, work, stop, waitForStates, waitForError } = await setUp(t);
+  await enqueue();
+  await enqueue({ maxAttempts: 1 });
+  const done = work({}, (task) => (task.maxAttempts === 1 ? (async function* () {})() : new PermanentFailure('bad')));
+  await waitForStates('DEAD 1', 'DEAD 1');
+  await waitForError(/returned a generator/);
+  stop.abort();
+  await done;
 });
