@@ -556,9 +556,9 @@ func TestSubscribe_DetectsSilentlyDroppedConnection(t *testing.T) {
 	proxy := pgtest.Proxy(t, f.server.Listener.Addr().String())
 	page := openPage(t, "http://"+proxy.Addr())
 	page.Allow(disconnectErrors)
-	page.Run("subscribeWithClient(" + lobbyJS + `, {from: "live"}, {maxSilence: 2000})`)
+	page.Run("subscribeWithClient(" + lobbyJS + `, {from: "live"}, {idleTimeout: 2000})`)
 	page.Wait("catch-up", `events.at(-1)?.startsWith("caughtup")`, "events")
-	// Heartbeats alone must keep the connection alive for longer than maxSilence.
+	// Heartbeats alone must keep the connection alive for longer than idleTimeout.
 	page.Run(`heartbeats = 0; heartbeatSource = new EventSource("` + lobbyURL + `&heartbeat=event"); heartbeatSource.addEventListener("fanfare.heartbeat", () => heartbeats++); 0`)
 	page.Wait("more than 15 heartbeats", "heartbeats > 15", "heartbeats")
 	page.Run("heartbeatSource.close()")

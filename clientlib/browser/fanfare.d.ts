@@ -65,7 +65,7 @@ export interface ClientOptions {
    * waiting for the response. When a page is shown again or the device wakes, one overdue
    * heartbeat is enough, unless the timeout is disabled.
    */
-  maxSilence?: number;
+  idleTimeout?: number;
   /** Called when the connection's state changes or a connection attempt fails. */
   onstatus?: (status: ClientStatus) => void;
   /** Called once if the whole client fails permanently. Each subscription ends with the same error. */
@@ -101,7 +101,7 @@ export class Client {
    * @throws FanfareError If the reason is `OUTCOME_UNKNOWN`, the frame may have been
    * published. After any other failure, the frame was not published.
    */
-  publish(frame: FrameInput, options?: PublishOptions): Promise<PublishResult>;
+  publish(frame: FrameInput, options?: PublishOptions): Promise<Published>;
   /**
    * Calls `fetch` whenever its result may be out of date: after the streams have been
    * subscribed to, and after each frame, gap or close. The first call waits at most 300 ms for
@@ -514,7 +514,7 @@ export interface PublishOptions {
 }
 
 /** The result of {@link Client.publish}. */
-export interface PublishResult {
+export interface Published {
   /** Undefined if the frame is ephemeral. */
   readonly position: string | undefined;
   /** True if the idempotency key was already used. `position` then refers to the original frame. */

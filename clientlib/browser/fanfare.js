@@ -468,7 +468,7 @@ var Connection = class {
   overtaken = false;
   closeTimer;
   #env;
-  #maxSilence;
+  #configuredIdleTimeout;
   #on;
   #controller = new AbortController();
   /**
@@ -494,12 +494,12 @@ var Connection = class {
   #renewalScheduled = false;
   /**
    * @param {Env} env
-   * @param {number | undefined} maxSilence
+   * @param {number | undefined} idleTimeout
    * @param {{ start(): void, event(entry: Entry, type: string, body: EventBody): void, expiring(): void }} on
    */
-  constructor(env, maxSilence, on) {
+  constructor(env, idleTimeout, on) {
     this.#env = env;
-    this.#maxSilence = maxSilence;
+    this.#configuredIdleTimeout = idleTimeout;
     this.#on = on;
     this.closeTimer = new Timer(env);
     this.#idleTimer = new Timer(env);
@@ -654,7 +654,7 @@ var Connection = class {
   }
   get #idleTimeout() {
     const timeout = Math.max(
-      this.#maxSilence ?? defaultIdleHeartbeats * this.#heartbeatMs,
+      this.#configuredIdleTimeout ?? defaultIdleHeartbeats * this.#heartbeatMs,
       minIdleHeartbeats * this.#heartbeatMs
     );
     return this.#heartbeatExpected && timeout < Infinity ? Math.min(timeout, this.#heartbeatMs + heartbeatMarginMs) : timeout;
@@ -682,20 +682,72 @@ var Connection = class {
 // src/options.js
 var [maxNameBytes, maxInfoBytes] = [255, 1024];
 var presencePrefix = "fanfare.presence.";
+var clientKeys = {
+  server: true,
+  token: true,
+  signUrl: true,
+  credentials: true,
+  pauseWhenHidden: true,
+  idleTimeout: true,
+  onstatus: true,
+  onerror: true
+};
+var subscribeKeys = {
+  after: true,
+  last: true,
+  from: true,
+  join: true,
+  member: true,
+  waitForCapacity: true,
+  signal: true,
+  onsubscribed: true,
+  onframe: true,
+  ongap: true,
+  oncaughtup: true,
+  onclosed: true,
+  onstatus: true,
+  onerror: true
+};
+var presenceKeys = { join: true, member: true, onchange: true, signal: true };
+function checkKeys(name, object, known) {
+  checkObject(name, object);
+  const unknown = Object.keys(object).find((key) => !Object.hasOwn(known, key) && object[key] !== void 0);
+  if (unknown !== void 0) {
+    throw new TypeError(`unknown key "${unknown}" in ${name}; the known keys are ${Object.keys(known).join(", ")}`);
+  }
+}
+function checkObject(name, value) {
+  const isObject = typeof value === "object" && value !== null;
+  if (!isObject || Symbol.iterator in value || value instanceof Promise || value instanceof AbortSignal) {
+    const type = Object.prototype.toString.call(value).slice("[object ".length, -1);
+    throw new TypeError(`${name} must be a plain object, got ${type}`);
+  }
+}
+function checkMisplacedOptions(stream, options, keys) {
+  const misplaced = keys.find((key) => stream?.[key] !== void 0 && !(key in options));
+  if (misplaced !== void 0) {
+    throw new TypeError(
+      `unknown key "${misplaced}" in stream; the known keys are channel and scope, and options belong in the second argument`
+    );
+  }
+}
 function checkClientOptions(options) {
-  const { credentials = "same-origin", maxSilence = 1 } = options;
+  checkKeys("options", options, clientKeys);
+  const { credentials = "same-origin", idleTimeout = 1 } = options;
   if (!["same-origin", "include", "omit"].includes(credentials)) {
     throw new TypeError(
       `option "credentials" must be 'same-origin', 'include' or 'omit', got ${JSON.stringify(credentials)}`
     );
   }
-  if (!(maxSilence > 0)) {
-    throw new TypeError(`option "maxSilence" must be a positive number of milliseconds, got ${maxSilence}`);
+  if (!(idleTimeout > 0)) {
+    throw new TypeError(`option "idleTimeout" must be a positive number of milliseconds, got ${idleTimeout}`);
   }
   checkTypes(options, { token: "function", signUrl: "function", pauseWhenHidden: "boolean" });
   return options;
 }
-function checkSubscribeOptions(options) {
+function checkSubscribeOptions(stream, options) {
+  checkKeys("options", options, subscribeKeys);
+  checkMisplacedOptions(stream, options, [...Object.keys(subscribeKeys), "start"]);
   const startOptions = Object.keys(startParams(options));
   if (startOptions.length > 1) {
     throw new TypeError(`options "${startOptions.join('" and "')}" are mutually exclusive`);
@@ -709,7 +761,15 @@ function checkSubscribeOptions(options) {
   checkTypes(options, { join: "string", member: "string", waitForCapacity: "boolean" });
   return options;
 }
-function checkQueryOptions(fetch2, { jitter = 100, interval = 1e3, onchange }) {
+function checkPresenceOptions(room, options) {
+  checkKeys("options", options, presenceKeys);
+  checkMisplacedOptions(room, options, Object.keys(presenceKeys));
+  checkTypes(options, { join: "string", member: "string" });
+  return options;
+}
+function checkQueryOptions(fetch2, options) {
+  checkKeys("options", options, { jitter: true, interval: true, onchange: true, signal: true });
+  const { jitter = 100, interval = 1e3, onchange } = options;
   if (typeof fetch2 !== "function") {
     throw new TypeError(`the argument after the streams must be a function, got ${typeof fetch2}`);
   }
@@ -735,6 +795,9 @@ function startParams({ after, last, from }) {
 function toStream(name) {
   if (typeof name?.channel !== "string" || typeof (name.scope ?? "") !== "string") {
     throw new TypeError("stream must be { channel: string, scope?: string }");
+  }
+  if (!("scope" in name)) {
+    checkKeys("stream", name, { channel: true, scope: true });
   }
   return Object.freeze({ channel: name.channel, scope: name.scope ?? "" });
 }
@@ -1282,7 +1345,10 @@ var Semaphore = class {
     }
   }
 };
-async function publish(env, credentials, queue, frame, { signal, timeout = 3e4 }, clientSignal) {
+async function publish(env, credentials, queue, frame, options, clientSignal) {
+  checkFrame(frame);
+  checkKeys("options", options, { timeout: true, signal: true });
+  const { signal, timeout = 3e4 } = options;
   const body = buildPublishRequest(frame);
   const controller = new AbortController();
   const abort = () => controller.abort();
@@ -1366,6 +1432,36 @@ async function post(credentials, credential, body, signal) {
     throw new FanfareError("invalid publish response: no position; is this a Fanfare server?", { status: 200 });
   }
   return { position, duplicate: Boolean(duplicate) };
+}
+var frameKeys = {
+  channel: true,
+  scope: true,
+  payload: true,
+  json: true,
+  contentType: true,
+  eventType: true,
+  headers: true,
+  ephemeral: true,
+  seal: true,
+  idempotencyKey: true,
+  expected: true
+};
+var copiedFrameKeys = { ...frameKeys, stream: true, position: true, sender: true, created: true };
+function checkFrame(frame) {
+  const isCopy = ["sender", "created", "contentType"].every((key) => key in Object(frame));
+  checkKeys("frame", frame, isCopy ? copiedFrameKeys : frameKeys);
+  if (isCopy && frame.payload === void 0 && frame.json === void 0) {
+    throw new TypeError('a copy of a received frame has no payload; add "payload: frame.payload"');
+  }
+  if (frame.json instanceof Promise) {
+    throw new TypeError('"json" is a promise; await it');
+  }
+  if (frame.headers) {
+    checkObject("headers", frame.headers);
+  }
+  if (frame.expected !== void 0) {
+    checkKeys("expected", frame.expected, { sequence: true, epoch: true });
+  }
 }
 function buildPublishRequest({
   channel,
@@ -1825,7 +1921,7 @@ var Subscriber = class {
    */
   constructor(env, stream, options, onChange) {
     this.#env = env;
-    this.#options = checkSubscribeOptions(options);
+    this.#options = checkSubscribeOptions(stream, options);
     this.#onChange = onChange;
     this.#backoff = new Backoff(env, 1e3, 3e4);
     this.#retryTimer = new Timer(env);
@@ -2539,6 +2635,7 @@ var Client = class {
    * @param {LiveRowsOptions<any>} options
    */
   liveRows(stream, options) {
+    checkKeys("options", options, { snapshot: true, key: true, onchange: true, signal: true });
     const name = toStream(stream);
     return this.#follow(name, rowSource(name, options), options).handle;
   }
@@ -2547,7 +2644,7 @@ var Client = class {
    * @param {PresenceOptions} options
    */
   presence(room, options = {}) {
-    const { member } = checkSubscribeOptions(options);
+    const { member } = checkPresenceOptions(room, options);
     const { channel, scope } = toStream(room);
     const stream = { channel: presencePrefix + channel, scope };
     const view = this.#follow(stream, memberSource(this.#env, this.#credentials, stream), options);
@@ -2671,7 +2768,7 @@ var Client = class {
     this.#handlePageChange();
   }
   async #connect() {
-    const connection = new Connection(this.#env, this.#options.maxSilence, {
+    const connection = new Connection(this.#env, this.#options.idleTimeout, {
       start: () => this.#promote(connection),
       event: (entry, type, body) => this.#dispatch(connection, entry, type, body),
       expiring: () => this.#renew(connection)

@@ -62,7 +62,7 @@ export interface UseStreamOptions {
 }
 
 /** The result of {@link useStream}. */
-export interface StreamState {
+export interface FramesState {
   /** Durable and ephemeral frames, oldest first. */
   readonly frames: readonly Frame[];
   /** True until the backlog has been replayed or the subscription has ended. */
@@ -85,7 +85,7 @@ export interface StreamState {
  *
  * @throws TypeError if `limit` or `maxAge` is out of range.
  */
-export function useStream(stream: StreamName | null | undefined, options?: UseStreamOptions): StreamState;
+export function useStream(stream: StreamName | null | undefined, options?: UseStreamOptions): FramesState;
 
 /**
  * Returns the result of `fetch` and keeps it current. See {@link Client.liveQuery}.

@@ -7,7 +7,7 @@ import { createContext, createElement, useCallback, useContext, useEffect, useMe
 /** @import { Client, Frame, LiveQuery, LiveRowsOptions, LiveState } from './fanfare.js' */
 /** @import { Presence, PresenceOptions, PresenceState, QueryFunction, QueryState } from './fanfare.js' */
 /** @import { RowsState, StreamName, Streams, WatchOptions } from './fanfare.js' */
-/** @import { StreamState, UseStreamOptions } from './react.js' */
+/** @import { FramesState, UseStreamOptions } from './react.js' */
 /** @import { ReactNode } from 'react' */
 
 /**
@@ -49,7 +49,7 @@ export function useClient() {
 /**
  * @param {StreamName | null | undefined} stream
  * @param {UseStreamOptions} options
- * @returns {StreamState}
+ * @returns {FramesState}
  */
 export function useStream(stream, options = {}) {
   const { after, last, from, limit = Math.max(defaultLimit, last ?? 0), maxAge = Infinity } = options;
@@ -157,11 +157,11 @@ function useStore(stream, restartOn, options, initial, follow) {
 const arrivals = new WeakMap();
 
 /**
- * @param {Store<StreamState, UseStreamOptions & { limit: number, maxAge: number }>} store
- * @param {(state: StreamState) => void} update
+ * @param {Store<FramesState, UseStreamOptions & { limit: number, maxAge: number }>} store
+ * @param {(state: FramesState) => void} update
  */
 function followStream(store, update) {
-  /** @param {Partial<StreamState>} changes */
+  /** @param {Partial<FramesState>} changes */
   const set = (changes) => update({ ...store.state, ...changes });
   /** @type {number | undefined} */
   let timer;

@@ -3,7 +3,14 @@ import { Connection } from './connection.js';
 import { Credentials } from './credentials.js';
 import { browser } from './env.js';
 import { checkResult, FanfareError, isFatal } from './errors.js';
-import { checkClientOptions, checkQueryOptions, checkSubscribeOptions, presencePrefix, toStream } from './options.js';
+import {
+  checkClientOptions,
+  checkKeys,
+  checkPresenceOptions,
+  checkQueryOptions,
+  presencePrefix,
+  toStream,
+} from './options.js';
 import { PageMonitor } from './page.js';
 import { publish, PublishQueue } from './publish.js';
 import { Query } from './query.js';
@@ -133,6 +140,7 @@ export class Client {
    * @param {LiveRowsOptions<any>} options
    */
   liveRows(stream, options) {
+    checkKeys('options', options, { snapshot: true, key: true, onchange: true, signal: true });
     const name = toStream(stream);
     return this.#follow(name, rowSource(name, options), options).handle;
   }
@@ -142,7 +150,7 @@ export class Client {
    * @param {PresenceOptions} options
    */
   presence(room, options = {}) {
-    const { member } = checkSubscribeOptions(options);
+    const { member } = checkPresenceOptions(room, options);
     const { channel, scope } = toStream(room);
     const stream = { channel: presencePrefix + channel, scope };
     const view = this.#follow(stream, memberSource(this.#env, this.#credentials, stream), options);
@@ -281,7 +289,7 @@ export class Client {
   }
 
   async #connect() {
-    const connection = new Connection(this.#env, this.#options.maxSilence, {
+    const connection = new Connection(this.#env, this.#options.idleTimeout, {
       start: () => this.#promote(connection),
       event: (entry, type, body) => this.#dispatch(connection, entry, type, body),
       expiring: () => this.#renew(connection),

@@ -9,7 +9,7 @@ import { EventStreamParser } from './parser.js';
 const defaultHeartbeatMs = 15_000;
 
 // The default and minimum idle timeouts, in heartbeats. The minimum keeps a small
-// maxSilence from causing a reconnect loop.
+// idleTimeout from causing a reconnect loop.
 const [defaultIdleHeartbeats, minIdleHeartbeats] = [3, 2];
 
 // A heartbeat is overdue once it is this late.
@@ -43,7 +43,7 @@ export class Connection {
   overtaken = false;
   closeTimer;
   #env;
-  #maxSilence;
+  #configuredIdleTimeout;
   #on;
   #controller = new AbortController();
   /**
@@ -70,12 +70,12 @@ export class Connection {
 
   /**
    * @param {Env} env
-   * @param {number | undefined} maxSilence
+   * @param {number | undefined} idleTimeout
    * @param {{ start(): void, event(entry: Entry, type: string, body: EventBody): void, expiring(): void }} on
    */
-  constructor(env, maxSilence, on) {
+  constructor(env, idleTimeout, on) {
     this.#env = env;
-    this.#maxSilence = maxSilence;
+    this.#configuredIdleTimeout = idleTimeout;
     this.#on = on;
     this.closeTimer = new Timer(env);
     this.#idleTimer = new Timer(env);
@@ -242,7 +242,7 @@ export class Connection {
 
   get #idleTimeout() {
     const timeout = Math.max(
-      this.#maxSilence ?? defaultIdleHeartbeats * this.#heartbeatMs,
+      this.#configuredIdleTimeout ?? defaultIdleHeartbeats * this.#heartbeatMs,
       minIdleHeartbeats * this.#heartbeatMs,
     );
     return this.#heartbeatExpected && timeout < Infinity

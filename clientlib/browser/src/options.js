@@ -2,30 +2,117 @@
 
 import { FanfareError } from './errors.js';
 
-/** @import { ClientOptions, LiveQueryOptions, Stream, StreamName, SubscribeOptions } from '../fanfare.js' */
+/** @import { ClientOptions, LiveQueryOptions, PresenceOptions, Stream, StreamName, SubscribeOptions } from '../fanfare.js' */
 
 // The server's limits.
 const [maxNameBytes, maxInfoBytes] = [255, 1024];
 
 export const presencePrefix = 'fanfare.presence.';
 
+/**
+ * Lists every key of T. The type checker refuses a list that lacks one, so a valid key is never rejected.
+ * @template T
+ * @typedef {Record<keyof T, true>} Keys
+ */
+
+/** @type {Keys<ClientOptions>} */
+const clientKeys = {
+  server: true,
+  token: true,
+  signUrl: true,
+  credentials: true,
+  pauseWhenHidden: true,
+  idleTimeout: true,
+  onstatus: true,
+  onerror: true,
+};
+/** @type {Keys<SubscribeOptions>} */
+const subscribeKeys = {
+  after: true,
+  last: true,
+  from: true,
+  join: true,
+  member: true,
+  waitForCapacity: true,
+  signal: true,
+  onsubscribed: true,
+  onframe: true,
+  ongap: true,
+  oncaughtup: true,
+  onclosed: true,
+  onstatus: true,
+  onerror: true,
+};
+/** @type {Keys<PresenceOptions>} */
+const presenceKeys = { join: true, member: true, onchange: true, signal: true };
+
+/**
+ * Rejects a key that is not known, unless its value is undefined. Ignoring it could lose a payload or a callback.
+ * @template {Record<string, any>} T
+ * @param {string} name
+ * @param {T} object
+ * @param {NoInfer<Keys<T>>} known
+ */
+export function checkKeys(name, object, known) {
+  checkObject(name, object);
+  const unknown = Object.keys(object).find((key) => !Object.hasOwn(known, key) && object[key] !== undefined);
+  if (unknown !== undefined) {
+    throw new TypeError(`unknown key "${unknown}" in ${name}; the known keys are ${Object.keys(known).join(', ')}`);
+  }
+}
+
+/**
+ * Rejects a value whose content is not in its fields: a primitive, a collection, a promise or a bare
+ * signal. Instances of other classes are valid. An AbortController, for example, has a `signal`.
+ * @param {string} name
+ * @param {unknown} value
+ */
+export function checkObject(name, value) {
+  const isObject = typeof value === 'object' && value !== null;
+  if (!isObject || Symbol.iterator in value || value instanceof Promise || value instanceof AbortSignal) {
+    const type = Object.prototype.toString.call(value).slice('[object '.length, -1);
+    throw new TypeError(`${name} must be a plain object, got ${type}`);
+  }
+}
+
+/**
+ * Rejects an option in the stream's object, which is where the Node.js client takes it.
+ * @param {Record<string, any>} stream
+ * @param {Record<string, any>} options
+ * @param {string[]} keys
+ */
+function checkMisplacedOptions(stream, options, keys) {
+  const misplaced = keys.find((key) => stream?.[key] !== undefined && !(key in options));
+  if (misplaced !== undefined) {
+    throw new TypeError(
+      `unknown key "${misplaced}" in stream; the known keys are channel and scope, and options belong in the second argument`,
+    );
+  }
+}
+
 /** @param {ClientOptions} options */
 export function checkClientOptions(options) {
-  const { credentials = 'same-origin', maxSilence = 1 } = options;
+  checkKeys('options', options, clientKeys);
+  const { credentials = 'same-origin', idleTimeout = 1 } = options;
   if (!['same-origin', 'include', 'omit'].includes(credentials)) {
     throw new TypeError(
       `option "credentials" must be 'same-origin', 'include' or 'omit', got ${JSON.stringify(credentials)}`,
     );
   }
-  if (!(maxSilence > 0)) {
-    throw new TypeError(`option "maxSilence" must be a positive number of milliseconds, got ${maxSilence}`);
+  if (!(idleTimeout > 0)) {
+    throw new TypeError(`option "idleTimeout" must be a positive number of milliseconds, got ${idleTimeout}`);
   }
   checkTypes(options, { token: 'function', signUrl: 'function', pauseWhenHidden: 'boolean' });
   return options;
 }
 
-/** @param {SubscribeOptions} options */
-export function checkSubscribeOptions(options) {
+/**
+ * @param {StreamName} stream
+ * @param {SubscribeOptions} options
+ */
+export function checkSubscribeOptions(stream, options) {
+  checkKeys('options', options, subscribeKeys);
+  checkMisplacedOptions(stream, options, [...Object.keys(subscribeKeys), 'start']);
   const startOptions = Object.keys(startParams(options));
   if (startOptions.length > 1) {
     throw new TypeError(`options "${startOptions.join('" and "')}" are mutually exclusive`);
@@ -41,11 +128,24 @@ export function checkSubscribeOptions(options) {
 }
 
 /**
+ * @param {StreamName} room
+ * @param {PresenceOptions} options
+ */
+export function checkPresenceOptions(room, options) {
+  checkKeys('options', options, presenceKeys);
+  checkMisplacedOptions(room, options, Object.keys(presenceKeys));
+  checkTypes(options, { join: 'string', member: 'string' });
+  return options;
+}
+
+/**
  * Returns the options with their defaults.
  * @param {unknown} fetch
  * @param {LiveQueryOptions<any>} options
  */
-export function checkQueryOptions(fetch, { jitter = 100, interval = 1_000, onchange }) {
+export function checkQueryOptions(fetch, options) {
+  checkKeys('options', options, { jitter: true, interval: true, onchange: true, signal: true });
+  const { jitter = 100, interval = 1_000, onchange } = options;
   if (typeof fetch !== 'function') {
     throw new TypeError(`the argument after the streams must be a function, got ${typeof fetch}`);
   }
@@ -87,6 +187,10 @@ export function startParams({ after, last, from }) {
 export function toStream(name) {
   if (typeof name?.channel !== 'string' || typeof (name.scope ?? '') !== 'string') {
     throw new TypeError('stream must be { channel: string, scope?: string }');
+  }
+  // A larger object can name a stream. Without a scope, however, its other keys may be meant as one.
+  if (!('scope' in name)) {
+    checkKeys('stream', name, { channel: true, scope: true });
   }
   return Object.freeze({ channel: name.channel, scope: name.scope ?? '' });
 }

@@ -1,7 +1,9 @@
 import { abortable, Backoff, onAbort, sleep, stopwatch, Timer } from './async.js';
 import { FanfareError, requestLimitHint } from './errors.js';
+import { checkKeys, checkObject } from './options.js';
 
-/** @import { FrameInput, PublishOptions, PublishResult, Stream } from '../fanfare.js' */
+/** @import { Frame, FrameInput, PublishOptions, Published, Stream } from '../fanfare.js' */
+/** @import { Keys } from './options.js' */
 /** @import { Credentials } from './credentials.js' */
 /** @import { Credential, Env } from './types.js' */
 
@@ -116,9 +118,12 @@ class Semaphore {
  * @param {FrameInput} frame
  * @param {PublishOptions} options
  * @param {AbortSignal} clientSignal
- * @returns {Promise<PublishResult>}
+ * @returns {Promise<Published>}
  */
-export async function publish(env, credentials, queue, frame, { signal, timeout = 30_000 }, clientSignal) {
+export async function publish(env, credentials, queue, frame, options, clientSignal) {
+  checkFrame(frame);
+  checkKeys('options', options, { timeout: true, signal: true });
+  const { signal, timeout = 30_000 } = options;
   const body = buildPublishRequest(frame);
   const controller = new AbortController();
   const abort = () => controller.abort();
@@ -222,6 +227,42 @@ async function post(credentials, credential, body, signal) {
     throw new FanfareError('invalid publish response: no position; is this a Fanfare server?', { status: 200 });
   }
   return { position, duplicate: Boolean(duplicate) };
+}
+
+/** @type {Keys<FrameInput>} */
+const frameKeys = {
+  channel: true,
+  scope: true,
+  payload: true,
+  json: true,
+  contentType: true,
+  eventType: true,
+  headers: true,
+  ephemeral: true,
+  seal: true,
+  idempotencyKey: true,
+  expected: true,
+};
+/** @type {Keys<FrameInput & Omit<Frame, 'text'>>} */
+const copiedFrameKeys = { ...frameKeys, stream: true, position: true, sender: true, created: true };
+
+/** @param {FrameInput} frame */
+function checkFrame(frame) {
+  // A received frame may be spread into a new one, but that does not copy its payload, which is a getter.
+  const isCopy = ['sender', 'created', 'contentType'].every((key) => key in Object(frame));
+  checkKeys('frame', frame, isCopy ? copiedFrameKeys : frameKeys);
+  if (isCopy && frame.payload === undefined && frame.json === undefined) {
+    throw new TypeError('a copy of a received frame has no payload; add "payload: frame.payload"');
+  }
+  if (frame.json instanceof Promise) {
+    throw new TypeError('"json" is a promise; await it');
+  }
+  if (frame.headers) {
+    checkObject('headers', frame.headers);
+  }
+  if (frame.expected !== undefined) {
+    checkKeys('expected', frame.expected, { sequence: true, epoch: true });
+  }
 }
 
 /** @param {FrameInput} frame */

@@ -77,8 +77,8 @@ test('a client that has worked still stops on other permanent responses', async 
 });
 
 test('reconnects after the idle timeout', async () => {
-  for (const [maxSilence, interval, timeout] of [[undefined, 15_000, 45_000], [undefined, 1000, 3000], [undefined, -1, 45_000], [1, 1000, 2000], [60_000, 1000, 60_000]]) {
-    const { env, server, open } = setup({ maxSilence });
+  for (const [idleTimeout, interval, timeout] of [[undefined, 15_000, 45_000], [undefined, 1000, 3000], [undefined, -1, 45_000], [1, 1000, 2000], [60_000, 1000, 60_000]]) {
+    const { env, server, open } = setup({ idleTimeout });
     const a = await open('a');
     server.open[0].send('fanfare.heartbeat', { interval_ms: interval });
     await env.advance(timeout - 1);
@@ -88,13 +88,13 @@ test('reconnects after the idle timeout', async () => {
     await env.advance(1);
     assert.equal(a.status.state, 'waiting');
   }
-  const { env, open } = setup({ maxSilence: Infinity });
+  const { env, open } = setup({ idleTimeout: Infinity });
   await open('a');
   assert.equal(env.pendingTimers, 0);
 });
 
 test('times out a request that gets no response', async () => {
-  const { env, server, subscribe } = setup({ maxSilence: 1 });
+  const { env, server, subscribe } = setup({ idleTimeout: 1 });
   server.manual = true;
   const a = subscribe('a');
   await env.advance(30_500);

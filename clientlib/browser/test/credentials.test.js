@@ -8,7 +8,7 @@ const expired = (details) => [401, { code: 'unauthenticated', message: 'expired'
 /** Like setup, with a token callback that records its refresh flags and calls issue with their count. */
 function setupTokens(issue = (n) => `t${n}`) {
   const calls = [];
-  return { calls, ...setup({ maxSilence: Infinity, token: async ({ refresh }) => issue(calls.push(refresh)) }) };
+  return { calls, ...setup({ idleTimeout: Infinity, token: async ({ refresh }) => issue(calls.push(refresh)) }) };
 }
 
 test('identifies an event stream to service workers', async () => {
@@ -80,7 +80,7 @@ test('keeps using the old token while the renewal fails', async () => {
 
 test('an unchanging token or cookie is renewed a few times, and then stops the client', async () => {
   for (const token of [() => 'same', undefined]) {
-    const { env, server, errors, open } = setup({ token, maxSilence: Infinity });
+    const { env, server, errors, open } = setup({ token, idleTimeout: Infinity });
     const expiry = env.time + 3_600_000;
     server.expiresIn = () => expiry - env.time;
     server.reject = () => env.time >= expiry && expired();
@@ -231,7 +231,7 @@ const signAll = (streams) => `/v1/events?${streams.map(({ channel }) => `stream=
 test('a stream that signUrl refuses does not affect the others', async () => {
   let calls = 0;
   const signUrl = ({ streams }) => ++calls && streams.every(({ channel }) => !channel.endsWith('secret')) && signAll(streams);
-  const { env, client, errors, open } = setup({ signUrl, maxSilence: Infinity });
+  const { env, client, errors, open } = setup({ signUrl, idleTimeout: Infinity });
   const alone = await open('secret');
   const [a, forbidden, b] = await Promise.all([open('a'), open('secret'), open('b')]);
   const room = client.presence({ channel: 'secret' });

@@ -5,7 +5,7 @@ import { setup } from './fake-server.js';
 
 /** Follows a table whose snapshots return table.rows at the stream's head. */
 async function followTable(rows, options) {
-  const fixture = setup({ maxSilence: Infinity });
+  const fixture = setup({ idleTimeout: Infinity });
   const table = { rows, loads: 0 };
   const states = [];
   const snapshot = () => {
@@ -176,7 +176,7 @@ test('presence follows the members, and stays joined through reloads and updates
 
 // Presence subscribes once it has the members, which replaces the connection on every page load.
 test('loading presence beside a room with ephemeral frames causes no gap', async () => {
-  const { env, server, client, open } = setup({ maxSilence: Infinity });
+  const { env, server, client, open } = setup({ idleTimeout: Infinity });
   server.ephemeral('room', 'typing');
   client.presence({ channel: 'room' }, { join: '' });
   const room = await open('room');

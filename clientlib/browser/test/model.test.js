@@ -12,7 +12,7 @@ const sequenceOf = (position) => Number(Position.parse(position).sequence);
 async function run(seed) {
   const random = seededRandom(Math.imul(seed, 0x9e3779b1));
   const pick = (list) => list[random(list.length || 1)];
-  const { env, server, client, errors } = setup({ token: async () => 't', maxSilence: Infinity });
+  const { env, server, client, errors } = setup({ token: async () => 't', idleTimeout: Infinity });
   env.random = () => random(1000) / 1000;
   server.manual = true;
   server.expiresIn = () => 3000;

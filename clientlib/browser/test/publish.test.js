@@ -13,8 +13,8 @@ const successBody = { position: '9007199254740993-9007199254740994', duplicate: 
  * Starts a publish. The returned outcome() gives { value } or { error }, and fails the
  * test if the publish is still pending.
  */
-async function startPublish(frame, options, env = new FakeBrowser()) {
-  const settled = new Client(options, env).publish(frame, options).then(
+async function startPublish(frame, { timeout, signal, ...options } = {}, env = new FakeBrowser()) {
+  const settled = new Client(options, env).publish(frame, { timeout, signal }).then(
     (value) => ({ value }),
     (error) => ({ error }),
   );

@@ -8,7 +8,7 @@ import { setup } from './fake-server.js';
  * returns its own number, or api.response() if that is set. api.starts holds the start times.
  */
 async function startQuery({ prepare, ...options } = {}) {
-  const fixture = setup({ maxSilence: Infinity });
+  const fixture = setup({ idleTimeout: Infinity });
   const { env, client } = fixture;
   const api = { starts: [], signals: [], duration: 0, origin: env.time };
   prepare?.(fixture.server);
@@ -49,7 +49,7 @@ test('refetches after a frame, gap or close, but not after a resume', async () =
 });
 
 test('a result that changes the streams causes no further fetch', async () => {
-  const { env, server, client, subscribe } = setup({ maxSilence: Infinity });
+  const { env, server, client, subscribe } = setup({ idleTimeout: Infinity });
   let [fetches, child] = [0, undefined];
   const onchange = () => {
     child?.close();

@@ -13,7 +13,7 @@ Object.assign(globalThis, { IS_REACT_ACT_ENVIRONMENT: true, window: { HTMLIFrame
 
 /** Renders useHook(props) under StrictMode. `results` has its result in every render. */
 function setupHook(useHook) {
-  const fixture = setup({ maxSilence: Infinity });
+  const fixture = setup({ idleTimeout: Infinity });
   const results = [];
   const Component = (props) => void results.push(useHook(props));
   const element = (props) =>

@@ -258,7 +258,7 @@ test('a frame that the replacement delivers a moment earlier is no sign of a lag
 });
 
 test('route changes beside a stream with ephemeral frames cause no gap', async () => {
-  const { env, server, open } = setup({ maxSilence: Infinity });
+  const { env, server, open } = setup({ idleTimeout: Infinity });
   server.ephemeral('typing', '');
   const typing = await open('typing');
   let route;
@@ -273,7 +273,7 @@ test('route changes beside a stream with ephemeral frames cause no gap', async (
 });
 
 test('subscriptions that restart after each gap cause no further gap', async () => {
-  const { env, server, subscribe } = setup({ maxSilence: Infinity });
+  const { env, server, subscribe } = setup({ idleTimeout: Infinity });
   const events = [];
   const follow = (channel) =>
     subscribe(channel, {
@@ -399,7 +399,7 @@ test('the constructor uses no browser API', () => {
 });
 
 test('rejects invalid arguments', () => {
-  for (const options of [{ token: 't' }, { credentials: 'all' }, { maxSilence: 0 }, { pauseWhenHidden: 1000 }]) {
+  for (const options of [{ token: 't' }, { credentials: 'all' }, { idleTimeout: 0 }, { pauseWhenHidden: 1000 }]) {
     assert.throws(() => new Client(options), TypeError);
   }
   const { client } = setup();
@@ -428,10 +428,10 @@ test('ends only the subscriptions that would make the URL too long', async () =>
 
 test('uses the start and the member as they were at the call', async () => {
   const { env, client } = setup();
-  const options = { last: 1, member: 'ann' };
-  client.subscribe({ channel: 'a' }, options);
+  const [start, options] = [{ last: 1 }, { member: 'ann' }];
+  client.subscribe({ channel: 'a' }, start);
   const room = client.presence({ channel: 'room' }, options);
-  Object.assign(options, { last: 2, member: 'bo' });
+  [start.last, options.member] = [2, 'bo'];
   room.update('here');
   await env.settle();
   const { searchParams } = env.requests.find(({ url }) => url.pathname === '/v1/events').url;

@@ -86,7 +86,7 @@ for (const [name, suspend] of Object.entries(suspensions)) {
 
   test(`${name} counts toward a token's renewal`, async () => {
     let tokens = 0;
-    const { env, server, open } = setup({ token: () => `t${++tokens}`, maxSilence: Infinity });
+    const { env, server, open } = setup({ token: () => `t${++tokens}`, idleTimeout: Infinity });
     server.expiresIn = () => 100_000;
     await open('a');
     await suspend(env, 80_000);
@@ -150,14 +150,14 @@ test('setting the wall clock back delays nothing', async () => {
 });
 
 test('a page that is shown again reconnects only when a heartbeat is overdue', async () => {
-  for (const [maxSilence, silence, heartbeat, connections] of [
+  for (const [idleTimeout, silence, heartbeat, connections] of [
     [undefined, 20_000, false, [2, 2]],
     [undefined, 20_000, true, [1, 1]],
     [undefined, 10_000, false, [1, 2]],
     [undefined, 10_000, true, [1, 1]],
     [Infinity, 20_000, false, [1, 1]],
   ]) {
-    const { env, server, open } = setup({ maxSilence });
+    const { env, server, open } = setup({ idleTimeout });
     await open('a');
     await env.hide();
     await env.advance(silence);
@@ -168,7 +168,7 @@ test('a page that is shown again reconnects only when a heartbeat is overdue', a
     await env.advance(600);
     const atOnce = server.connections.length;
     await env.advance(20_000);
-    assert.deepEqual([atOnce, server.connections.length], connections, String([maxSilence, silence, heartbeat]));
+    assert.deepEqual([atOnce, server.connections.length], connections, String([idleTimeout, silence, heartbeat]));
   }
 });
 

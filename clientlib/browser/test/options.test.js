@@ -1,0 +1,52 @@
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+
+import { reactive } from 'vue';
+
+import { Client, Position } from '../fanfare.js';
+import { setup } from './fake-server.js';
+
+const stream = { channel: 'a', scope: 's' };
+const received = { stream, position: '1-1', sender: '', contentType: '', created: new Date(), ephemeral: false };
+
+test('rejects what it would ignore', async () => {
+  const { env, client } = setup();
+  const f = () => {};
+  const calls = [
+    [/"url"/, () => new Client({ url: 'https://a.example' })],
+    [/plain object/, () => client.subscribe(stream, f)],
+    [/"start"/, () => client.subscribe(stream, { start: 'live' })],
+    [/"onFrame"/, () => client.subscribe(stream, { onFrame: f })],
+    [/"onframe" in stream/, () => client.subscribe({ ...stream, onframe: f })],
+    [/"room"/, () => client.subscribe({ channel: 'a', room: 's' })],
+    [/"onChange"/, () => client.liveQuery(stream, f, { onChange: f })],
+    [/"onChange"/, () => client.liveRows(stream, { snapshot: f, onChange: f })],
+    [/"info"/, () => client.presence(stream, { info: 'x' })],
+    [/"join" in stream/, () => client.presence({ ...stream, join: { info: 'x' } })],
+    [/"onGap".* ongap/, () => client.subscribe(stream, { onGap: f })],
+    [/AbortSignal/, () => client.subscribe(stream, AbortSignal.abort())],
+    [/promise/, () => client.publish({ ...stream, json: Promise.resolve(1) })],
+    [/"epoc"/, () => client.publish({ ...stream, expected: { sequence: 1, epoc: 1n } })],
+    [/"data"/, () => client.publish({ ...stream, data: 'x' })],
+    [/"idempotencyKey"/, () => client.publish(stream, { idempotencyKey: 'k' })],
+    [/plain object/, () => client.publish({ ...stream, headers: new Headers() })],
+    [/no payload/, () => client.publish({ ...received, ...stream })],
+  ];
+  for (const [message, call] of calls) {
+    await assert.rejects(async () => call(), { name: 'TypeError', message });
+  }
+  await env.settle();
+  assert.equal(env.requests.length, 0);
+});
+
+test('accepts undefined values, Vue proxies, larger stream names and a received frame with its payload', async () => {
+  const { env, client } = setup();
+  client.subscribe(reactive({ ...stream, title: 'x', after: undefined }), reactive({ later: undefined }));
+  client.subscribe(stream, new AbortController());
+  const { stream: origin, ...content } = received;
+  const frame = { ...content, ...origin, payload: 'x', headers: {}, expected: Position.parse('1-1') };
+  client.publish(reactive(frame)).catch(() => {});
+  await env.settle();
+  assert.deepEqual(env.requests.map(({ url }) => url.pathname).sort(), ['/v1/events', '/v1/publish']);
+  client.close();
+});
