@@ -743,15 +743,31 @@ func TestDocumentedSubscriberRepair_GrantsNothingToPublic(t *testing.T) {
 	t.Parallel()
 	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/operations/deployment.md"))
 	require.NoError(t, err)
-	script := regexp.MustCompile("(?s)## Logical replication.*?```sh\n(.*?)```").FindSubmatch(guide)[1]
+	script := string(regexp.MustCompile("(?s)## Logical replication.*?```sh\n(.*?)```").FindSubmatch(guide)[1])
 	server := pgtest.Start(t)
-	publisher, subscriber := server.NewDatabase(t), server.NewDatabase(t)
-	migrate(t, publisher, "")
+	repair := func(t *testing.T, publisher, subscriber, schema string) ([]byte, error) {
+		cmd := exec.CommandContext(t.Context(), "sh", "-c", strings.Replace(script, "fanfare", schema, 1))
+		cmd.Env = append(os.Environ(), "PATH="+server.BinDir()+":"+os.Getenv("PATH"), "PUBLISHER="+publisher, "SUBSCRIBER="+subscriber)
+		return cmd.CombinedOutput()
+	}
 
-	cmd := exec.CommandContext(t.Context(), "sh", "-c", string(script))
-	cmd.Env = append(os.Environ(), "PATH="+server.BinDir()+":"+os.Getenv("PATH"), "PUBLISHER="+publisher, "SUBSCRIBER="+subscriber)
-	output, err := cmd.CombinedOutput()
-	require.NoError(t, err, "%s", output)
-	require.Zero(t, pgtest.Query[int](t, pgtest.Dial(t, subscriber), `select count(*) from pg_proc
-		where pronamespace = 'fanfare'::regnamespace and prosecdef and has_function_privilege('public', oid, 'execute')`))
+	for _, schema := range []string{"fanfare", "events"} {
+		t.Run(schema, func(t *testing.T) {
+			publisher, subscriber := server.NewDatabase(t), server.NewDatabase(t)
+			migrate(t, publisher, schema)
+			output, err := repair(t, publisher, subscriber, schema)
+			require.NoError(t, err, "%s", output)
+			require.Zero(t, pgtest.Query[int](t, pgtest.Dial(t, subscriber), `select count(*) from pg_proc
+				where pronamespace = $1::text::regnamespace and prosecdef and has_function_privilege('public', oid, 'execute')`, schema))
+		})
+	}
+
+	t.Run("failed dump", func(t *testing.T) {
+		publisher, subscriber := server.NewDatabase(t), server.NewDatabase(t)
+		conn := pgtest.Dial(t, subscriber)
+		pgtest.Exec(t, conn, "create schema fanfare; create function fanfare.unrelated() returns int return 1")
+		output, err := repair(t, publisher, subscriber, "fanfare")
+		require.Error(t, err, "%s", output)
+		require.True(t, pgtest.Query[bool](t, conn, "select has_function_privilege('public', 'fanfare.unrelated()', 'execute')"))
+	})
 }

@@ -415,8 +415,9 @@ export class Frame {
 }
 
 /**
- * Frames after `requested` are unavailable. Reload your state from its source. Delivery continues
- * meanwhile, so hold back later frames and gaps until the reload ends.
+ * Frames after `requested` are unavailable. Unless `reason` is `EPHEMERAL_MAYBE_MISSED`, reload your
+ * state from its source. Delivery continues meanwhile, so hold back later frames and gaps until the
+ * reload ends.
  */
 export interface Gap {
   readonly stream: Stream;
