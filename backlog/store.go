@@ -228,8 +228,8 @@ type Loaded struct {
 	// Holes lists the missing rows that the load found. They all precede Frames.
 	Holes []Hole
 	// NextEpoch is the retired epoch that directly follows LoadRequest.NextEpochAfter. It is zero
-	// if that epoch is the current one, has been deleted after its grace period, or was retired
-	// by a version before 0.4.0. Epochs from before the stream last expired are never returned.
+	// if that epoch is the current one, has been deleted after its grace period, or was never
+	// recorded. Epochs from before the stream last expired are never returned.
 	NextEpoch RetiredEpoch
 }
 
