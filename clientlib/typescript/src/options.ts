@@ -15,12 +15,15 @@ const receivedTaskKeys: Keys<Task> = {
   attempt: true, lastError: true, created: true,
 };
 
-/** Rejects a key that is not known, unless its value is undefined. Ignoring it could lose a payload or a condition. */
-export function checkKeys<T extends object>(path: string, object: T, known: NoInfer<Keys<T>>): void {
+/**
+ * Rejects a key that is not known, unless its value is undefined. Ignoring it could lose a payload or a
+ * condition. `tolerated` has the keys of related calls, with which the caller may share the object.
+ */
+export function checkKeys<T extends object>(path: string, object: T, known: NoInfer<Keys<T>>, tolerated: object = known): void {
   checkObject(path, object);
   const fields = object as Record<string, unknown>;
   for (const key of Object.keys(fields)) {
-    if (!Object.hasOwn(known, key) && fields[key] !== undefined && !Object.hasOwn(receivedKeys(fields), key)) {
+    if (!Object.hasOwn(known, key) && fields[key] !== undefined && !Object.hasOwn(tolerated, key) && !Object.hasOwn(receivedKeys(fields), key)) {
       throw invalidField(`${path}.${key}`, `is unknown; the known keys are ${Object.keys(known).join(', ')}`);
     }
   }

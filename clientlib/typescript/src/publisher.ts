@@ -61,7 +61,8 @@ export class Publisher {
   /**
    * Queues a copy of a frame. Results, retries and errors are as for {@link Client.publish},
    * plus `ABORTED` if an earlier frame failed.
-   * The promise may be ignored, because {@link flush} also reports the failure.
+   * The promise may be ignored, because {@link flush} also reports the failure. A frame that
+   * fails client-side validation is also logged with `console.warn`.
    */
   publish(frame: FrameInput): Promise<Published> {
     const lengthBefore = this.#queue.length;
@@ -98,6 +99,8 @@ export class Publisher {
       return { wire, bytes: encode(FrameInputSchema, wire).length };
     } catch (thrown) {
       this.#failure = toFanfareError(thrown);
+      // The caller may ignore the promise and not flush for a long time, and all later frames fail too.
+      console.warn('fanfare: publisher stopped by an invalid frame: %s', this.#failure.message);
       throw this.#failure;
     }
   }

@@ -104,6 +104,9 @@ export function toDuration(field: string, milliseconds = 0): Duration {
 
 export function enqueueRequest(channel: string, group: string, payload: Uint8Array | string, options: EnqueueOptions): EnqueueRequest {
   const { contentType = '', headers, uniqueKey = '', releaseKeyOnClaim = false, maxAttempts = 0 } = options;
+  if (payload === undefined) {
+    throw invalidField('payload', "is missing; enqueue takes a channel, a group and a payload, which may be ''");
+  }
   checkText('channel', channel);
   checkText('group', group);
   checkText('content_type', contentType);

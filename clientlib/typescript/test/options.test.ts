@@ -10,6 +10,7 @@ import { newClient, Server } from './server.js';
 const stream = { channel: 'c', scope: 's' };
 
 test('rejects what it would ignore or garble, and names the field', async (t) => {
+  t.mock.method(console, 'warn', () => {});
   const client: any = newClient(t, '127.0.0.1:1', { timeout: 100 });
   const resumable: any = createResumableStreamContext({ client, waitUntil: null });
   const task = { id: 1n, leaseToken: 't' };
@@ -60,6 +61,16 @@ test('rejects what it would ignore or garble, and names the field', async (t) =>
   await assert.rejects(publisher.flush(), /takes one object/);
 });
 
+test('logs an invalid frame once, because a publisher may never be flushed', (t) => {
+  const warn = t.mock.method(console, 'warn', () => {});
+  const publisher: any = newClient(t, '127.0.0.1:1').publisher();
+  for (const id of [1, 2, 3]) {
+    publisher.publish({ ...stream, payload: 'p', id });
+  }
+  assert.equal(warn.mock.callCount(), 1);
+  assert.match(warn.mock.calls[0]!.arguments.join(), /frame\.id is unknown/);
+});
+
 test('accepts numeric names, undefined values, larger stream names, and received frames and tasks', async (t) => {
   const client: any = newClient(t, (await Server.start(t)).address);
   await client.publish({ channel: 'c', scope: 42, payload: 'p', headers: { a: 1, b: undefined, c: true }, later: undefined });
@@ -72,7 +83,8 @@ test('accepts numeric names, undefined values, larger stream names, and received
   assert.equal((await client.getStream({ ...stream, title: 'x' })).head.sequence, 2n);
   assert.equal(await createResumableStreamContext({ client, waitUntil: null }).hasExistingStream(0 as any), null);
 
-  const options = { lease: 60_000, retry: 'release', timeout: 60_000 };
+  const options = { lease: 60_000, retry: 'release', maxAttempts: 3, timeout: 60_000 };
+  await client.enqueue('c', 'g', 'p', options);
   const { taskId } = await client.enqueue('c', 'g', frame.payload, frame);
   await client.failTask(await client.claimTask(taskId, options), 'again', options);
   const task = await client.claimTask(taskId, options);
