@@ -724,7 +724,9 @@ function checkObject(name, value) {
   }
 }
 function checkMisplacedOptions(stream, options, keys) {
-  const misplaced = keys.find((key) => stream?.[key] !== void 0 && !(key in options));
+  const misplaced = keys.find(
+    (key) => stream?.[key] !== void 0 && !(key.toLowerCase() in options) && !(key in options)
+  );
   if (misplaced !== void 0) {
     throw new TypeError(
       `unknown key "${misplaced}" in stream; the known keys are channel and scope, and options belong in the second argument`
@@ -747,7 +749,7 @@ function checkClientOptions(options) {
 }
 function checkSubscribeOptions(stream, options) {
   checkKeys("options", options, subscribeKeys);
-  checkMisplacedOptions(stream, options, [...Object.keys(subscribeKeys), "start"]);
+  checkMisplacedOptions(stream, options, [...Object.keys(subscribeKeys), "start", "onFrame", "onGap"]);
   const startOptions = Object.keys(startParams(options));
   if (startOptions.length > 1) {
     throw new TypeError(`options "${startOptions.join('" and "')}" are mutually exclusive`);

@@ -82,7 +82,9 @@ export function checkObject(name, value) {
  * @param {string[]} keys
  */
 function checkMisplacedOptions(stream, options, keys) {
-  const misplaced = keys.find((key) => stream?.[key] !== undefined && !(key in options));
+  const misplaced = keys.find(
+    (key) => stream?.[key] !== undefined && !(key.toLowerCase() in options) && !(key in options),
+  );
   if (misplaced !== undefined) {
     throw new TypeError(
       `unknown key "${misplaced}" in stream; the known keys are channel and scope, and options belong in the second argument`,
@@ -112,7 +114,8 @@ export function checkClientOptions(options) {
  */
 export function checkSubscribeOptions(stream, options) {
   checkKeys('options', options, subscribeKeys);
-  checkMisplacedOptions(stream, options, [...Object.keys(subscribeKeys), 'start']);
+  // Other names in camel case, such as onError, may be unrelated props of a component.
+  checkMisplacedOptions(stream, options, [...Object.keys(subscribeKeys), 'start', 'onFrame', 'onGap']);
   const startOptions = Object.keys(startParams(options));
   if (startOptions.length > 1) {
     throw new TypeError(`options "${startOptions.join('" and "')}" are mutually exclusive`);

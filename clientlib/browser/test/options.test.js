@@ -18,6 +18,7 @@ test('rejects what it would ignore', async () => {
     [/"start"/, () => client.subscribe(stream, { start: 'live' })],
     [/"onFrame"/, () => client.subscribe(stream, { onFrame: f })],
     [/"onframe" in stream/, () => client.subscribe({ ...stream, onframe: f })],
+    [/"onGap" in stream/, () => client.subscribe({ ...stream, onGap: f }, { onframe: f })],
     [/"room"/, () => client.subscribe({ channel: 'a', room: 's' })],
     [/"onChange"/, () => client.liveQuery(stream, f, { onChange: f })],
     [/"onChange"/, () => client.liveRows(stream, { snapshot: f, onChange: f })],
@@ -43,6 +44,8 @@ test('accepts undefined values, Vue proxies, larger stream names and a received 
   const { env, client } = setup();
   client.subscribe(reactive({ ...stream, title: 'x', after: undefined }), reactive({ later: undefined }));
   client.subscribe(stream, new AbortController());
+  const props = { ...stream, onFrame() {}, onError() {} };
+  client.subscribe(props, { onframe: props.onFrame });
   const { stream: origin, ...content } = received;
   const frame = { ...content, ...origin, payload: 'x', headers: {}, expected: Position.parse('1-1') };
   client.publish(reactive(frame)).catch(() => {});
