@@ -724,9 +724,8 @@ function checkObject(name, value) {
   }
 }
 function checkMisplacedOptions(stream, options, keys) {
-  const misplaced = keys.find(
-    (key) => stream?.[key] !== void 0 && !(key.toLowerCase() in options) && !(key in options)
-  );
+  const fields = { ...stream };
+  const misplaced = keys.find((key) => fields[key] != null && !(key.toLowerCase() in options) && !(key in options));
   if (misplaced !== void 0) {
     throw new TypeError(
       `unknown key "${misplaced}" in stream; the known keys are channel and scope, and options belong in the second argument`

@@ -76,15 +76,15 @@ export function checkObject(name, value) {
 }
 
 /**
- * Rejects an option in the stream's object, which is where the Node.js client takes it.
+ * Rejects an option in the stream's object, which is where the Node.js client takes it. Inherited
+ * properties are not options: the object may be an instance with a method `join`, or a custom element.
  * @param {Record<string, any>} stream
  * @param {Record<string, any>} options
  * @param {string[]} keys
  */
 function checkMisplacedOptions(stream, options, keys) {
-  const misplaced = keys.find(
-    (key) => stream?.[key] !== undefined && !(key.toLowerCase() in options) && !(key in options),
-  );
+  const fields = { ...stream };
+  const misplaced = keys.find((key) => fields[key] != null && !(key.toLowerCase() in options) && !(key in options));
   if (misplaced !== undefined) {
     throw new TypeError(
       `unknown key "${misplaced}" in stream; the known keys are channel and scope, and options belong in the second argument`,

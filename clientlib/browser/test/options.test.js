@@ -53,3 +53,20 @@ test('accepts undefined values, Vue proxies, larger stream names and a received 
   assert.deepEqual(env.requests.map(({ url }) => url.pathname).sort(), ['/v1/events', '/v1/publish']);
   client.close();
 });
+
+test('accepts an instance or a custom element as a stream, whatever it inherits', () => {
+  class Room {
+    channel = 'a';
+    scope = 's';
+    member = null;
+    get onchange() {
+      return null;
+    }
+    start() {}
+    join() {}
+  }
+  const { client } = setup();
+  client.subscribe(new Room());
+  client.presence(new Room());
+  client.close();
+});
