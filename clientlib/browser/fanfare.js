@@ -728,7 +728,7 @@ function checkMisplacedOptions(stream, options, keys) {
   const misplaced = keys.find((key) => fields[key] != null && !(key.toLowerCase() in options) && !(key in options));
   if (misplaced !== void 0) {
     throw new TypeError(
-      `unknown key "${misplaced}" in stream; the known keys are channel and scope, and options belong in the second argument`
+      `unknown key "${misplaced}" in stream; the known keys are channel and scope, and options belong in the last argument`
     );
   }
 }
@@ -2629,6 +2629,7 @@ var Client = class {
    * @param {LiveQueryOptions<any>} options
    */
   liveQuery(streams, fetch2, options = {}) {
+    checkMisplacedOptions(streams, options, ["onchange"]);
     return new Query(this.#env, streams, fetch2, options, this.#lifetime.signal, this.subscribe.bind(this)).handle;
   }
   /**
@@ -2637,6 +2638,7 @@ var Client = class {
    */
   liveRows(stream, options) {
     checkKeys("options", options, { snapshot: true, key: true, onchange: true, signal: true });
+    checkMisplacedOptions(stream, options, ["onchange"]);
     const name = toStream(stream);
     return this.#follow(name, rowSource(name, options), options).handle;
   }

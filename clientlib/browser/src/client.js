@@ -6,6 +6,7 @@ import { checkResult, FanfareError, isFatal } from './errors.js';
 import {
   checkClientOptions,
   checkKeys,
+  checkMisplacedOptions,
   checkPresenceOptions,
   checkQueryOptions,
   presencePrefix,
@@ -132,6 +133,7 @@ export class Client {
    * @param {LiveQueryOptions<any>} options
    */
   liveQuery(streams, fetch, options = {}) {
+    checkMisplacedOptions(streams, options, ['onchange']);
     return new Query(this.#env, streams, fetch, options, this.#lifetime.signal, this.subscribe.bind(this)).handle;
   }
 
@@ -141,6 +143,7 @@ export class Client {
    */
   liveRows(stream, options) {
     checkKeys('options', options, { snapshot: true, key: true, onchange: true, signal: true });
+    checkMisplacedOptions(stream, options, ['onchange']);
     const name = toStream(stream);
     return this.#follow(name, rowSource(name, options), options).handle;
   }

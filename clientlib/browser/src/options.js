@@ -82,12 +82,12 @@ export function checkObject(name, value) {
  * @param {Record<string, any>} options
  * @param {string[]} keys
  */
-function checkMisplacedOptions(stream, options, keys) {
+export function checkMisplacedOptions(stream, options, keys) {
   const fields = { ...stream };
   const misplaced = keys.find((key) => fields[key] != null && !(key.toLowerCase() in options) && !(key in options));
   if (misplaced !== undefined) {
     throw new TypeError(
-      `unknown key "${misplaced}" in stream; the known keys are channel and scope, and options belong in the second argument`,
+      `unknown key "${misplaced}" in stream; the known keys are channel and scope, and options belong in the last argument`,
     );
   }
 }

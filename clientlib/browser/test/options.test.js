@@ -22,6 +22,8 @@ test('rejects what it would ignore', async () => {
     [/"room"/, () => client.subscribe({ channel: 'a', room: 's' })],
     [/"onChange"/, () => client.liveQuery(stream, f, { onChange: f })],
     [/"onChange"/, () => client.liveRows(stream, { snapshot: f, onChange: f })],
+    [/"onchange" in stream/, () => client.liveQuery({ ...stream, onchange: f }, f)],
+    [/"onchange" in stream/, () => client.liveRows({ ...stream, onchange: f }, { snapshot: f })],
     [/"info"/, () => client.presence(stream, { info: 'x' })],
     [/"join" in stream/, () => client.presence({ ...stream, join: { info: 'x' } })],
     [/"onGap".* ongap/, () => client.subscribe(stream, { onGap: f })],
@@ -68,5 +70,6 @@ test('accepts an instance or a custom element as a stream, whatever it inherits'
   const { client } = setup();
   client.subscribe(new Room());
   client.presence(new Room());
+  client.liveQuery(new Room(), () => 1);
   client.close();
 });
