@@ -723,15 +723,6 @@ function checkObject(name, value) {
     throw new TypeError(`${name} must be a plain object, got ${type}`);
   }
 }
-function checkMisplacedOptions(stream, options, keys) {
-  const fields = { ...stream };
-  const misplaced = keys.find((key) => fields[key] != null && !(key.toLowerCase() in options) && !(key in options));
-  if (misplaced !== void 0) {
-    throw new TypeError(
-      `unknown key "${misplaced}" in stream; the known keys are channel and scope, and options belong in the last argument`
-    );
-  }
-}
 function checkClientOptions(options) {
   checkKeys("options", options, clientKeys);
   const { credentials = "same-origin", idleTimeout = 1 } = options;
@@ -746,9 +737,8 @@ function checkClientOptions(options) {
   checkTypes(options, { token: "function", signUrl: "function", pauseWhenHidden: "boolean" });
   return options;
 }
-function checkSubscribeOptions(stream, options) {
+function checkSubscribeOptions(options) {
   checkKeys("options", options, subscribeKeys);
-  checkMisplacedOptions(stream, options, [...Object.keys(subscribeKeys), "start", "onFrame", "onGap"]);
   const startOptions = Object.keys(startParams(options));
   if (startOptions.length > 1) {
     throw new TypeError(`options "${startOptions.join('" and "')}" are mutually exclusive`);
@@ -762,9 +752,8 @@ function checkSubscribeOptions(stream, options) {
   checkTypes(options, { join: "string", member: "string", waitForCapacity: "boolean" });
   return options;
 }
-function checkPresenceOptions(room, options) {
+function checkPresenceOptions(options) {
   checkKeys("options", options, presenceKeys);
-  checkMisplacedOptions(room, options, Object.keys(presenceKeys));
   checkTypes(options, { join: "string", member: "string" });
   return options;
 }
@@ -1922,7 +1911,7 @@ var Subscriber = class {
    */
   constructor(env, stream, options, onChange) {
     this.#env = env;
-    this.#options = checkSubscribeOptions(stream, options);
+    this.#options = checkSubscribeOptions(options);
     this.#onChange = onChange;
     this.#backoff = new Backoff(env, 1e3, 3e4);
     this.#retryTimer = new Timer(env);
@@ -2629,7 +2618,6 @@ var Client = class {
    * @param {LiveQueryOptions<any>} options
    */
   liveQuery(streams, fetch2, options = {}) {
-    checkMisplacedOptions(streams, options, ["onchange"]);
     return new Query(this.#env, streams, fetch2, options, this.#lifetime.signal, this.subscribe.bind(this)).handle;
   }
   /**
@@ -2638,7 +2626,6 @@ var Client = class {
    */
   liveRows(stream, options) {
     checkKeys("options", options, { snapshot: true, key: true, onchange: true, signal: true });
-    checkMisplacedOptions(stream, options, ["onchange"]);
     const name = toStream(stream);
     return this.#follow(name, rowSource(name, options), options).handle;
   }
@@ -2647,7 +2634,7 @@ var Client = class {
    * @param {PresenceOptions} options
    */
   presence(room, options = {}) {
-    const { member } = checkPresenceOptions(room, options);
+    const { member } = checkPresenceOptions(options);
     const { channel, scope } = toStream(room);
     const stream = { channel: presencePrefix + channel, scope };
     const view = this.#follow(stream, memberSource(this.#env, this.#credentials, stream), options);

@@ -6,7 +6,6 @@ import { checkResult, FanfareError, isFatal } from './errors.js';
 import {
   checkClientOptions,
   checkKeys,
-  checkMisplacedOptions,
   checkPresenceOptions,
   checkQueryOptions,
   presencePrefix,
@@ -133,7 +132,6 @@ export class Client {
    * @param {LiveQueryOptions<any>} options
    */
   liveQuery(streams, fetch, options = {}) {
-    checkMisplacedOptions(streams, options, ['onchange']);
     return new Query(this.#env, streams, fetch, options, this.#lifetime.signal, this.subscribe.bind(this)).handle;
   }
 
@@ -143,7 +141,6 @@ export class Client {
    */
   liveRows(stream, options) {
     checkKeys('options', options, { snapshot: true, key: true, onchange: true, signal: true });
-    checkMisplacedOptions(stream, options, ['onchange']);
     const name = toStream(stream);
     return this.#follow(name, rowSource(name, options), options).handle;
   }
@@ -153,7 +150,7 @@ export class Client {
    * @param {PresenceOptions} options
    */
   presence(room, options = {}) {
-    const { member } = checkPresenceOptions(room, options);
+    const { member } = checkPresenceOptions(options);
     const { channel, scope } = toStream(room);
     const stream = { channel: presencePrefix + channel, scope };
     const view = this.#follow(stream, memberSource(this.#env, this.#credentials, stream), options);

@@ -75,23 +75,6 @@ export function checkObject(name, value) {
   }
 }
 
-/**
- * Rejects an option in the stream's object, which is where the Node.js client takes it. Inherited
- * properties are not options: the object may be an instance with a method `join`, or a custom element.
- * @param {Record<string, any>} stream
- * @param {Record<string, any>} options
- * @param {string[]} keys
- */
-export function checkMisplacedOptions(stream, options, keys) {
-  const fields = { ...stream };
-  const misplaced = keys.find((key) => fields[key] != null && !(key.toLowerCase() in options) && !(key in options));
-  if (misplaced !== undefined) {
-    throw new TypeError(
-      `unknown key "${misplaced}" in stream; the known keys are channel and scope, and options belong in the last argument`,
-    );
-  }
-}
-
 /** @param {ClientOptions} options */
 export function checkClientOptions(options) {
   checkKeys('options', options, clientKeys);
@@ -108,14 +91,9 @@ export function checkClientOptions(options) {
   return options;
 }
 
-/**
- * @param {StreamName} stream
- * @param {SubscribeOptions} options
- */
-export function checkSubscribeOptions(stream, options) {
+/** @param {SubscribeOptions} options */
+export function checkSubscribeOptions(options) {
   checkKeys('options', options, subscribeKeys);
-  // Other names in camel case, such as onError, may be unrelated props of a component.
-  checkMisplacedOptions(stream, options, [...Object.keys(subscribeKeys), 'start', 'onFrame', 'onGap']);
   const startOptions = Object.keys(startParams(options));
   if (startOptions.length > 1) {
     throw new TypeError(`options "${startOptions.join('" and "')}" are mutually exclusive`);
@@ -130,13 +108,9 @@ export function checkSubscribeOptions(stream, options) {
   return options;
 }
 
-/**
- * @param {StreamName} room
- * @param {PresenceOptions} options
- */
-export function checkPresenceOptions(room, options) {
+/** @param {PresenceOptions} options */
+export function checkPresenceOptions(options) {
   checkKeys('options', options, presenceKeys);
-  checkMisplacedOptions(room, options, Object.keys(presenceKeys));
   checkTypes(options, { join: 'string', member: 'string' });
   return options;
 }
@@ -191,7 +165,8 @@ export function toStream(name) {
   if (typeof name?.channel !== 'string' || typeof (name.scope ?? '') !== 'string') {
     throw new TypeError('stream must be { channel: string, scope?: string }');
   }
-  // A larger object can name a stream. Without a scope, however, its other keys may be meant as one.
+  // A larger object can name a stream. Reading its other fields would make a reactive effect subscribe
+  // again whenever they change. Without a scope, however, its other keys may be meant as one.
   if (!('scope' in name)) {
     checkKeys('stream', name, { channel: true, scope: true });
   }

@@ -77,7 +77,7 @@ export class Subscriber {
    */
   constructor(env, stream, options, onChange) {
     this.#env = env;
-    this.#options = checkSubscribeOptions(stream, options);
+    this.#options = checkSubscribeOptions(options);
     this.#onChange = onChange;
     // Each retry replaces the connection of all subscribers, so retries are less frequent.
     this.#backoff = new Backoff(env, 1_000, 30_000);

@@ -1,7 +1,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
-import { reactive } from 'vue';
+import { reactive, watchSyncEffect } from 'vue';
 
 import { Client, Position } from '../fanfare.js';
 import { setup } from './fake-server.js';
@@ -17,15 +17,10 @@ test('rejects what it would ignore', async () => {
     [/plain object/, () => client.subscribe(stream, f)],
     [/"start"/, () => client.subscribe(stream, { start: 'live' })],
     [/"onFrame"/, () => client.subscribe(stream, { onFrame: f })],
-    [/"onframe" in stream/, () => client.subscribe({ ...stream, onframe: f })],
-    [/"onGap" in stream/, () => client.subscribe({ ...stream, onGap: f }, { onframe: f })],
     [/"room"/, () => client.subscribe({ channel: 'a', room: 's' })],
     [/"onChange"/, () => client.liveQuery(stream, f, { onChange: f })],
     [/"onChange"/, () => client.liveRows(stream, { snapshot: f, onChange: f })],
-    [/"onchange" in stream/, () => client.liveQuery({ ...stream, onchange: f }, f)],
-    [/"onchange" in stream/, () => client.liveRows({ ...stream, onchange: f }, { snapshot: f })],
     [/"info"/, () => client.presence(stream, { info: 'x' })],
-    [/"join" in stream/, () => client.presence({ ...stream, join: { info: 'x' } })],
     [/"onGap".* ongap/, () => client.subscribe(stream, { onGap: f })],
     [/AbortSignal/, () => client.subscribe(stream, AbortSignal.abort())],
     [/promise/, () => client.publish({ ...stream, json: Promise.resolve(1) })],
@@ -71,5 +66,25 @@ test('accepts an instance or a custom element as a stream, whatever it inherits'
   client.subscribe(new Room());
   client.presence(new Room());
   client.liveQuery(new Room(), () => 1);
+  client.close();
+});
+
+test("an effect that subscribes does not depend on the stream's other fields", () => {
+  const { client } = setup();
+  const room = reactive({ ...stream, unread: 0, last: null });
+  let runs = 0;
+  const stop = watchSyncEffect(() => {
+    runs++;
+    client.subscribe(room);
+    client.presence(room);
+    client.liveQuery(room, () => 1);
+    client.liveRows(room, { snapshot: () => ({ rows: [], position: '0-0' }) });
+  });
+  room.unread++;
+  room.last = 'hello';
+  room.title = 'x';
+  assert.equal(runs, 1);
+  client.subscribe(room);
+  stop();
   client.close();
 });
