@@ -1440,6 +1440,7 @@ var copiedFrameKeys = { ...frameKeys, stream: true, position: true, sender: true
 function checkFrame(frame) {
   const isCopy = ["sender", "created", "contentType"].every((key) => key in Object(frame));
   checkKeys("frame", frame, isCopy ? copiedFrameKeys : frameKeys);
+  toStream({ channel: frame.channel, scope: frame.scope });
   if (isCopy && frame.payload === void 0 && frame.json === void 0) {
     throw new TypeError('a copy of a received frame has no payload; add "payload: frame.payload"');
   }

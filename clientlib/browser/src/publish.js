@@ -1,6 +1,6 @@
 import { abortable, Backoff, onAbort, sleep, stopwatch, Timer } from './async.js';
 import { FanfareError, requestLimitHint } from './errors.js';
-import { checkKeys, checkObject } from './options.js';
+import { checkKeys, checkObject, toStream } from './options.js';
 
 /** @import { Frame, FrameInput, PublishOptions, Published, Stream } from '../fanfare.js' */
 /** @import { Keys } from './options.js' */
@@ -251,6 +251,8 @@ function checkFrame(frame) {
   // A received frame may be spread into a new one, but that does not copy its payload, which is a getter.
   const isCopy = ['sender', 'created', 'contentType'].every((key) => key in Object(frame));
   checkKeys('frame', frame, isCopy ? copiedFrameKeys : frameKeys);
+  // JSON would omit a function and turn NaN into null, which both mean the default scope.
+  toStream({ channel: frame.channel, scope: frame.scope });
   if (isCopy && frame.payload === undefined && frame.json === undefined) {
     throw new TypeError('a copy of a received frame has no payload; add "payload: frame.payload"');
   }

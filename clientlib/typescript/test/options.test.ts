@@ -36,8 +36,11 @@ test('rejects what it would ignore or garble, and names the field', async (t) =>
     ['after', () => client.readFrames({ ...stream, after: 2n })],
     ['stream.room', () => client.sealStream({ channel: 'c', room: 's' })],
     ['options.expectedEpoch', () => client.closeStream(stream, { expectedEpoch: 1n })],
+    ['stream.room', () => client.closeStream({ channel: 'c', room: 's' })],
+    ['request.start', () => client.readFrames({ ...stream, start: { after: '1-2' } })],
     ['subject', () => client.revoke({ id: 'ann' })],
     ['payload', () => client.enqueue('c', 'p')],
+    ['options.retry', () => client.enqueue('c', 'g', 'p', { retry: false })],
     ['options.attempts', () => client.enqueue('c', 'g', 'p', { attempts: 1 })],
     ['options.permanent', () => client.failTask(task, 'e', { permanent: true })],
     ['options', () => client.extendTask(task, 1000)],
@@ -84,7 +87,6 @@ test('accepts numeric names, undefined values, larger stream names, and received
   assert.equal(await createResumableStreamContext({ client, waitUntil: null }).hasExistingStream(0 as any), null);
 
   const options = { lease: 60_000, retry: 'release', maxAttempts: 3, timeout: 60_000 };
-  await client.enqueue('c', 'g', 'p', options);
   const { taskId } = await client.enqueue('c', 'g', frame.payload, frame);
   await client.failTask(await client.claimTask(taskId, options), 'again', options);
   const task = await client.claimTask(taskId, options);
