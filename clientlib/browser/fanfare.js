@@ -1130,6 +1130,8 @@ var browser = {
   random: () => Math.random(),
   /** @param {unknown} error */
   reportError: (error) => (globalThis.reportError ?? console.error)(error),
+  /** @param {unknown[]} values */
+  warn: (...values) => console.warn(...values),
   get document() {
     return globalThis.document;
   },
@@ -2016,6 +2018,9 @@ var Subscriber = class {
     notify(this.#env, this.#options.onstatus, this.#status, this.handle);
     if (error) {
       notify(this.#env, this.#options.onerror, error, this.handle);
+      if (!this.#options.onerror && !this.#options.onstatus) {
+        this.#env.warn("fanfare: subscription failed:", this.stream, error);
+      }
     }
   }
   /**

@@ -15,6 +15,8 @@ export const browser = {
   random: () => Math.random(),
   /** @param {unknown} error */
   reportError: (error) => (globalThis.reportError ?? console.error)(error),
+  /** @param {unknown[]} values */
+  warn: (...values) => console.warn(...values),
   get document() {
     return globalThis.document;
   },

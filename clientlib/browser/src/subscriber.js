@@ -189,6 +189,9 @@ export class Subscriber {
     notify(this.#env, this.#options.onstatus, this.#status, this.handle);
     if (error) {
       notify(this.#env, this.#options.onerror, error, this.handle);
+      if (!this.#options.onerror && !this.#options.onstatus) {
+        this.#env.warn('fanfare: subscription failed:', this.stream, error);
+      }
     }
   }
 

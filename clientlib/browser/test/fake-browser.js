@@ -21,6 +21,8 @@ export class FakeBrowser {
   onrequest;
   /** Exceptions that the subscription's callbacks threw, as passed to reportError(). */
   reportedErrors = [];
+  /** The arguments of each warning. */
+  warnings = [];
   #timers = new Map();
   #lastTimerId = 0;
 
@@ -28,6 +30,7 @@ export class FakeBrowser {
   date = () => this.time + this.sleptMs;
   random = () => this.randomValue;
   reportError = (error) => this.reportedErrors.push(error);
+  warn = (...values) => this.warnings.push(values);
 
   setTimeout = (callback, milliseconds) => {
     this.#timers.set(++this.#lastTimerId, { callback, at: this.time + milliseconds });

@@ -79,6 +79,8 @@ test("an effect that subscribes does not depend on the stream's other fields", (
     runs++;
     client.subscribe(room);
     client.presence(room);
+    client.watch(room, () => {});
+    client.liveQuery([room], () => 1);
     client.liveQuery(room, () => 1);
     client.liveRows(room, { snapshot: () => ({ rows: [], position: '0-0' }) });
   });
@@ -89,4 +91,20 @@ test("an effect that subscribes does not depend on the stream's other fields", (
   client.subscribe(room);
   stop();
   client.close();
+});
+
+test('warns of a failed subscription only if no callback would see the error', async () => {
+  const { env, server, client } = setup();
+  const forbidden = { channel: 'secret' };
+  server.refusals.set('secret', 'PERMISSION_DENIED');
+  client.subscribe(forbidden, { onerror() {} });
+  client.subscribe(forbidden, { onstatus() {} });
+  client.subscribe(stream).close();
+  await env.advance(1_000);
+  assert.deepEqual(env.warnings, []);
+  client.subscribe(forbidden, { onframe() {} });
+  client.subscribe(stream, { onframe() {} });
+  await env.advance(60_000);
+  client.close();
+  assert.deepEqual(env.warnings.map(([, , error]) => error.reason), ['PERMISSION_DENIED']);
 });
