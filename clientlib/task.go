@@ -148,7 +148,7 @@ func Permanent(err error) error {
 // delay. The delay is clamped to between 0 and 365 days. The error wraps err.
 //
 // The attempt fails even if err is nil, so do not wrap a call that may succeed. The worker logs the
-// failure at level INFO instead of WARN.
+// failure at level INFO instead of WARN, unless it was the last attempt.
 func RetryAfter(delay time.Duration, err error) error {
 	if err == nil {
 		err = fmt.Errorf("retry in %s", delay)

@@ -39,6 +39,9 @@ const (
 	maxExtraClaims = 1000
 	// maxTimerLag is how late a timer may fire in a process that is running normally.
 	maxTimerLag = 100 * time.Millisecond
+	// retryWarningInterval limits the warnings of a database outage, in which every claim and
+	// every task update fails once a second.
+	retryWarningInterval = 30 * time.Second
 )
 
 // TaskHandler runs one attempt of a task. Returning nil completes the task. An error or a panic
@@ -77,7 +80,8 @@ type WorkOptions struct {
 // It extends leases while handlers run, and reconnects after transient errors without
 // interrupting the handlers. It leaves a replica that has lost its database as
 // [Client.Subscribe] does, and keeps its leases. It logs outages, failed attempts, lost leases and
-// abandoned handlers to standard error, or to the logger of [WithLogger].
+// abandoned handlers to standard error, or to the logger of [WithLogger]. While the database is
+// down, it logs one failed request every 30 s as a warning, and the others at level DEBUG.
 //
 // Work resends a result until the server accepts or refuses it, even after the lease has
 // expired. It takes no tasks while it holds Concurrency + 1,000 that are running or unconfirmed.
@@ -139,6 +143,7 @@ type worker struct {
 	start          *fanfarev1.WorkStart
 	handlers       sync.WaitGroup
 	wake           chan struct{} // signals the sending goroutine
+	retryWarnedAt  time.Time     // used only by the receiving goroutine
 
 	mu sync.Mutex // guards the fields below and the mutable fields of each claim
 	// claims holds each task until the server confirms its result. The key is
@@ -396,14 +401,28 @@ func (w *worker) receive(call fanfarev1.TaskService_WorkClient, idle watchdog, m
 		case *fanfarev1.WorkResponse_Result:
 			retry.onProgress()
 			if err := w.handleResult(item.Result); err != nil {
-				w.logUpdateError(item.Result.GetTaskId(), err)
+				w.logUpdateError(w.logLevel(errorFromProto(item.Result.GetError())), item.Result.GetTaskId(), err)
 			}
 		case *fanfarev1.WorkResponse_Status:
 			movable.setHealthy(item.Status.GetListening())
 		case *fanfarev1.WorkResponse_Error:
-			w.logger.Warn("claim failed; the server will retry", "error", errorFromProto(item.Error))
+			e := errorFromProto(item.Error)
+			w.logger.Log(w.baseContext, w.logLevel(e), "claim failed; the server will retry", "error", e)
 		}
 	}
+}
+
+// logLevel returns the level at which to log the server's error for a claim or a task update. Of
+// the errors that will be retried, only one per retryWarningInterval is a warning.
+func (w *worker) logLevel(e *Error) slog.Level {
+	if e.isPermanent() {
+		return slog.LevelWarn
+	}
+	if time.Since(w.retryWarnedAt) < retryWarningInterval {
+		return slog.LevelDebug
+	}
+	w.retryWarnedAt = time.Now()
+	return slog.LevelWarn
 }
 
 // handleClaim starts a handler, or releases the task if the worker is stopping.
@@ -414,7 +433,7 @@ func (w *worker) handleClaim(task *Task) {
 	c := &claim{taskID: task.ID, leaseToken: task.LeaseToken, cancel: cancel, expires: time.Now().Add(w.lease)}
 	c.timer = time.AfterFunc(w.lease/3, func() {
 		if err := w.handleTimer(c); err != nil {
-			w.logUpdateError(c.taskID, err)
+			w.logUpdateError(slog.LevelWarn, c.taskID, err)
 		}
 	})
 	w.assignRequestIDLocked(c)
@@ -455,13 +474,17 @@ func (w *worker) runHandler(ctx context.Context, c *claim, task *Task) {
 	case errors.Is(cause, ErrWorkerStopped):
 		failure = c.releaseRequest()
 	default:
+		// The worker has already logged a lost lease, and the handler's cancellation adds nothing.
+		reported := errors.Is(cause, ErrLeaseLost) && (errors.Is(err, context.Canceled) || errors.Is(err, cause))
 		if cause != nil {
 			err = fmt.Errorf("%w; handler: %w", cause, err)
 		}
 		failure = newFailRequest(c.taskID, c.leaseToken, err)
+		// The handler expected this failure, as for a rate limit, and the task will run again.
+		postponed := failure.GetRetryAfter() != nil && cause == nil && task.Attempt < task.MaxAttempts
 		level := slog.LevelWarn
-		if failure.GetRetryAfter() != nil && cause == nil {
-			level = slog.LevelInfo // the handler expected this failure, as for a rate limit
+		if reported || postponed {
+			level = slog.LevelInfo
 		}
 		w.logger.Log(w.baseContext, level, "task attempt failed", append(logAttrs, "error", err)...)
 	}
@@ -573,12 +596,12 @@ func (c *claim) loseLease(cause error) error {
 	return err
 }
 
-func (w *worker) logUpdateError(taskID int64, err error) {
+func (w *worker) logUpdateError(level slog.Level, taskID int64, err error) {
 	message := "task update failed"
 	if errors.Is(err, ErrLeaseLost) {
 		message = "task lease lost"
 	}
-	w.logger.Warn(message, "task", taskID, "error", err)
+	w.logger.Log(w.baseContext, level, message, "task", taskID, "error", err)
 }
 
 // handleResult applies the response to a claim's latest request. It returns an error if

@@ -108,7 +108,11 @@ func (f *workerFixture) acceptWorkCall(credits uint32) {
 }
 
 func (f *workerFixture) assignTask(id int64) {
-	f.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Claim{Claim: &fanfarev1.TaskClaim{Task: &fanfarev1.Task{Id: id}}}})
+	f.assign(&fanfarev1.Task{Id: id, Attempt: 1, MaxAttempts: 10})
+}
+
+func (f *workerFixture) assign(task *fanfarev1.Task) {
+	f.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Claim{Claim: &fanfarev1.TaskClaim{Task: task}}})
 }
 
 func (f *workerFixture) respondTo(request *fanfarev1.WorkRequest, e *fanfarev1.Error) {
@@ -312,6 +316,37 @@ func TestWork_Stop(t *testing.T) {
 		go f.client.Close()
 		f.expect("release", 0)
 		require.ErrorIs(t, <-f.workErr, clientlib.ErrClosed)
+	})
+}
+
+func TestWork_Warnings(t *testing.T) {
+	const warning = "level=WARN"
+	runWorkerTest(t, "RetryAfter on the last attempt", func(t *testing.T, f *workerFixture) {
+		f.finishHandler(clientlib.RetryAfter(0, nil))
+		f.respondTo(f.expect("fail", 1), nil)
+		require.Empty(t, f.logs.Lines(warning))
+		f.assign(&fanfarev1.Task{Id: 1, Attempt: 10, MaxAttempts: 10})
+		f.finishHandler(clientlib.RetryAfter(0, nil))
+		f.expect("fail", 1)
+		require.Len(t, f.logs.Lines(warning, "attempt=10"), 1)
+	})
+	runWorkerTest(t, "database outage", func(t *testing.T, f *workerFixture) {
+		f.finishHandler(nil)
+		request := f.expect("complete", 1)
+		for start := time.Now(); time.Since(start) < 50*time.Second; request = f.expect("complete", 0) {
+			f.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Error{Error: storeUnavailable}})
+			f.respondTo(request, storeUnavailable)
+		}
+		f.requireLostLease("unreachable")
+		require.Len(t, f.logs.Lines(warning), 3, "the lost lease, and one failed request per 30 s")
+		f.respondTo(request, &fanfarev1.Error{Code: int32(codes.InvalidArgument)})
+		require.Len(t, f.logs.Lines(warning), 4, "a permanent error is always a warning")
+	})
+	runWorkerTest(t, "a handler that stops after a lost lease", func(t *testing.T, f *workerFixture) {
+		f.rejectAsNotOpen(f.expect("extend", 0), fanfarev1.TaskState_TASK_STATE_CANCELED)
+		f.expect("fail", 1)
+		f.requireLostLease("task not open")
+		require.Len(t, f.logs.Lines(warning), 1)
 	})
 }
 

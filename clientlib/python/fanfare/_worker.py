@@ -5,6 +5,7 @@ from __future__ import annotations
 import abc
 import inspect
 import itertools
+import logging
 import math
 import time
 import traceback
@@ -36,6 +37,9 @@ MAX_EXTRA_LEASES = 1000
 
 # How late a timer may fire in a process that is running normally.
 MAX_TIMER_LAG_SECONDS = 0.1
+
+# Limits the warnings of an outage, in which every claim and every task update fails once a second.
+RETRY_WARNING_SECONDS = 30.0
 
 # Queues a request on a Work call. None closes the worker's side of the call.
 Send = Callable[[Optional[task_pb2.WorkRequest]], None]
@@ -112,6 +116,7 @@ class WorkerBase(abc.ABC):
         self._exit_at = math.inf
         self._failure: Optional[Exception] = None
         self._request_ids = itertools.count(1)
+        self._retry_warned_at = -math.inf
         # The state of the current call.
         self._send: Optional[Send] = None
         self._credits = 0
@@ -157,7 +162,17 @@ class WorkerBase(abc.ABC):
         elif kind == "result":
             self._handle_result(response.result)
         elif kind == "error":
-            logger.warning("%s: claim failed: %s", self._name, response.error.message)
+            level = self._log_level(is_permanent(from_proto_error(response.error)))
+            logger.log(level, "%s: claim failed: %s", self._name, response.error.message)
+
+    def _log_level(self, permanent: bool = False) -> int:
+        """Returns the level for a failed request. Of those that will be retried, only a few are warnings."""
+        if permanent:
+            return logging.WARNING
+        if time.monotonic() - self._retry_warned_at < RETRY_WARNING_SECONDS:
+            return logging.DEBUG
+        self._retry_warned_at = time.monotonic()
+        return logging.WARNING
 
     def _handle_claim(self, task: Task) -> None:
         now = time.monotonic()
@@ -191,9 +206,11 @@ class WorkerBase(abc.ABC):
                 self._log_lost_lease(lease, result.error.message)
             self._drop_lease(lease)
         elif result.HasField("error"):
-            logger.warning("%s: update of task %d failed: %s", self._name, lease.task.id, result.error.message)
+            permanent = is_permanent(from_proto_error(result.error))
+            level = self._log_level(permanent)
+            logger.log(level, "%s: update of task %d failed: %s", self._name, lease.task.id, result.error.message)
             lease.send_at = now + (1.0 if lease.expired else min(1.0, self._lease_seconds / 10))
-            if lease.result is not None and is_permanent(from_proto_error(result.error)):
+            if lease.result is not None and permanent:
                 self._drop_lease(lease)
         elif lease.result is not None:
             self._drop_lease(lease)
@@ -215,7 +232,7 @@ class WorkerBase(abc.ABC):
     def _fail(self, lease: Lease, error: BaseException) -> None:
         task = lease.task
         retry_after = error.seconds if isinstance(error, RetryAfter) else None
-        if retry_after is None:
+        if retry_after is None or task.attempt >= task.max_attempts:
             logger.warning("%s: task %d failed (attempt %d)", self._name, task.id, task.attempt, exc_info=error)
         text = "".join(traceback.format_exception_only(type(error), error)).strip()
         request = fail_request(task.id, task.lease_token, text, retry_after, isinstance(error, PermanentFailure))
@@ -324,8 +341,8 @@ class WorkerBase(abc.ABC):
             delay = min(delay, self._lease_seconds / 6)  # reconnect in time to extend the leases
         if any(lease.result is not None for lease in self._leases.copy()):
             delay = min(delay, MAX_RESULT_DELAY_SECONDS)
-        log = logger.info if error.reason in ("DRAINING", "MAX_CALL_AGE") else logger.warning
-        log("%s: %s; reconnecting in %.1f s", self._name, error, delay)
+        level = logging.INFO if error.reason in ("DRAINING", "MAX_CALL_AGE") else self._log_level()
+        logger.log(level, "%s: %s; reconnecting in %.1f s", self._name, error, delay)
         return delay
 
 

@@ -65,7 +65,10 @@ class PermanentFailure(Exception):
 
 
 class RetryAfter(Exception):
-    """Raise this in a handler to fail the attempt and retry in ``seconds`` (up to 365 days)."""
+    """Raise this in a handler to fail the attempt and retry in ``seconds`` (up to 365 days).
+
+    The worker logs it only on the last attempt, after which the task is dead.
+    """
 
     def __init__(self, seconds: float, message: str = "") -> None:
         if not 0 <= seconds <= MAX_DELAY_SECONDS:

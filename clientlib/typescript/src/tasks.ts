@@ -81,7 +81,10 @@ export class PermanentFailure extends Error {
   override name = 'PermanentFailure';
 }
 
-/** Throw this in a handler to fail the attempt and choose the retry delay. */
+/**
+ * Throw this in a handler to fail the attempt and choose the retry delay. The worker passes it to
+ * `onError` only on the last attempt, after which the task is dead.
+ */
 export class RetryAfter extends Error {
   override name = 'RetryAfter';
   /** Milliseconds before the next attempt, up to 365 days. */

@@ -54,7 +54,7 @@ export interface WorkOptions {
   /**
    * Called when a handler throws, times out or is abandoned, when a lease is lost, and when
    * the worker retries after a failure. It must not throw. Default: logs with
-   * `console.warn`.
+   * `console.warn`, but only one retry every 30 s.
    */
   onError?: ((error: unknown, task?: Task) => void) | undefined;
 }
@@ -69,6 +69,7 @@ interface WorkerDeps {
   clientClosed: AbortSignal;
 }
 
+type OnError = NonNullable<WorkOptions['onError']>;
 type Request = MessageInitShape<typeof WorkRequestSchema>;
 type Action = NonNullable<Request['action']>;
 
@@ -102,6 +103,8 @@ const maxResultDelayMs = 2_000;
 const maxExtraLeases = 1_000;
 // How late a timer may fire in a process that is running normally.
 const maxTimerLagMs = 100;
+// Limits the warnings of an outage, in which every claim and every task update fails once a second.
+const retryWarningMs = 30_000;
 
 /**
  * Tracks leases, handlers and credits across reconnects. Server responses, finished
@@ -114,7 +117,11 @@ export class Worker {
   readonly #concurrency: number;
   readonly #handlerTimeout: number;
   readonly #stopTimeout: number;
-  readonly #onError: NonNullable<WorkOptions['onError']>;
+  // All three are the application's onError, if it has one. By default, only a handler's error is
+  // logged with its stack, and only a few of the failures that will be retried are logged.
+  readonly #onHandlerError: OnError;
+  readonly #onError: OnError;
+  readonly #onRetry: OnError;
   readonly #deps: WorkerDeps;
   readonly #exitController = new AbortController();
   readonly #leases = new Set<Lease>();
@@ -158,9 +165,10 @@ export class Worker {
     this.#handlerTimeout = handlerTimeout;
     this.#stopTimeout = stopTimeout;
     this.#deps = deps;
-    this.#onError = options.onError ?? ((error, task) => {
-      console.warn('fanfare: worker for channel %j, group %j%s:', channel, group, task ? `, task ${task.id}` : '', task ? error : String(error));
-    });
+    const warn: OnError = (error, task) => console.warn('fanfare: worker for channel %j, group %j%s:', channel, group, task ? `, task ${task.id}` : '', error);
+    this.#onHandlerError = options.onError ?? warn;
+    this.#onError = options.onError ?? ((error, task) => warn(String(error), task));
+    this.#onRetry = options.onError ?? throttle(this.#onError, retryWarningMs);
   }
 
   /** Runs until the worker has stopped, the client is closed or an error is permanent. */
@@ -206,7 +214,7 @@ export class Worker {
         backoff.reset();
       }
       if (error?.reason !== 'DRAINING' && error?.reason !== 'MAX_CALL_AGE') {
-        this.#onError(error ?? new FanfareError('UNAVAILABLE', 'the server ended the call unexpectedly'));
+        this.#onRetry(error ?? new FanfareError('UNAVAILABLE', 'the server ended the call unexpectedly'));
       }
       if (error instanceof MovedError) {
         continue;
@@ -233,7 +241,7 @@ export class Worker {
         } else if (item.case === 'result') {
           this.#handleResult(item.value);
         } else if (item.case === 'error') {
-          this.#onError(errorFromProto(item.value));
+          this.#reportFailedRequest(errorFromProto(item.value));
         }
         this.#scheduleStep();
       }
@@ -276,8 +284,8 @@ export class Worker {
         return;
       }
       setResult(lease, failAction(task, thrown));
-      if (!(thrown instanceof RetryAfter)) {
-        this.#onError(thrown, task);
+      if (!(thrown instanceof RetryAfter) || task.attempt >= task.maxAttempts) {
+        this.#onHandlerError(thrown, task);
       }
     } finally {
       this.#running.delete(lease);
@@ -304,7 +312,7 @@ export class Worker {
       }
       this.#abandonLease(lease, error);
     } else if (error) {
-      this.#onError(error, lease.task);
+      this.#reportFailedRequest(error, lease.task);
       lease.sendAt = now + (lease.expiryError ? 1_000 : Math.min(1_000, this.#leaseMs / 10));
       if (lease.result && isPermanent(error)) {
         this.#abandonLease(lease, error);
@@ -314,6 +322,14 @@ export class Worker {
     } else {
       lease.expiresAt = sentAt + this.#leaseMs;
       lease.sendAt = sentAt + this.#leaseMs / 3;
+    }
+  }
+
+  #reportFailedRequest(error: FanfareError, task?: Task): void {
+    if (isPermanent(error)) {
+      this.#onError(error, task);
+    } else {
+      this.#onRetry(error, task);
     }
   }
 
@@ -432,6 +448,17 @@ export class Worker {
       requests.write(encodeRequest({ credits }));
     }
   }
+}
+
+/** Returns a function that passes on at most one error per interval. */
+function throttle(onError: OnError, intervalMs: number): OnError {
+  let calledAt = -Infinity;
+  return (error, task) => {
+    if (performance.now() - calledAt >= intervalMs) {
+      calledAt = performance.now();
+      onError(error, task);
+    }
+  };
 }
 
 /** Throws if a handler's result shows that it has not done its work. */
