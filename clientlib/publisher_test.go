@@ -786,7 +786,9 @@ func TestPublisher_ReportsUnreadFailures(t *testing.T) {
 		for _, f := range pending[1:] {
 			require.Error(t, waitErr(t, f))
 		}
-		require.ErrorContains(t, p.Close(), "1 of the publisher's frames")
+		err := p.Close()
+		require.ErrorContains(t, err, "1 of the publisher's frames")
+		require.NotErrorIs(t, err, waitErr(t, pending[0]), "the publisher kept the oldest error")
 	})
 	run("Wait has time to follow", func(t *testing.T, _ *fakeServer, _ *clientlib.Client, p *clientlib.Publisher, logs *testenv.Logs) {
 		for range 10 {

@@ -135,6 +135,11 @@ func TestConn_RefusesTokensBeforeAndAfterFailover(t *testing.T) {
 	require.Len(t, log.Lines("SendsOwnToken"), 1)
 }
 
+func TestConn_RefusesTokensWithoutHub(t *testing.T) {
+	fx := newFixture(t)
+	fx.newWorker(failover.Config{Hub: failover.NoHub}).requireEveryRPCRefused(withToken(fx.ctx))
+}
+
 // tokenTagger adds a token after the interceptors have run.
 type tokenTagger struct{}
 

@@ -32,12 +32,14 @@ frame = FrameInput("c", "", "x")
 
 
 class ForkTest(unittest.TestCase):
-    def run_script(self, script: str) -> None:
+    def run_script(self, script: str) -> str:
+        """Returns the script's standard error."""
         server = Server()
         self.addCleanup(server.close)
         command = [sys.executable, "-c", PRELUDE + script, server.target]
         result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
         self.assertEqual(result.returncode, 0, result.stderr)
+        return result.stderr
 
     def test_unused_client_works_in_child(self) -> None:
         self.run_script("""
@@ -67,6 +69,15 @@ publisher.flush()
 assert client.publish("c", "", b"").position.sequence == 2
 client.close()
 """)
+
+    def test_child_does_not_warn_at_exit_about_the_frames_of_its_parent(self) -> None:
+        stderr = self.run_script("""
+import atexit
+with client, client.publisher() as publisher, publisher._sender_lock:  # keeps the frame queued
+    publisher.publish(frame)
+    in_child(atexit._run_exitfuncs)
+""")
+        self.assertNotIn("unacknowledged", stderr)
 
     def test_used_client_fails_in_child(self) -> None:
         self.run_script("""
