@@ -228,6 +228,31 @@ func TestHelm_JWKSRequiresAudienceOrIssuer(t *testing.T) {
 	}
 }
 
+func TestHelm_RejectsEmptyClaimFlags(t *testing.T) {
+	t.Parallel()
+	const jwks = "flags.jwt-jwks-url=https://id/keys,flags.jwt-issuer=https://id"
+	for _, c := range []struct {
+		values, audience string
+		valid            bool
+	}{
+		{jwks, `""`, false},
+		{jwks, `[""]`, false},
+		{jwks, `null`, false},
+		{jwks, `"[]"`, false}, // what --set makes of []
+		{jwks, `[]`, true},
+		{requiredValues, `null`, false},
+		{requiredValues, `""`, true}, // with static keys, the server only warns
+	} {
+		out, err := helm("template", c.values, "--set-json", "flags.jwt-audience="+c.audience).CombinedOutput()
+		require.Equal(t, c.valid, err == nil, "%+v: %s", c, out)
+		if !c.valid {
+			require.Contains(t, string(out), "flags.jwt-audience is empty")
+		} else if c.values == jwks {
+			require.NotContains(t, string(out), "--jwt-audience")
+		}
+	}
+}
+
 func TestHelm_RejectsInvalidValues(t *testing.T) {
 	t.Parallel()
 	for values, want := range map[string]string{

@@ -97,6 +97,16 @@ timeoutSeconds: 3
 {{- if and (get .flags "jwt-jwks-url") (not $checksClaim) }}
   {{- fail "flags.jwt-jwks-url requires flags.jwt-audience or flags.jwt-issuer, because a provider can sign other applications' tokens with the same keys" }}
 {{- end }}
+{{- /* Null, and [] from --set, would be passed as text that no token has. A server with a JWKS
+refuses an empty value. */}}
+{{- range $name, $value := pick .flags "jwt-audience" "jwt-issuer" }}
+  {{- range kindIs "slice" $value | ternary $value (list $value) }}
+    {{- $text := include "fanfare.text" . }}
+    {{- if or (has $text (list "null" "[]")) (and (get $.flags "jwt-jwks-url") (not $text)) }}
+      {{- fail (printf "flags.%s is empty; give it a value, or omit the flag: remove the key, or pass --set-json 'flags.%s=[]'" $name $name) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
 {{- if and .tls.clientCASecretName (not .tls.secretName) }}
   {{- fail "tls.clientCASecretName requires tls.secretName" }}
 {{- end }}
