@@ -1663,6 +1663,11 @@ var Query = class {
           tracker.update(status);
           this.#report();
         }
+      },
+      onerror: (error) => {
+        if (!this.#options.onchange) {
+          this.#env.warn("fanfare: subscription failed:", stream, error);
+        }
       }
     });
   }

@@ -130,6 +130,12 @@ export class Query {
           this.#report();
         }
       },
+      onerror: (error) => {
+        // A watch often has no onchange, and its page would look current.
+        if (!this.#options.onchange) {
+          this.#env.warn('fanfare: subscription failed:', stream, error);
+        }
+      },
     });
   }
 

@@ -108,3 +108,14 @@ test('warns of a failed subscription only if no callback would see the error', a
   client.close();
   assert.deepEqual(env.warnings.map(([, , error]) => error.reason), ['PERMISSION_DENIED']);
 });
+
+test('warns of a failed watch only if it has no onchange', async () => {
+  const { env, server, client } = setup();
+  server.refusals.set('secret', 'PERMISSION_DENIED');
+  client.watch({ channel: 'secret' }, () => {}, { onchange() {} });
+  client.watch({ channel: 'secret' }, () => {});
+  client.watch(stream, () => {});
+  await env.advance(60_000);
+  client.close();
+  assert.deepEqual(env.warnings.map(([, , error]) => error.reason), ['PERMISSION_DENIED']);
+});
