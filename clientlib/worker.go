@@ -462,7 +462,7 @@ func (w *worker) runHandler(ctx context.Context, c *claim, task *Task) {
 		ctx, cancel = context.WithTimeoutCause(ctx, w.handlerTimeout, fmt.Errorf("%w after %s", ErrHandlerTimeout, w.handlerTimeout))
 		defer cancel()
 	}
-	logAttrs := []any{"task", c.taskID, "attempt", task.Attempt}
+	logAttrs := []any{"task", c.taskID, "attempt", task.Attempt, "max_attempts", task.MaxAttempts}
 	err := w.callHandler(ctx, task)
 	cause := context.Cause(ctx)
 	if errors.Is(err, errHandlerAbandoned) {

@@ -233,7 +233,8 @@ class WorkerBase(abc.ABC):
         task = lease.task
         retry_after = error.seconds if isinstance(error, RetryAfter) else None
         if retry_after is None or task.attempt >= task.max_attempts:
-            logger.warning("%s: task %d failed (attempt %d)", self._name, task.id, task.attempt, exc_info=error)
+            message = "%s: task %d failed (attempt %d of %d)"
+            logger.warning(message, self._name, task.id, task.attempt, task.max_attempts, exc_info=error)
         text = "".join(traceback.format_exception_only(type(error), error)).strip()
         request = fail_request(task.id, task.lease_token, text, retry_after, isinstance(error, PermanentFailure))
         _set_result(lease, task_pb2.WorkRequest(fail=request))

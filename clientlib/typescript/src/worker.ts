@@ -165,7 +165,10 @@ export class Worker {
     this.#handlerTimeout = handlerTimeout;
     this.#stopTimeout = stopTimeout;
     this.#deps = deps;
-    const warn: OnError = (error, task) => console.warn('fanfare: worker for channel %j, group %j%s:', channel, group, task ? `, task ${task.id}` : '', error);
+    const warn: OnError = (error, task) => {
+      const subject = task ? `, task ${task.id} (attempt ${task.attempt} of ${task.maxAttempts})` : '';
+      console.warn('fanfare: worker for channel %j, group %j%s:', channel, group, subject, error);
+    };
     this.#onHandlerError = options.onError ?? warn;
     this.#onError = options.onError ?? ((error, task) => warn(String(error), task));
     this.#onRetry = options.onError ?? throttle(this.#onError, retryWarningMs);
