@@ -121,6 +121,7 @@ func (c *Client) Work(ctx context.Context, channel, group string, handler TaskHa
 		logger: c.backgroundLogger.With("channel", channel, "group", group),
 		start:  &fanfarev1.WorkStart{Channel: channel, Group: group, Lease: durationpb.New(options.Lease), PollInterval: durationpb.New(options.PollInterval)},
 		wake:   make(chan struct{}, 1), claims: map[uint64]*claim{}, freeSlots: max(options.Concurrency, 1),
+		retryWarnedAt: map[string]time.Time{},
 	}
 	w.maxClaims = w.freeSlots + maxExtraClaims
 	result := make(chan error, 1)
@@ -143,7 +144,8 @@ type worker struct {
 	start          *fanfarev1.WorkStart
 	handlers       sync.WaitGroup
 	wake           chan struct{} // signals the sending goroutine
-	retryWarnedAt  time.Time     // used only by the receiving goroutine
+	// retryWarnedAt has an entry for each error reason. Only the receiving goroutine uses it.
+	retryWarnedAt map[string]time.Time
 
 	mu sync.Mutex // guards the fields below and the mutable fields of each claim
 	// claims holds each task until the server confirms its result. The key is
@@ -413,15 +415,15 @@ func (w *worker) receive(call fanfarev1.TaskService_WorkClient, idle watchdog, m
 }
 
 // logLevel returns the level at which to log the server's error for a claim or a task update. Of
-// the errors that will be retried, only one per retryWarningInterval is a warning.
+// the errors that will be retried, only one per reason and retryWarningInterval is a warning.
 func (w *worker) logLevel(e *Error) slog.Level {
 	if e.isPermanent() {
 		return slog.LevelWarn
 	}
-	if time.Since(w.retryWarnedAt) < retryWarningInterval {
+	if time.Since(w.retryWarnedAt[e.Reason]) < retryWarningInterval {
 		return slog.LevelDebug
 	}
-	w.retryWarnedAt = time.Now()
+	w.retryWarnedAt[e.Reason] = time.Now()
 	return slog.LevelWarn
 }
 

@@ -341,6 +341,9 @@ func TestWork_Warnings(t *testing.T) {
 		require.Len(t, f.logs.Lines(warning), 3, "the lost lease, and one failed request per 30 s")
 		f.respondTo(request, &fanfarev1.Error{Code: int32(codes.InvalidArgument)})
 		require.Len(t, f.logs.Lines(warning), 4, "a permanent error is always a warning")
+		f.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Error{Error: &fanfarev1.Error{
+			Code: int32(codes.Unavailable), Reason: fanfarev1.ErrorReason_ERROR_REASON_NOT_LISTENING}}})
+		require.Len(t, f.logs.Lines(warning), 5, "and so is a new reason")
 	})
 	runWorkerTest(t, "a handler that stops after a lost lease", func(t *testing.T, f *workerFixture) {
 		f.rejectAsNotOpen(f.expect("extend", 0), fanfarev1.TaskState_TASK_STATE_CANCELED)

@@ -116,7 +116,7 @@ class WorkerBase(abc.ABC):
         self._exit_at = math.inf
         self._failure: Optional[Exception] = None
         self._request_ids = itertools.count(1)
-        self._retry_warned_at = -math.inf
+        self._retry_warned_at: dict[str, float] = {}  # by error reason
         # The state of the current call.
         self._send: Optional[Send] = None
         self._credits = 0
@@ -162,16 +162,16 @@ class WorkerBase(abc.ABC):
         elif kind == "result":
             self._handle_result(response.result)
         elif kind == "error":
-            level = self._log_level(is_permanent(from_proto_error(response.error)))
+            level = self._log_level(from_proto_error(response.error))
             logger.log(level, "%s: claim failed: %s", self._name, response.error.message)
 
-    def _log_level(self, permanent: bool = False) -> int:
-        """Returns the level for a failed request. Of those that will be retried, only a few are warnings."""
-        if permanent:
+    def _log_level(self, error: FanfareError) -> int:
+        """Returns the level for a failed request or call. A transient error that repeats is rarely a warning."""
+        if is_permanent(error, self._auth.ever_accepted):
             return logging.WARNING
-        if time.monotonic() - self._retry_warned_at < RETRY_WARNING_SECONDS:
+        if time.monotonic() - self._retry_warned_at.get(error.reason, -math.inf) < RETRY_WARNING_SECONDS:
             return logging.DEBUG
-        self._retry_warned_at = time.monotonic()
+        self._retry_warned_at[error.reason] = time.monotonic()
         return logging.WARNING
 
     def _handle_claim(self, task: Task) -> None:
@@ -206,11 +206,11 @@ class WorkerBase(abc.ABC):
                 self._log_lost_lease(lease, result.error.message)
             self._drop_lease(lease)
         elif result.HasField("error"):
-            permanent = is_permanent(from_proto_error(result.error))
-            level = self._log_level(permanent)
-            logger.log(level, "%s: update of task %d failed: %s", self._name, lease.task.id, result.error.message)
+            error = from_proto_error(result.error)
+            message = "%s: update of task %d failed: %s"
+            logger.log(self._log_level(error), message, self._name, lease.task.id, result.error.message)
             lease.send_at = now + (1.0 if lease.expired else min(1.0, self._lease_seconds / 10))
-            if lease.result is not None and permanent:
+            if lease.result is not None and is_permanent(error):
                 self._drop_lease(lease)
         elif lease.result is not None:
             self._drop_lease(lease)
@@ -342,7 +342,7 @@ class WorkerBase(abc.ABC):
             delay = min(delay, self._lease_seconds / 6)  # reconnect in time to extend the leases
         if any(lease.result is not None for lease in self._leases.copy()):
             delay = min(delay, MAX_RESULT_DELAY_SECONDS)
-        level = logging.INFO if error.reason in ("DRAINING", "MAX_CALL_AGE") else self._log_level()
+        level = logging.INFO if error.reason in ("DRAINING", "MAX_CALL_AGE") else self._log_level(error)
         logger.log(level, "%s: %s; reconnecting in %.1f s", self._name, error, delay)
         return delay
 

@@ -54,7 +54,7 @@ export interface WorkOptions {
   /**
    * Called when a handler throws, times out or is abandoned, when a lease is lost, and when
    * the worker retries after a failure. It must not throw. Default: logs with
-   * `console.warn`, but only one retry every 30 s.
+   * `console.warn`, but a failure that keeps being retried only every 30 s.
    */
   onError?: ((error: unknown, task?: Task) => void) | undefined;
 }
@@ -70,6 +70,7 @@ interface WorkerDeps {
 }
 
 type OnError = NonNullable<WorkOptions['onError']>;
+type OnRetry = (error: FanfareError, task?: Task) => void;
 type Request = MessageInitShape<typeof WorkRequestSchema>;
 type Action = NonNullable<Request['action']>;
 
@@ -121,7 +122,7 @@ export class Worker {
   // logged with its stack, and only a few of the failures that will be retried are logged.
   readonly #onHandlerError: OnError;
   readonly #onError: OnError;
-  readonly #onRetry: OnError;
+  readonly #onRetry: OnRetry;
   readonly #deps: WorkerDeps;
   readonly #exitController = new AbortController();
   readonly #leases = new Set<Lease>();
@@ -453,12 +454,12 @@ export class Worker {
   }
 }
 
-/** Returns a function that passes on at most one error per interval. */
-function throttle(onError: OnError, intervalMs: number): OnError {
-  let calledAt = -Infinity;
+/** Returns a function that passes on at most one error per reason and interval. */
+function throttle(onError: OnError, intervalMs: number): OnRetry {
+  const calledAt = new Map<string, number>();
   return (error, task) => {
-    if (performance.now() - calledAt >= intervalMs) {
-      calledAt = performance.now();
+    if (performance.now() - (calledAt.get(error.reason) ?? -Infinity) >= intervalMs) {
+      calledAt.set(error.reason, performance.now());
       onError(error, task);
     }
   };

@@ -8,6 +8,7 @@ import { create, fromBinary, type MessageInitShape } from '@bufbuild/protobuf';
 import { status } from '@grpc/grpc-js';
 
 import { FanfareError } from '../src/errors.js';
+import { ErrorReason } from '../src/gen/fanfare/v1/fanfare_pb.js';
 import { WorkRequestSchema, WorkResponseSchema } from '../src/gen/fanfare/v1/task_pb.js';
 import type { Backoff } from '../src/retry.js';
 import { RetryAfter } from '../src/tasks.js';
@@ -104,5 +105,8 @@ for (const [name, workOptions, expected] of [
     await setImmediate();
     assert.equal(warn.callCount(), expected + 2, 'a permanent error is always reported');
     assert.equal(typeof warn.calls.at(-1)!.arguments.at(-1), workOptions.onError ? 'object' : 'string', 'a warning has no stack');
+    respond({ case: 'error', value: { code: status.UNAVAILABLE, reason: ErrorReason.NOT_LISTENING } });
+    await setImmediate();
+    assert.equal(warn.callCount(), expected + 3, 'a new reason is reported at once');
   });
 }
