@@ -117,6 +117,7 @@ class WorkerBase(abc.ABC):
         self._failure: Optional[Exception] = None
         self._request_ids = itertools.count(1)
         self._retry_warned_at: dict[str, float] = {}  # by error reason
+        self._failed_calls = 0  # since the last call that lasted
         # The state of the current call.
         self._send: Optional[Send] = None
         self._credits = 0
@@ -166,8 +167,8 @@ class WorkerBase(abc.ABC):
             logger.log(level, "%s: claim failed: %s", self._name, response.error.message)
 
     def _log_level(self, error: FanfareError) -> int:
-        """Returns the level for a failed request or call. A transient error that repeats is rarely a warning."""
-        if is_permanent(error, self._auth.ever_accepted):
+        """Returns the level for a failed request. A transient error that repeats is rarely a warning."""
+        if is_permanent(error):
             return logging.WARNING
         if time.monotonic() - self._retry_warned_at.get(error.reason, -math.inf) < RETRY_WARNING_SECONDS:
             return logging.DEBUG
@@ -337,12 +338,17 @@ class WorkerBase(abc.ABC):
             raise error
         if call_seconds >= BACKOFF_RESET_SECONDS:
             self._backoff.reset()
+            self._failed_calls = 0
         delay = 0.0 if at_once else self._backoff.next(error.retry_in)
         if any(lease.expires_at > time.monotonic() for lease in self._leases.copy()):
             delay = min(delay, self._lease_seconds / 6)  # reconnect in time to extend the leases
         if any(lease.result is not None for lease in self._leases.copy()):
             delay = min(delay, MAX_RESULT_DELAY_SECONDS)
-        level = logging.INFO if error.reason in ("DRAINING", "MAX_CALL_AGE") else self._log_level(error)
+        level = logging.INFO
+        if error.reason not in ("DRAINING", "MAX_CALL_AGE"):
+            self._failed_calls += 1
+            # As for subscriptions, only the 1st, 2nd, 4th, 8th and so on are warnings.
+            level = logging.DEBUG if self._failed_calls & (self._failed_calls - 1) else logging.WARNING
         logger.log(level, "%s: %s; reconnecting in %.1f s", self._name, error, delay)
         return delay
 

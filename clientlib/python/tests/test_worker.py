@@ -72,8 +72,9 @@ class WarningTest(WorkerTestCase):
     def test_server_outage(self) -> None:
         for _ in range(50):
             self.worker._retry_delay(FanfareError(grpc.StatusCode.UNAVAILABLE, ""), 0)
-            self.now += 1
-        self.assertEqual(self.warnings.qsize(), 2)
+        self.assertEqual(self.warnings.qsize(), 6)
+        self.worker._retry_delay(FanfareError(grpc.StatusCode.UNAVAILABLE, ""), 3600)
+        self.assertEqual(self.warnings.qsize(), 7, "a new outage is reported at once")
 
 
 class UnconfirmedResultTest(WorkerTestCase):

@@ -54,7 +54,7 @@ export interface WorkOptions {
   /**
    * Called when a handler throws, times out or is abandoned, when a lease is lost, and when
    * the worker retries after a failure. It must not throw. Default: logs with
-   * `console.warn`, but a failure that keeps being retried only every 30 s.
+   * `console.warn`, but omits most repeats of a failure that it retries.
    */
   onError?: ((error: unknown, task?: Task) => void) | undefined;
 }
@@ -70,7 +70,6 @@ interface WorkerDeps {
 }
 
 type OnError = NonNullable<WorkOptions['onError']>;
-type OnRetry = (error: FanfareError, task?: Task) => void;
 type Request = MessageInitShape<typeof WorkRequestSchema>;
 type Action = NonNullable<Request['action']>;
 
@@ -118,11 +117,14 @@ export class Worker {
   readonly #concurrency: number;
   readonly #handlerTimeout: number;
   readonly #stopTimeout: number;
-  // All three are the application's onError, if it has one. By default, only a handler's error is
-  // logged with its stack, and only a few of the failures that will be retried are logged.
+  // Both are the application's onError, if it has one. By default, only a handler's error is
+  // logged with its stack.
   readonly #onHandlerError: OnError;
   readonly #onError: OnError;
-  readonly #onRetry: OnRetry;
+  /** True if errors go to the console, which gets only a few of those that keep repeating. */
+  readonly #limitsWarnings: boolean;
+  /** When a failed request was last reported, by error reason. */
+  readonly #warnedAt = new Map<string, number>();
   readonly #deps: WorkerDeps;
   readonly #exitController = new AbortController();
   readonly #leases = new Set<Lease>();
@@ -172,7 +174,7 @@ export class Worker {
     };
     this.#onHandlerError = options.onError ?? warn;
     this.#onError = options.onError ?? ((error, task) => warn(String(error), task));
-    this.#onRetry = options.onError ?? throttle(this.#onError, retryWarningMs);
+    this.#limitsWarnings = !options.onError;
   }
 
   /** Runs until the worker has stopped, the client is closed or an error is permanent. */
@@ -205,6 +207,7 @@ export class Worker {
 
   async #reconnectLoop(signal: AbortSignal): Promise<void> {
     const { backoff, tryRefresh } = this.#deps;
+    let failedCalls = 0;
     while (!signal.aborted) {
       const startedAt = performance.now();
       const error = await this.#runCall(signal).then(() => undefined, toFanfareError);
@@ -216,9 +219,13 @@ export class Worker {
       }
       if (performance.now() - startedAt > backoffResetMs) {
         backoff.reset();
+        failedCalls = 0;
       }
       if (error?.reason !== 'DRAINING' && error?.reason !== 'MAX_CALL_AGE') {
-        this.#onRetry(error ?? new FanfareError('UNAVAILABLE', 'the server ended the call unexpectedly'));
+        // The console gets only the 1st, 2nd, 4th, 8th and so on.
+        if (Number.isInteger(Math.log2(++failedCalls)) || !this.#limitsWarnings) {
+          this.#onError(error ?? new FanfareError('UNAVAILABLE', 'the server ended the call unexpectedly'));
+        }
       }
       if (error instanceof MovedError) {
         continue;
@@ -330,10 +337,11 @@ export class Worker {
   }
 
   #reportFailedRequest(error: FanfareError, task?: Task): void {
-    if (isPermanent(error)) {
+    const now = performance.now();
+    const isRepeat = !isPermanent(error) && now - (this.#warnedAt.get(error.reason) ?? -Infinity) < retryWarningMs;
+    if (!isRepeat || !this.#limitsWarnings) {
+      this.#warnedAt.set(error.reason, now);
       this.#onError(error, task);
-    } else {
-      this.#onRetry(error, task);
     }
   }
 
@@ -452,17 +460,6 @@ export class Worker {
       requests.write(encodeRequest({ credits }));
     }
   }
-}
-
-/** Returns a function that passes on at most one error per reason and interval. */
-function throttle(onError: OnError, intervalMs: number): OnRetry {
-  const calledAt = new Map<string, number>();
-  return (error, task) => {
-    if (performance.now() - (calledAt.get(error.reason) ?? -Infinity) >= intervalMs) {
-      calledAt.set(error.reason, performance.now());
-      onError(error, task);
-    }
-  };
 }
 
 /** Throws if a handler's result shows that it has not done its work. */

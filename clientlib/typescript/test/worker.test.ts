@@ -110,3 +110,19 @@ for (const [name, workOptions, expected] of [
     assert.equal(warn.callCount(), expected + 3, 'a new reason is reported at once');
   });
 }
+
+test('a server outage causes ever fewer warnings', options, async (t) => {
+  const warn = t.mock.method(console, 'warn', () => {}).mock;
+  let calls = 0;
+  const done = new Worker('c', 'g', () => {}, {}, {
+    open() {
+      throw new FanfareError(++calls <= 50 ? 'UNAVAILABLE' : 'INVALID_ARGUMENT', 'failed');
+    },
+    tryRefresh: () => false,
+    backoff: { next: () => 0, reset() {} } as unknown as Backoff,
+    releaseTimeout: 0,
+    clientClosed: t.signal,
+  }).run(undefined);
+  await assert.rejects(done, { code: 'INVALID_ARGUMENT' });
+  assert.equal(warn.callCount(), 6);
+});
