@@ -57,8 +57,10 @@ func EncodeFrame(f backlog.Frame) []byte {
 	}
 	b = appendStringField(b, frameContentType, f.ContentType)
 	b = appendStringField(b, frameEventType, f.EventType)
-	for _, name := range slices.Sorted(maps.Keys(f.Headers)) {
-		b = appendHeader(b, name, f.Headers[name])
+	if len(f.Headers) > 0 { // sorting allocates even without headers
+		for _, name := range slices.Sorted(maps.Keys(f.Headers)) {
+			b = appendHeader(b, name, f.Headers[name])
+		}
 	}
 	if !f.Created.IsZero() {
 		seconds, nanos := f.Created.Unix(), f.Created.Nanosecond()
