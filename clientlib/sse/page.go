@@ -302,7 +302,9 @@ func (r *relay) backfillLocked(p *page) {
 		if !r.ring.canPrepend(e, previous) || r.ring.bytes > r.handler.config.RelayBytes {
 			break
 		}
-		r.ring.prepend(newEntry(r.stream, e.frame, e.position, r.formats), previous)
+		cached := *e // shares the encodings, but keeps the frame that the page will drop
+		cached.encodeAll(r.stream, r.formats)
+		r.ring.prepend(&cached, previous)
 		r.updatedAt = time.Now()
 	}
 	r.trimLocked(previousBytes)

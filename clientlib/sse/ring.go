@@ -60,11 +60,7 @@ func newEntry(stream clientlib.Stream, f *clientlib.Frame, position clientlib.Po
 	if f.Ephemeral {
 		e.kind = kindEphemeral
 	}
-	for encoding, enabled := range formats {
-		if enabled {
-			e.encode(stream, format(encoding))
-		}
-	}
+	e.encodeAll(stream, formats)
 	return e
 }
 
@@ -90,6 +86,15 @@ func (e *entry) encode(stream clientlib.Stream, encoding format) int {
 	e.encoded[encoding] = encodeFrame(stream, e.frame, encoding)
 	e.size += len(e.encoded[encoding])
 	return len(e.encoded[encoding])
+}
+
+// encodeAll encodes the entry in those of the given formats that it lacks.
+func (e *entry) encodeAll(stream clientlib.Stream, formats [numFormats]bool) {
+	for encoding, enabled := range formats {
+		if enabled {
+			e.encode(stream, format(encoding))
+		}
+	}
 }
 
 func (e *entry) isEphemeral() bool { return e.kind == kindEphemeral || e.kind == kindEphemeralGap }
