@@ -196,8 +196,12 @@ type LoadRequest struct {
 	// After excludes frames up to this sequence. It may be below the stream's Base.
 	After uint64
 	// MaxFrames and MaxBytes (of payload) limit the result to the newest frames. The
-	// newest frame is returned even if it exceeds MaxBytes, unless MaxFrames is 0.
+	// newest frame is returned even if it exceeds MaxBytes, unless it is optional or MaxFrames is 0.
 	MaxFrames, MaxBytes int
+	// OptionalThrough lets the store omit frames up to this sequence, oldest first, if reading them
+	// is slow. It keeps one request's disk reads from delaying the others. Zero means that no frame
+	// is optional. The SQLite store omits none.
+	OptionalThrough uint64
 	// LookupSequences lists the sequences whose positions to return in Loaded.LookupResults.
 	LookupSequences []uint64
 	// NextEpochAfter, if not nil, requests Loaded.NextEpoch. It is a closed stream epoch, or 0
@@ -219,6 +223,8 @@ type Loaded struct {
 	Before Position
 	// Frames are contiguous, ascending, and end at State.Head.
 	Frames []Frame
+	// EndedEarly is true if Frames is short because reading was slow, rather than because of a limit.
+	EndedEarly bool
 	// LookupResults has a position for each sequence in LookupSequences. An epoch of 0 means
 	// unknown. The epoch is known from State.Floor to State.Head; see [Hole] for missing rows.
 	LookupResults []Position
@@ -271,7 +277,8 @@ type LoadResult struct {
 }
 
 // MaxShortPageFrames is the largest PageRequest.MaxFrames of a short page. Each old frame can cost
-// a disk read, so the PostgreSQL store keeps a connection that longer pages cannot take.
+// a disk read, so the PostgreSQL store keeps a connection that longer pages cannot take. A page that
+// may end early counts as short.
 const MaxShortPageFrames = 128
 
 // PageRequest asks for the frames that follow After.
@@ -289,6 +296,9 @@ type PageRequest struct {
 	// MaxFrames and MaxBytes (of payloads) bound the page; at least one frame is
 	// returned if there is one.
 	MaxFrames, MaxBytes int
+	// MayEndEarly lets the store return a shorter page if reading is slow, so that other readers
+	// get a turn. The page still has a frame if there is one. The SQLite store never ends a page early.
+	MayEndEarly bool
 }
 
 // Page is the result of a PageRequest.

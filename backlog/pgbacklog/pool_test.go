@@ -210,6 +210,8 @@ func TestReadPage_LongPagesLeaveConnectionForShortOnes(t *testing.T) {
 	})
 	pgtest.Exec(t, disk, "delete from slow_disk")
 	require.NoError(t, read(backlog.MaxShortPageFrames))
+	_, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: frame.Stream, MaxFrames: 1000, MayEndEarly: true})
+	require.NoError(t, err)
 	require.Empty(t, longReads)
 	pgtest.Exec(t, disk, "select pg_advisory_unlock(1)")
 	for range cap(longReads) {

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -77,6 +78,135 @@ func TestLoad_UnreadableRowAffectsOnlyItsStream(t *testing.T) {
 	}
 	_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: requests[1].Stream, MaxFrames: 9, MaxBytes: 99})
 	require.ErrorIs(t, err, backlog.ErrUnavailable)
+}
+
+// openStoreWithHistory returns a store whose testStream has the given number of one-byte frames. Its
+// reads are either always late or never.
+func openStoreWithHistory(t *testing.T, frames int, late bool) *testStore {
+	url, shift := newMigratedDatabase(t), time.Hour
+	if late {
+		shift = -shift
+	}
+	pgtest.ShiftStatementStart(t, url, shift)
+	s := openStoreOn(t, Config{URL: url})
+	s.publishPayloads(t, slices.Repeat([]string{"x"}, frames)...)
+	return s
+}
+
+func TestLoad_EndsEarly(t *testing.T) {
+	t.Parallel()
+	const head = 60
+	stores := map[bool]*testStore{false: openStoreWithHistory(t, head, false), true: openStoreWithHistory(t, head, true)}
+	for _, tt := range []struct {
+		name                   string
+		after, optionalThrough uint64
+		maxBytes               int
+		want, wantIfLate       int
+	}{
+		{"no optional frames", 0, 0, head, head, head},
+		{"all optional", 0, backlog.MaxPositionValue, head, head, 0},
+		{"20 new frames", 0, 40, head, head, 20},
+		{"byte limit among the new frames", 0, 40, 10, 10, 10},
+		{"byte limit after the new frames", 0, 40, 20, 20, 20},
+		{"byte limit among the old frames", 0, 40, 30, 30, 20},
+		{"8 old frames", head - 8, backlog.MaxPositionValue, head, 8, 8},
+		{"8 old frames of a stream beyond the byte limit", head - 8, backlog.MaxPositionValue, 30, 8, 8},
+		{"8 old frames and 20 new ones", 32, 40, head, 28, 28},
+		{"9 old frames", head - 9, backlog.MaxPositionValue, head, 9, 0},
+	} {
+		for late, want := range map[bool]int{false: tt.want, true: tt.wantIfLate} {
+			t.Run(fmt.Sprintf("%s/late=%t", tt.name, late), func(t *testing.T) {
+				result, err := stores[late].Load(t.Context(), 0, []backlog.LoadRequest{
+					{Stream: testStream, After: tt.after, MaxFrames: head, MaxBytes: tt.maxBytes, OptionalThrough: tt.optionalThrough}})
+				require.NoError(t, err)
+				loaded := result.Streams[0]
+				require.Len(t, loaded.Frames, want)
+				require.Equal(t, want < tt.want, loaded.EndedEarly)
+				require.Equal(t, backlog.Position{Epoch: loaded.State.Head.Epoch, Sequence: uint64(head - want)}, loaded.Before)
+				require.Empty(t, loaded.Holes)
+			})
+		}
+	}
+}
+
+func TestReadPage_EndsEarly(t *testing.T) {
+	t.Parallel()
+	const head = 100
+	stores := map[bool]*testStore{false: openStoreWithHistory(t, head, false), true: openStoreWithHistory(t, head, true)}
+	for _, tt := range []struct {
+		name                string
+		maxFrames, maxBytes int
+		want                int
+	}{
+		{"whole stream", 1000, head, head},
+		{"frame limit", 70, head, 70},
+		{"frame limit within a larger stream", 70, 70, 70},
+		{"byte limit", 1000, 70, 70},
+		{"byte limit in the first chunk", 1000, 10, 10},
+		{"first frame too large", 1000, 0, 1},
+	} {
+		for late, s := range stores {
+			for _, mayEndEarly := range []bool{false, true} {
+				t.Run(fmt.Sprintf("%s/late=%t/mayEndEarly=%t", tt.name, late, mayEndEarly), func(t *testing.T) {
+					want := tt.want
+					if late && mayEndEarly {
+						want = min(want, pageChunkFrames)
+					}
+					page, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, MaxFrames: tt.maxFrames, MaxBytes: tt.maxBytes, MayEndEarly: mayEndEarly})
+					require.NoError(t, err)
+					require.Len(t, page.Frames, want)
+				})
+			}
+		}
+	}
+}
+
+// A read that ends early must also stop reading. The view makes each row slow, and counts the rows.
+func TestRead_SlowDisk(t *testing.T) {
+	t.Parallel()
+	const frames = 500
+	s := openStore(t)
+	s.execute(t, `select count(fanfare.publish($1, $2, 'x')) from generate_series(1, $3::int)`, testStream.Channel, testStream.Scope, frames)
+	s.execute(t, `create sequence fanfare.rows_read;
+		create function fanfare.read_slowly(bigint) returns boolean stable cost 0.01 language plpgsql
+		  as $$ begin perform nextval('fanfare.rows_read'), pg_sleep(0.001); return true; end $$;
+		alter table fanfare.channel_frames rename to slow_frames;
+		create view fanfare.channel_frames as select * from fanfare.slow_frames where fanfare.read_slowly(sequence)`)
+	rowsRead := func() int {
+		defer s.execute(t, `alter sequence fanfare.rows_read restart`)
+		return query[int](t, s.url, `select last_value from fanfare.rows_read`)
+	}
+	for _, maxBytes := range []int{frames, frames - 1} { // only the second needs a scan of the sizes
+		_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: testStream, MaxFrames: frames, MaxBytes: maxBytes, OptionalThrough: frames}})
+		require.NoError(t, err)
+		require.Less(t, rowsRead(), 32)
+		for _, maxFrames := range []int{frames, frames - 1} { // only the second certainly fits
+			page, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, MaxFrames: maxFrames, MaxBytes: maxBytes, MayEndEarly: true})
+			require.NoError(t, err)
+			require.Len(t, page.Frames, pageChunkFrames)
+			require.Less(t, rowsRead(), 4*pageChunkFrames)
+		}
+	}
+}
+
+// A load must wait for each optional payload before it looks at the clock, even if it is TOASTed.
+func TestLoad_TouchesOptionalPayloads(t *testing.T) {
+	t.Parallel()
+	const frames = 20
+	s := openStoreWithHistory(t, 0, false)
+	s.publishPayloads(t, slices.Repeat([]string{strings.Repeat("x", 10_000)}, frames)...)
+	conn := pgtest.Dial(t, s.url)
+	pgtest.Exec(t, conn, "begin")
+	pgtest.Exec(t, conn, plannerSettingsSQL)
+	toastScans := func(optionalThrough uint64) int {
+		// Only sending a payload would fetch it otherwise.
+		pgtest.Exec(t, conn, "select count(*) from ("+s.sql.load+") load",
+			loadArguments([]backlog.LoadRequest{{Stream: testStream, MaxFrames: frames, MaxBytes: 150_000, OptionalThrough: optionalThrough}})...)
+		return pgtest.Query[int](t, conn, `select pg_stat_get_xact_numscans(indexrelid) from pg_index
+			where indrelid = (select reltoastrelid from pg_class where oid = 'fanfare.channel_frames'::regclass)`)
+	}
+	require.Zero(t, toastScans(0))
+	require.GreaterOrEqual(t, toastScans(frames), 15)
 }
 
 // A query plan that was cached while the tables were small must not use sequential scans,

@@ -238,17 +238,37 @@ func (fx *lifecycleFixture) write(s backlog.StreamName, step byte, payload strin
 	}
 }
 
-// delayedBackend is a store whose loads can be delayed.
+// delayedBackend is a store whose loads and pages can be delayed.
 type delayedBackend struct {
 	replica.Backend
-	delayed atomic.Bool
+	delayed, pagesDelayed atomic.Bool
+	// pages counts the page reads that have begun, and earlyLoads the streams whose load ended early.
+	pages, earlyLoads atomic.Int64
 }
 
 func (b *delayedBackend) Load(ctx context.Context, origin uint64, requests []backlog.LoadRequest) (backlog.LoadResult, error) {
-	for b.delayed.Load() && ctx.Err() == nil {
+	waitWhile(ctx, &b.delayed)
+	result, err := b.Backend.Load(ctx, origin, requests)
+	for _, loaded := range result.Streams {
+		if loaded.EndedEarly {
+			b.earlyLoads.Add(1)
+		}
+	}
+	return result, err
+}
+
+func (b *delayedBackend) ReadPage(ctx context.Context, origin uint64, request backlog.PageRequest) (backlog.Page, error) {
+	if request.Stream.Channel != backlog.RevocationChannel {
+		b.pages.Add(1)
+		waitWhile(ctx, &b.pagesDelayed)
+	}
+	return b.Backend.ReadPage(ctx, origin, request)
+}
+
+func waitWhile(ctx context.Context, condition *atomic.Bool) {
+	for condition.Load() && ctx.Err() == nil {
 		time.Sleep(5 * time.Millisecond)
 	}
-	return b.Backend.Load(ctx, origin, requests)
 }
 
 // delayedBus passes announcements from a store's bus to the hub, and can delay them.

@@ -29,6 +29,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -247,6 +248,16 @@ func Query[T any](t testing.TB, conn *pgx.Conn, sql string, args ...any) T {
 	var v T
 	require.NoError(t, conn.QueryRow(t.Context(), sql, args...).Scan(&v), sql)
 	return v
+}
+
+// ShiftStatementStart adds d to statement_timestamp in a database's later sessions. The store's reads
+// measure their duration from that time, so an hour makes them never late, and minus an hour always.
+func ShiftStatementStart(t testing.TB, url string, d time.Duration) {
+	t.Helper()
+	require.NoError(t, execute(url, fmt.Sprintf(`
+		create function public.statement_timestamp() returns timestamptz stable
+		  return pg_catalog.statement_timestamp() + interval '%d ms';
+		do $$ begin execute format('alter database %%I set search_path = public, pg_catalog', current_database()); end $$`, d.Milliseconds())))
 }
 
 // AllowsNonstandardStrings reports whether standard_conforming_strings can be turned off, which

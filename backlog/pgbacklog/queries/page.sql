@@ -6,6 +6,12 @@
 --   $4      exclusive starting sequence
 --   $5      last sequence
 --   $6      maximum bytes
+--   $7      frames per chunk, at least 1
+--
+-- So that other readers get a turn, the page ends early if reading it is slow. It always has its first
+-- chunk, so a page of one chunk never ends early. Up to three scans read the frames, and they stop when
+-- the statement has run for 15, 20 and 25 ms. That is several times what a cached page needs, and it
+-- gives each scan time to pass the rows that the previous one has brought into the cache.
 with stream as materialized (
   -- The current epoch.
   select s.channel, s.scope, s.stream_id, s.epoch, s.head, s.head_origin, s.floor, s.floor_origin,
@@ -22,7 +28,28 @@ with stream as materialized (
          null as stored_bytes, 0 as backlog, null as retention_age, r.floor as base, r.floor_origin as base_origin,
          r.created, r.retired as updated, false as sealed
     from fanfare.retired_streams r
-   where r.channel = $1::text and r.scope = $2::text and r.epoch = $3::bigint)
+   where r.channel = $1::text and r.scope = $2::text and r.epoch = $3::bigint),
+
+-- Find the page's last sequence, so that the byte limit applies before payloads are fetched.
+page as materialized (
+  select s.stream_id, s.epoch, least($5::bigint, s.head, case
+    -- The whole stream fits.
+    when s.stored_bytes <= $6::bigint then null
+    -- The range fits, because no frame exceeds an equal share of the limit.
+    when not exists (
+      select from fanfare.channel_frames n
+       where n.stream_id = s.stream_id and n.sequence > $4::bigint and n.sequence <= $5::bigint
+         and (n.size > (select $6::bigint / greatest($5::bigint - $4::bigint, 1)) or {{template "is_late" 15}})) then null
+    -- Otherwise it takes a running sum, which is slower, to find the first frame to omit.
+    else (select n.sequence - 1
+            from (select n.sequence, sum(n.size) over (order by n.sequence rows unbounded preceding) as bytes
+                    from fanfare.channel_frames n
+                   where n.stream_id = s.stream_id and n.sequence > $4::bigint and n.sequence <= $5::bigint) n
+           where (n.bytes > $6::bigint and n.sequence - $4::bigint > 1)
+              or ({{template "is_late" 20}} and n.sequence - $4::bigint > $7::bigint)
+           order by n.sequence limit 1) end) as last
+    from stream s
+   where $4::bigint >= s.floor)
 
 -- rowServer: the server that returned the data.
 select {{template "server_columns"}}
@@ -40,25 +67,15 @@ select 4 as kind, null as request, coalesce(f.sequence - 1, s.head) as sequence,
                       where f.stream_id = s.stream_id and f.sequence > $4::bigint
                       order by f.sequence limit 1) f on true
 union all
--- rowFrame: each frame of the page.
-select 2 as kind, null as request, {{template "frame_columns"}}
-  from stream s
- -- Apply the byte limit before payloads are fetched. A running sum of the sizes is needed only if
- -- neither the whole stream nor the requested range fits.
- cross join lateral (
-   select case
-     when s.stored_bytes <= $6::bigint
-       or (select sum(n.size) from fanfare.channel_frames n
-            where n.stream_id = s.stream_id and n.sequence > $4::bigint and n.sequence <= $5::bigint) <= $6::bigint
-     then $5::bigint
-     else (select max(c.sequence)
-             from (select n.sequence, sum(n.size) over oldest as bytes, row_number() over oldest as count
-                     from fanfare.channel_frames n
-                    where n.stream_id = s.stream_id and n.sequence > $4::bigint and n.sequence <= $5::bigint
-                   window oldest as (order by n.sequence rows unbounded preceding)) c
-            where c.bytes <= $6::bigint or c.count = 1) end as last) fit
+-- rowFrame: each frame of the page. The clock is checked before each chunk. The columns have their final
+-- types and come straight from the scan, because each further step would copy every row.
+select 2::bigint as kind, null::bigint as request, f.*
+  from page s
+ cross join lateral generate_series($4::bigint, s.last - 1, $7::bigint) chunk(after)
  -- With an open primary key range, the planner may read and sort the rest of the stream.
- cross join lateral (select * from fanfare.channel_frames f
-                      where f.stream_id = s.stream_id and f.sequence > $4::bigint and f.sequence <= fit.last
-                        and $4::bigint >= s.floor
+ cross join lateral (select {{template "frame_columns"}}
+                       from fanfare.channel_frames f
+                      where f.stream_id = s.stream_id and f.sequence > chunk.after
+                        and f.sequence <= chunk.after + least($7::bigint, s.last - chunk.after)
                       order by f.sequence) f
+ where chunk.after = $4::bigint or not {{template "is_late" 25}}

@@ -27,7 +27,7 @@
 -- The columns that row.frame decodes, from the row f of channel_frames.
 {{define "frame_columns" -}}
   f.sequence, s.epoch # f.origin as epoch, f.payload, f.headers, f.content_type, f.event_type, f.created,
-  null as updated, null as state_fields
+  null::timestamptz as updated, null::bigint[] as state_fields
 {{- end}}
 
 -- The unused columns of a row that is neither a state nor a frame.
@@ -45,6 +45,12 @@
          coalesce((select f.origin from fanfare.channel_frames f
                     where f.stream_id = s.stream_id and f.sequence >= {{.}}
                     order by f.sequence limit 1), s.head_origin) end
+{{- end}}
+
+-- Whether the statement has run for more than the given number of milliseconds. The database's clock,
+-- unlike a replica's, does not count round trips, planning or the wait for a connection.
+{{define "is_late" -}}
+  (clock_timestamp() > (select statement_timestamp() + {{.}} * interval '1 ms'))
 {{- end}}
 
 -- The given interval in microseconds.

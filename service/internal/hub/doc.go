@@ -69,6 +69,9 @@
 // replaces a refresh, and a refresh waits for a load. Resident streams that need no old frames
 // are therefore loaded first, in a query of their own.
 //
+// Old frames may be on a slow disk, so the store may omit them from a load, and may end a page
+// early. Pages are read round-robin by stream, so a slow replay cannot hold up the others for long.
+//
 // A page can be reused for five seconds after its read, by any subscription whose cursor is
 // inside it. A replay that consists of many short subscriptions, as over SSE, therefore reads
 // each frame about once. A page is not reused if its frames are known to be trimmed, if the

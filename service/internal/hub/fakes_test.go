@@ -33,6 +33,8 @@ type fakeStore struct {
 	beforeRead, afterRead func(op string)
 	// loadTimes holds how long Load takes for some streams.
 	loadTimes map[backlog.StreamName]time.Duration
+	// slowDisk makes reads return at most a few of the frames that they may omit.
+	slowDisk atomic.Bool
 }
 
 type fakeStream struct {
@@ -407,6 +409,10 @@ func (f *fakeStore) loadLocked(r backlog.LoadRequest) backlog.Loaded {
 		if row.Position.Sequence <= r.After || (bytes > r.MaxBytes && from < len(epoch.rows)) {
 			break
 		}
+		if f.slowDisk.Load() && row.Position.Sequence <= r.OptionalThrough && len(epoch.rows)-from >= f.loads%3 {
+			loaded.EndedEarly = true
+			break
+		}
 		from--
 	}
 	loaded.Frames = slices.DeleteFunc(slices.Clone(epoch.rows[from:]), func(f backlog.Frame) bool { return epoch.deleted[f.Position.Sequence] })
@@ -445,6 +451,9 @@ func (f *fakeStore) ReadPage(ctx context.Context, origin uint64, r backlog.PageR
 	for _, row := range epoch.rows[r.After.Sequence-epoch.floor:] {
 		bytes += len(row.Payload)
 		if epoch.deleted[row.Position.Sequence] || len(page.Frames) > 0 && (bytes > r.MaxBytes || len(page.Frames) == r.MaxFrames) {
+			break
+		}
+		if f.slowDisk.Load() && r.MayEndEarly && len(page.Frames) > f.pages%3 {
 			break
 		}
 		page.Frames = append(page.Frames, row)

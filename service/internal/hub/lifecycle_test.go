@@ -83,6 +83,7 @@ func TestLifecycle_KnownCases(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			runScript(t, Config{}, script)
 			runScript(t, smallWindow, script)
+			runScriptOnSlowDisk(t, Config{}, script)
 		})
 	}
 }
@@ -99,6 +100,7 @@ func TestLifecycle_OneFault(t *testing.T) {
 					script := setup + "j" + string(condition) + changes
 					runScript(t, smallWindow, script)
 					runScript(t, Config{}, script+"j")
+					runScriptOnSlowDisk(t, Config{}, script+"j")
 				}
 			}
 		})
@@ -147,6 +149,7 @@ func TestLifecycle_RandomScripts(t *testing.T) {
 					cfg.ListenTimeout = time.Hour // the oracle expects every subscription to start
 					runScript(t, cfg, script)
 				}
+				runScriptOnSlowDisk(t, Config{ListenTimeout: time.Hour}, script)
 			}
 		})
 	}
@@ -216,12 +219,18 @@ type scriptClient struct {
 // without the help of a further publish, and so must subscribers that resume afterward.
 func runScript(t *testing.T, cfg Config, script string) {
 	for _, cfg.maxDirectWakes = range wakeModes {
-		runScriptOnce(t, cfg, script)
+		runScriptOnce(t, cfg, script, false)
 	}
 }
 
-func runScriptOnce(t *testing.T, cfg Config, script string) {
+// runScriptOnSlowDisk is like runScript, but loads and pages end early.
+func runScriptOnSlowDisk(t *testing.T, cfg Config, script string) {
+	runScriptOnce(t, cfg, script, true)
+}
+
+func runScriptOnce(t *testing.T, cfg Config, script string, slowDisk bool) {
 	withHub(t, cfg, func(t *testing.T, fx *fixture) {
+		fx.store.slowDisk.Store(slowDisk)
 		r := &scriptRun{fixture: fx, script: script, history: newHistory(fx.store), condition: 'h'}
 		fx.store.afterRead = func(string) { passGate(&r.resultGate) }
 		fx.store.setBeforeRead(func(string) { passGate(&r.readGate) })
@@ -409,6 +418,6 @@ func (r *scriptRun) check(c *scriptClient, err error) {
 	if err == nil {
 		return
 	}
-	r.t.Fatalf("script %s, window %d, direct wakes %d, start %+v, acknowledged at event %d: %v%s",
-		r.script, r.hub.cfg.TailFrames, r.hub.cfg.maxDirectWakes, c.start, c.acknowledgedAt, err, c.report())
+	r.t.Fatalf("script %s, window %d, direct wakes %d, slow disk %t, start %+v, acknowledged at event %d: %v%s",
+		r.script, r.hub.cfg.TailFrames, r.hub.cfg.maxDirectWakes, r.store.slowDisk.Load(), c.start, c.acknowledgedAt, err, c.report())
 }

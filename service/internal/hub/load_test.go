@@ -75,7 +75,7 @@ func TestLoad_LeavesLongReplaysToPages(t *testing.T) {
 		for name, start := range map[string]func(head backlog.Position) Start{
 			"oldest":   func(backlog.Position) Start { return Oldest() },
 			"position": func(head backlog.Position) Start { return After(backlog.Position{Epoch: head.Epoch, Sequence: 100}) },
-			"last":     func(backlog.Position) Start { return Last(maxLoadedLast + 1) },
+			"last":     func(backlog.Position) Start { return Last(maxLoadedRecent + 1) },
 		} {
 			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 				fx.publishDurables(ordersStream, 0, 300)
@@ -83,7 +83,11 @@ func TestLoad_LeavesLongReplaysToPages(t *testing.T) {
 					fx.subscribe(ordersStream, Live())
 				}
 				s := fx.subscribe(ordersStream, start(fx.store.head(ordersStream)))
-				require.LessOrEqual(t, fx.store.loadedFrames, maxLoadedReplay, "%s, resident: %t", name, resident)
+				limit := maxLoadedReplay
+				if name == "position" {
+					limit = maxLoadedRecent
+				}
+				require.LessOrEqual(t, fx.store.loadedFrames, limit, "%s, resident: %t", name, resident)
 				s.expectCaughtUp()
 				require.Equal(t, fx.store.head(ordersStream), s.position)
 			})
@@ -350,6 +354,56 @@ func TestLoad_DoesNotRereadFullTail(t *testing.T) {
 			require.Equal(t, 10, fx.store.loadedFrames)
 		})
 	}
+}
+
+func TestLoad_ExtendsTailAfterSlowLoad(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 100)
+		fx.store.slowDisk.Store(true)
+		fx.subscribe(ordersStream, Last(50)).readDurables(50)
+		fx.store.slowDisk.Store(false)
+		loads := fx.store.loads
+		fx.subscribe(ordersStream, Last(50)).readDurables(50)
+		require.Equal(t, loads+1, fx.store.loads)
+	})
+}
+
+// The window stays short because the next frame is large, although the load was far below its limit.
+func TestLoad_DoesNotRereadTailAfterLargeFrame(t *testing.T) {
+	withHub(t, Config{TailBytes: 10_000}, func(t *testing.T, fx *fixture) {
+		fx.bus.publish(ordersStream, strings.Repeat("x", 10_000))
+		fx.publishDurables(ordersStream, 0, 10)
+		for range 5 {
+			fx.subscribe(ordersStream, Last(11)).readDurables(11)
+		}
+		require.Equal(t, 10, fx.store.loadedFrames)
+	})
+}
+
+func TestLoad_NewFramesAreNotOptional(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 100)
+		fx.store.slowDisk.Store(true)
+		live := fx.subscribe(ordersStream, Live())
+		fx.withoutAnnouncements(func() { fx.publishDurables(ordersStream, 100, 20) })
+		fx.hub.refreshAll()
+		live.readDurables(20)
+		fx.withoutAnnouncements(func() { fx.publishDurables(ordersStream, 120, 20) })
+		fx.subscribe(ordersStream, Last(50)) // its load also asks for old frames
+		live.readDurables(20)
+		require.Zero(t, fx.store.pageCount())
+	})
+}
+
+// Thousands of clients can return at once, and a page for each would take much longer than the batch.
+func TestLoad_ShortResumeNeedsNoPage(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 200)
+		position := fx.store.head(ordersStream)
+		fx.publishDurables(ordersStream, 200, 128)
+		fx.subscribe(ordersStream, After(position)).readDurables(128)
+		require.Zero(t, fx.store.pageCount())
+	})
 }
 
 func TestLoad_RefillsEvictedTail(t *testing.T) {

@@ -69,9 +69,10 @@ func TestModel(t *testing.T) {
 		"closes":            "close disconnect shuffle",
 		"seals":             "seal close drop disconnect failover",
 		"trims":             "trim drop",
+		"slow disk":         "slow-disk close resync",
 		"lost commits":      "failover disconnect",
-		"lossless bus":      "seal close trim lag resync read-error duplicate",
-		"all faults":        "drop duplicate shuffle forge disconnect restart seal close trim failover resync read-error lag",
+		"lossless bus":      "seal close trim lag resync read-error duplicate slow-disk",
+		"all faults":        "drop duplicate shuffle forge disconnect restart seal close trim failover resync read-error lag slow-disk",
 	} {
 		for mode, maxDirectWakes := range wakeModes {
 			t.Run(name+"/woken "+mode, func(t *testing.T) {
@@ -130,6 +131,7 @@ func (m *modelRun) addFaults(names string) {
 		"close":      m.closeRandomStream,
 		"seal":       func() { m.seal(m.randomStream(true)) },
 		"trim":       m.trim,
+		"slow-disk":  func() { m.store.slowDisk.Store(m.random.IntN(4) > 0) },
 		"failover":   m.failover,
 		"resync":     m.bus.requestRefresh, // makes the hub reread its streams from the store
 		"read-error": func() { m.store.setReadError(backlog.ErrUnavailable); m.randomDelay(); m.store.setReadError(nil) },

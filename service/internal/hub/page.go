@@ -297,6 +297,7 @@ func (h *Hub) newPageRequest(p *page, frames int) backlog.PageRequest {
 		SubscriptionEstablished: true,
 		MaxFrames:               frames,
 		MaxBytes:                h.cfg.PageBytes,
+		MayEndEarly:             true,
 	}
 }
 

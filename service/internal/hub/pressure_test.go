@@ -87,6 +87,7 @@ type pressureClient struct {
 func (r *pressureRun) run(length int) {
 	r.store.beforeRead, r.store.afterRead, r.free = r.awaitGate, r.awaitGate, true
 	r.store.backlogLimit = backlog.MaxPositionValue
+	r.store.slowDisk.Store(pick(r.random, false, false, false, true))
 	defer r.openGates() // a blocked read would keep the hub from stopping
 	defer func() {
 		if p := recover(); p != nil {
