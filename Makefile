@@ -198,9 +198,9 @@ chaos-tasks: # Run 100,000 tasks while killing workers, replicas and PostgreSQL
 bench: build ## Run the system benchmarks described in docs/benchmarks
 	$(WITH_POSTGRES) docs/benchmarks/run.sh
 
-bench-peers: build $(CENTRIFUGO) $(NATS_SERVER) $(NCHAN)/installed ## Compare Fanfare with Centrifugo, NATS JetStream and Nchan; pass flags in TESTFLAGS
+bench-peers: build $(CENTRIFUGO) $(NATS_SERVER) $(NCHAN)/installed $(PGBOUNCER_OLD) ## Compare Fanfare with Centrifugo, NATS JetStream and Nchan; pass flags in TESTFLAGS
 	$(WITH_POSTGRES) go test -C cmd/benchpeers -bench . -benchtime 1x -timeout 0 -bin '$(abspath $(BIN))' \
-		-centrifugo '$(CENTRIFUGO)' -nats '$(NATS_SERVER)' -nchan '$(NCHAN)' $(TESTFLAGS)
+		-centrifugo '$(CENTRIFUGO)' -nats '$(NATS_SERVER)' -nchan '$(NCHAN)' -pgbouncer '$(PGBOUNCER_OLD)' $(TESTFLAGS)
 
 bench-tasks: # Compare the task queue with River (about five minutes, on an idle Linux machine)
 	$(WITH_POSTGRES) go test -C cmd/benchtasks -v -bench . -benchtime 1x $(TESTFLAGS)

@@ -35,6 +35,7 @@ var (
 	binDir         = flag.String("bin", "", "directory that holds fanfare and receives the report")
 	centrifugoPath = flag.String("centrifugo", "", "path of centrifugo")
 	natsPath       = flag.String("nats", "", "path of nats-server")
+	pgbouncerPath  = flag.String("pgbouncer", "", "path of pgbouncer")
 	nchanDir       = flag.String("nchan", "", "directory into which deploy/dev/debian.sh unpacked nginx and Nchan")
 )
 
@@ -201,7 +202,11 @@ func replayMillis(b *testing.B, s server, stream string, n, payloadBytes int) fl
 		return s.publish(ctx, stream, payload(i, payloadBytes))
 	})
 	time.Sleep(200 * time.Millisecond) // lets the server become idle
+	return timeReplay(b, s, stream, n)
+}
 
+// timeReplay returns the milliseconds that a new subscriber takes to receive a stream's n messages.
+func timeReplay(b *testing.B, s server, stream string, n int) float64 {
 	ctx, cancel := context.WithTimeout(b.Context(), timeout)
 	defer cancel()
 	start := time.Now()

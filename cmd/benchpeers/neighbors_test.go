@@ -62,8 +62,13 @@ func allNeighbors() []neighbor {
 		{name: "200,000 sends, old snapshot", start: bulk{rows: 200_000, deadRows: 500_000}.start},
 		{name: "1 replay from disk", start: coldReplays(1)},
 		{name: "12 replays from disk", start: coldReplays(12)},
+		{name: "12 separate replays from disk, 50 missed", start: separateColdReplays(12, history), reader: resumeAfter(50)},
+		{name: "12 separate replays from disk, 200 missed", start: separateColdReplays(12, history), reader: resumeAfter(200)},
+		{name: "100 separate replays from disk, 200 missed", start: separateColdReplays(100, 200), reader: resumeAfter(200)},
 		{name: "100 rooms from disk", start: coldRooms},
+		{name: "100 rooms from disk, 50 missed", start: coldRooms, reader: resumeAfter(50)},
 		{name: "12 readers from disk, 50 missed", start: coldReaders(12), reader: resumeAfter(50)},
+		{name: "12 readers from disk, 200 missed", start: coldReaders(12), reader: resumeAfter(200)},
 		{name: "3 readers from disk, 200 missed", start: coldReaders(3), reader: resumeAfter(200)},
 		{name: "3 readers from disk, short stream", start: coldReaders(3), reader: readShortStream},
 		audiences(1, neighbor{name: "1 audience, gRPC"}),
@@ -79,8 +84,10 @@ func allNeighbors() []neighbor {
 		{name: "burst to ten streams", start: burst(10), overSSE: true},
 		{name: "saturating Publisher", start: saturatingPublisher},
 		{name: "flood of 256 KB frames", start: largeFrames},
-		{name: "mass reconnect", start: massReconnect(0), overSSE: true},
-		{name: "mass reconnect, 100 missed", start: massReconnect(100), overSSE: true},
+		{name: "mass reconnect", start: massReconnect{}.start, overSSE: true},
+		{name: "mass reconnect, 100 missed", start: massReconnect{maxMissed: 100}.start, overSSE: true},
+		{name: "mass reconnect, 100 missed, gRPC", start: massReconnect{maxMissed: 100, overGRPC: true}.start},
+		{name: "mass reconnect from disk, 5 missed", start: massReconnect{maxMissed: 5, cold: true}.start, overSSE: true},
 		{name: "400 rooms with last=50", start: openRooms},
 	}
 }
@@ -344,6 +351,18 @@ func coldReplays(readers int) func(*testing.B, string) (replica, func()) {
 	}
 }
 
+// separateColdReplays is like coldReplays, but no two readers share a block.
+func separateColdReplays(readers, frames int) func(*testing.B, string) (replica, func()) {
+	return func(b *testing.B, path string) (replica, func()) {
+		r := startWithColdHistory(b, path, readers*streamsPerBlock, frames)
+		return r, func() {
+			concurrently(b, readers, func(ctx context.Context, i int) error {
+				return replay(ctx, r, streamName(i*streamsPerBlock), clientlib.Oldest(), frames)
+			})
+		}
+	}
+}
+
 // coldRooms has 100 clients arrive within two seconds. Each joins the quiet user's stream of 10 KB
 // frames, and opens a room with last=50.
 func coldRooms(b *testing.B, path string) (replica, func()) {
@@ -566,15 +585,26 @@ func largeFrames(b *testing.B, path string) (replica, func()) {
 	}
 }
 
-// massReconnect is like BenchmarkReconnect, but each browser has missed up to maxMissed frames.
-func massReconnect(maxMissed int) func(*testing.B, string) (replica, func()) {
-	return func(b *testing.B, path string) (replica, func()) {
-		h := newFanfareHistory(b, path)
-		r := startReplica(b, path, h.db)
-		return r, func() {
-			secondsUntilOpen(b, returningBrowsers, func(ctx context.Context, i int) (time.Duration, error) {
-				return h.resume(r.httpAddr, nil, uint64(i%(maxMissed+1)))(ctx, i)
-			})
-		}
+// massReconnect is like BenchmarkReconnect, but each client has missed up to maxMissed frames.
+type massReconnect struct {
+	maxMissed int
+	// overGRPC replaces the browsers with gRPC clients, and cold puts the history on a slow disk.
+	overGRPC, cold bool
+}
+
+func (m massReconnect) start(b *testing.B, path string) (replica, func()) {
+	h := newFanfareHistory(b, path)
+	if m.cold {
+		restartWithSlowReads(b, h.db)
+	}
+	r := startReplica(b, path, h.db)
+	return r, func() {
+		secondsUntilOpen(b, returningBrowsers, func(ctx context.Context, i int) (time.Duration, error) {
+			missed := uint64(i % (m.maxMissed + 1))
+			if m.overGRPC {
+				return h.resumeOverGRPC(r.grpcAddr, missed)(ctx, i)
+			}
+			return h.resume(r.httpAddr, nil, missed)(ctx, i)
+		})
 	}
 }
