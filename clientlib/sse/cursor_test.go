@@ -241,6 +241,52 @@ func TestCursor_WaitsForLaggingRelay(t *testing.T) {
 	})
 }
 
+// After a database restart, the stream's next frame has a new epoch. A page of older frames skips
+// no ephemeral frame, even if it learns of that epoch before the relay does.
+func TestCursor_NoEphemeralGapIfPageStaysInRelayEpoch(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{})
+		u.publishEphemeral()
+		u.publishPadded(4, 100_000) // two pages
+		u.simulateDatabaseRestart()
+		u.holdSubscribesMatching(func(r *fanfarev1.SubscribeRequest) bool { return r.GetAfter().GetSequence() == 2 })
+		b := f.open(streamPath)
+		b.await("1-2")
+		u.setDeliveryPaused(true)
+		u.publishEphemeral()
+		u.publish(1)
+		u.holdSubscribes(false)
+		b.await("1-4")
+		u.setDeliveryPaused(false)
+		b.await("2 after 1-4")
+		b.await("2-5")
+		require.NotContains(t, strings.Join(b.seen, " "), "fanfare.gap")
+	})
+}
+
+// The relay may also learn of the new epoch first, while the page's first response is on its way.
+func TestCursor_NoEphemeralGapIfRelayHasPassedPageHead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{})
+		u.publishEphemeral()
+		u.publishPadded(4, 100_000) // two pages
+		u.simulateDatabaseRestart()
+		u.locked(func() {
+			u.shouldPause = func(r *fanfarev1.SubscribeRequest) bool { return r.GetAfter().GetSequence() == 2 }
+		})
+		b := f.open(streamPath)
+		b.await("1-2")
+		synctest.Wait()
+		u.publishEphemeral()
+		u.publish(1)
+		synctest.Wait()
+		u.setDeliveryPaused(false)
+		b.await("2 after 1-4")
+		b.await("2-5")
+		require.NotContains(t, strings.Join(b.seen, " "), "fanfare.gap")
+	})
+}
+
 // New frames reach a client only while the relay is subscribed upstream. Until then the
 // handler must tell the client to reconnect, even if it could read the backlog.
 func TestCursor_RequiresSubscribedRelay(t *testing.T) {

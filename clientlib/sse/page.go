@@ -322,12 +322,12 @@ func (r *relay) subscribePage(ctx context.Context, from start, limit int) (*page
 		switch {
 		case err == nil:
 		case errors.Is(err, io.EOF), builder.page.bytes > 0:
-			return builder.page, nil
+			return builder.finish(), nil
 		default:
 			return nil, err
 		}
 		if builder.handle(e) {
-			return builder.page, nil
+			return builder.finish(), nil
 		}
 		if builder.page.bytes > 0 && nextCtx == ctx {
 			var stop context.CancelFunc
@@ -346,6 +346,19 @@ type pageBuilder struct {
 	// expectsClosedEvent is true when replaying a closed stream, so a Closed event will
 	// follow.
 	expectsClosedEvent bool
+	// relayEpoch is the relay's epoch when the read began. relayLags is true if the stream has
+	// ephemeral frames, and its head was then in an epoch that the relay had not reached.
+	relayEpoch uint64
+	relayLags  bool
+}
+
+// finish returns the page. If that ends with a frame of the relay's epoch, the ring can still supply
+// every ephemeral frame in order, even if the stream's head is in a later epoch.
+func (p *pageBuilder) finish() *page {
+	if end := p.page.end(); p.relayLags && (end.Sequence == 0 || end.Epoch != p.relayEpoch) {
+		p.page.skipsEphemerals = true
+	}
+	return p.page
 }
 
 // handle processes one event and reports whether the page is complete. It ignores
@@ -403,7 +416,8 @@ func (p *pageBuilder) handleSubscribed(e *clientlib.Subscribed) (complete bool) 
 	if startsWithoutGap && !p.expectsClosedEvent && p.relay.contains(e.ResumeAfter) {
 		return true // the client can continue from the ring
 	}
-	p.page.skipsEphemerals = e.Ephemeral && e.Head.Epoch != p.relay.epoch() && !p.relay.closedAt(e.Head)
+	p.relayEpoch = p.relay.epoch()
+	p.relayLags = e.Ephemeral && e.Head.Epoch != p.relayEpoch && !p.relay.closedAt(e.Head) && !p.relay.contains(e.Head)
 	return false
 }
 
