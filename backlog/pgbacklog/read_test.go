@@ -129,6 +129,18 @@ func TestLoad_EndsEarly(t *testing.T) {
 	}
 }
 
+// A large frame takes many disk reads, so even a few of them are too many.
+func TestLoad_EndsEarlyAmongFewLargeFrames(t *testing.T) {
+	t.Parallel()
+	s := openStoreWithHistory(t, 0, true)
+	s.publishPayloads(t, slices.Repeat([]string{strings.Repeat("x", 10_000)}, 8)...)
+	for maxFrames, want := range map[int]int{4: 4, 5: 0} {
+		result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: testStream, MaxFrames: maxFrames, MaxBytes: 1 << 20, OptionalThrough: 8}})
+		require.NoError(t, err)
+		require.Len(t, result.Streams[0].Frames, want)
+	}
+}
+
 func TestReadPage_EndsEarly(t *testing.T) {
 	t.Parallel()
 	const head = 100

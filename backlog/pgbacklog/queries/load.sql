@@ -16,6 +16,7 @@
 with stream as materialized (
   select r.ord, r.next_epoch_after, s.*,
          coalesce(omitted.sequence, least(s.head, {{template "wanted_after"}})) as start_after,
+         -- An omitted frame that fits the byte limit was omitted for lack of time.
          omitted.fits as ended_early,
          -- For each looked-up sequence: its own origin, and that of the last stored frame up to it.
          array(select array[
@@ -83,12 +84,18 @@ select 5 as kind, s.ord as request, e.floor as sequence, e.floor_origin as epoch
 -- the requested number of frames. With a wider range, the planner may read and sort the entire stream.
 {{define "wanted_after"}}greatest(r.after, s.floor, s.head - r.max_frames){{end}}
 
--- Up to 8 optional frames are read however long that takes. Most resumes need no more, and in a mass
--- reconnect, a page for each of them would take longer than these frames do.
-{{define "may_end_early"}}least(s.head, r.optional_through) - {{template "wanted_after"}} > 8{{end}}
+-- Optional frames that take at most 8 disk reads are read however late it is. Most resumes need no
+-- more, and in a mass reconnect, a page for each of them would take longer than these frames do.
+{{define "may_end_early" -}}
+  least(s.head, r.optional_through) - {{template "wanted_after"}} > 8 / {{template "reads_per_frame"}}
+{{- end}}
+
+-- One read for the row, and one for each block of 8 KiB that the stream's average payload fills.
+{{define "reads_per_frame"}}(1 + greatest(s.stored_bytes, 0) / greatest(s.head - s.floor, 1) / 8192){{end}}
 
 -- A load may take 5 ms, which allows for a few disk reads. Each request adds 0.5 ms, which is several
 -- times what a cached stream needs, so that a large batch is not late merely because of its size.
+-- The requests share the clock, so a cached stream that follows slow ones can be shortened too.
 {{define "load_is_late"}}{{template "is_late" "(5 + 0.5::float8 * r.ord)"}}{{end}}
 
 -- Always true. A large payload is stored apart from its row (see TOAST in the PostgreSQL manual), and

@@ -34,13 +34,15 @@ with stream as materialized (
 page as materialized (
   select s.stream_id, s.epoch, least($5::bigint, s.head, case
     -- The whole stream fits.
-    when s.stored_bytes <= $6::bigint then null
-    -- The range fits, because no frame exceeds an equal share of the limit.
+    when s.stored_bytes <= $6::bigint then $5::bigint
+    -- Scan 1: the range fits if no frame exceeds an equal share of the limit. A late scan proves nothing.
     when not exists (
       select from fanfare.channel_frames n
        where n.stream_id = s.stream_id and n.sequence > $4::bigint and n.sequence <= $5::bigint
-         and (n.size > (select $6::bigint / greatest($5::bigint - $4::bigint, 1)) or {{template "is_late" 15}})) then null
-    -- Otherwise it takes a running sum, which is slower, to find the first frame to omit.
+         and (n.size > (select $6::bigint / greatest($5::bigint - $4::bigint, 1)) or {{template "is_late" 15}}))
+    then $5::bigint
+    -- Scan 2: a running sum, which is slower, finds the first frame to omit. If there is none, the
+    -- result is null, which LEAST ignores.
     else (select n.sequence - 1
             from (select n.sequence, sum(n.size) over (order by n.sequence rows unbounded preceding) as bytes
                     from fanfare.channel_frames n
@@ -67,8 +69,8 @@ select 4 as kind, null as request, coalesce(f.sequence - 1, s.head) as sequence,
                       where f.stream_id = s.stream_id and f.sequence > $4::bigint
                       order by f.sequence limit 1) f on true
 union all
--- rowFrame: each frame of the page. The clock is checked before each chunk. The columns have their final
--- types and come straight from the scan, because each further step would copy every row.
+-- rowFrame: each frame of the page. This is scan 3, which checks the clock before each chunk. The columns
+-- have their final types and come straight from the scan, because each further step would copy every row.
 select 2::bigint as kind, null::bigint as request, f.*
   from page s
  cross join lateral generate_series($4::bigint, s.last - 1, $7::bigint) chunk(after)

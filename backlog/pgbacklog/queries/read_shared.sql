@@ -48,7 +48,8 @@
 {{- end}}
 
 -- Whether the statement has run for more than the given number of milliseconds. The database's clock,
--- unlike a replica's, does not count round trips, planning or the wait for a connection.
+-- unlike a replica's, does not count round trips, planning or the wait for a connection. It does count
+-- the time for which a full socket buffer blocks the sending of rows.
 {{define "is_late" -}}
   (clock_timestamp() > (select statement_timestamp() + {{.}} * interval '1 ms'))
 {{- end}}
