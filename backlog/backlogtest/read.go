@@ -186,6 +186,24 @@ var pageTests = []test{
 	{"StreamThatNeverExisted", testPageOfMissingStream},
 	{"NewStream", testPageOfNewStream},
 	{"MissingRows", testMissingRows},
+	{"RowsBeyondHead", testRowsBeyondHead},
+}
+
+// Rows beyond the head are not part of the stream, so they do not count against a read's limits.
+func testRowsBeyondHead(h *harness) {
+	stream := streamName("restored")
+	p := h.publishMany(stream, 10)
+	h.hooks.RewindHead(h.T, h.Store, 3)
+
+	request := allFramesRequest(stream)
+	loaded := h.load(request)
+	equalAll(h, "frames", framePositions(loaded.Frames), p[:3])
+	equalAll(h, "page", framePositions(h.page(pageRequestAfter(stream, backlog.Position{})).Frames), p[:3])
+
+	request.MaxBytes = 1
+	loaded = h.load(request)
+	equal(h, "before", loaded.Before, p[1])
+	equalAll(h, "frames within the byte limit", framePositions(loaded.Frames), p[2:3])
 }
 
 func testMissingRows(h *harness) {

@@ -42,6 +42,9 @@ type Hooks struct {
 	// SetHead moves an existing stream's head to sequence, as if all frames up to it had
 	// been published and trimmed.
 	SetHead func(t *testing.T, s backlog.Store, stream backlog.StreamName, sequence uint64)
+	// RewindHead moves every stream's head back to sequence and keeps the frames, as restoring only
+	// the streams table would.
+	RewindHead func(t *testing.T, s backlog.Store, sequence uint64)
 	// DeleteRows deletes the rows with the given sequences, in every stream, as an operator might.
 	DeleteRows func(t *testing.T, s backlog.Store, first, last uint64)
 	// ChangeOrigin returns a store with the same data and another origin.

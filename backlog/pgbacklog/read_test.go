@@ -129,6 +129,17 @@ func TestLoad_EndsEarly(t *testing.T) {
 	}
 }
 
+// The shared suite covers the byte limit.
+func TestLoad_EndsEarlyWithRowsBeyondHead(t *testing.T) {
+	t.Parallel()
+	s := openStoreWithHistory(t, 60, true)
+	s.execute(t, `update fanfare.streams set head = 40`)
+	request := backlog.LoadRequest{Stream: testStream, MaxFrames: 32, MaxBytes: 1 << 20, OptionalThrough: 50}
+	result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{request})
+	require.NoError(t, err)
+	require.Equal(t, result.Streams[0].State.Head, result.Streams[0].Before)
+}
+
 // A large frame takes many disk reads, so even a few of them are too many.
 func TestLoad_EndsEarlyAmongFewLargeFrames(t *testing.T) {
 	t.Parallel()

@@ -606,6 +606,9 @@ func TestStore_Conformance(t *testing.T) {
 				            where channel = $1 and scope = $2 returning stream_id)
 				delete from fanfare.channel_frames f using s where f.stream_id = s.stream_id`, stream.Channel, stream.Scope, int64(sequence))
 		},
+		RewindHead: func(t *testing.T, s backlog.Store, sequence uint64) {
+			s.(*testStore).execute(t, `update fanfare.streams set head = $1`, sequence)
+		},
 		DeleteRows: func(t *testing.T, s backlog.Store, first, last uint64) {
 			s.(*testStore).execute(t, `delete from fanfare.channel_frames where sequence between $1 and $2`, first, last)
 		},

@@ -44,6 +44,9 @@ var suiteHooks = backlogtest.Hooks{
 	SetHead: func(t *testing.T, s backlog.Store, stream backlog.StreamName, sequence uint64) {
 		s.(*runningStore).setHead(t, stream, sequence)
 	},
+	RewindHead: func(t *testing.T, s backlog.Store, sequence uint64) {
+		s.(*runningStore).execute(t, `update streams set head = ?`, sequence)
+	},
 	DeleteRows: func(t *testing.T, s backlog.Store, first, last uint64) {
 		s.(*runningStore).execute(t, `delete from channel_frames where sequence between ? and ?`, first, last)
 	},

@@ -15,7 +15,9 @@ import (
 // Frame queries. The size column is stored before the payload column, so the size queries
 // do not read the overflow pages in which SQLite stores large payloads.
 const (
-	newestSizesSQL = `select sequence, size from channel_frames where stream_id = ?1 and sequence > ?2 order by sequence desc limit ?3`
+	// newestSizesSQL has an upper bound instead of a LIMIT, because a partial restore can leave rows
+	// beyond the head.
+	newestSizesSQL = `select sequence, size from channel_frames where stream_id = ?1 and sequence > ?2 and sequence <= ?2 + ?3 order by sequence desc`
 	oldestSizesSQL = `select sequence, size from channel_frames where stream_id = ?1 and sequence > ?2 order by sequence limit ?3`
 	// framesSQL takes a JSON array of [stream_id, after, last] ranges. It has no ORDER
 	// BY, because SQLite would copy the payloads to sort them. readFrames sorts instead.
@@ -149,7 +151,7 @@ func (snap *snapshot) sequenceBeforeLoad(ctx context.Context, row *epochRow, req
 	if row.storedBytes <= int64(request.MaxBytes) {
 		return uint64(after), nil
 	}
-	oldestSequence, err := snap.lastSequenceWithin(ctx, snap.statements.newestSizes, row.id, after, maxFrames, request.MaxBytes)
+	oldestSequence, err := snap.lastSequenceWithin(ctx, snap.statements.newestSizes, row.id, after, row.head-after, request.MaxBytes)
 	if err != nil || oldestSequence == 0 {
 		return uint64(row.head), err
 	}

@@ -13,6 +13,8 @@
 -- The CTE has one row per stream, and each row is joined to the tables by an index lookup. The
 -- query avoids joining two intermediate results, because the planner does not know the number of
 -- requests and would choose a join that takes quadratic time.
+--
+-- The scans of frames end at the head, because a partial restore can leave rows beyond it.
 with stream as materialized (
   select r.ord, r.next_epoch_after, s.*,
          coalesce(omitted.sequence, least(s.head, {{template "wanted_after"}})) as start_after,
@@ -41,7 +43,7 @@ with stream as materialized (
        from (select n.sequence,
                     n.sequence = s.head or sum(n.size) over newest_first <= r.max_bytes as fits
                from fanfare.channel_frames n
-              where n.stream_id = s.stream_id and n.sequence > {{template "wanted_after"}}
+              where n.stream_id = s.stream_id and n.sequence > {{template "wanted_after"}} and n.sequence <= s.head
                 and (n.sequence > r.optional_through or {{template "touch_payload"}})
              window newest_first as (order by n.sequence desc rows unbounded preceding)) n
       where (s.stored_bytes > r.max_bytes or {{template "may_end_early"}})
@@ -62,7 +64,8 @@ union all
 select 2 as kind, s.ord as request, {{template "frame_columns"}}, null as lookup_origins
   from stream s
  cross join lateral (select * from fanfare.channel_frames f
-                      where f.stream_id = s.stream_id and f.sequence > s.start_after order by f.sequence) f
+                      where f.stream_id = s.stream_id and f.sequence > s.start_after and f.sequence <= s.head
+                      order by f.sequence) f
 union all
 -- rowFeedDisabled: each request for a feed that is disabled.
 select 3 as kind, r.ord as request, null as sequence, null as epoch,
