@@ -22,6 +22,8 @@ archives:
       - README.md
       - CHANGELOG.md
       - deploy/systemd/fanfare-hub.service
+      - proto/fanfare/v1/*.proto
+      - proto/service_config.json
 
 checksum:
   disable: true

@@ -213,7 +213,7 @@ bench-go: # Run the Go benchmarks
 release: $(RELEASE_TOOLS) # Build the artifacts of the current commit into bin/release; limit them with PLATFORMS=linux_amd64
 	$(WITH_RELEASE_TOOLS) deploy/dev/release.sh
 
-release-check: release # Also install each artifact and run the README's examples with it
+release-check: release $(TOOLS)/e2e/pip-installed # Also install each artifact and run the README's examples with it
 	$(WITH_RELEASE_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags deploy,release -count 1 -timeout 30m -run '^TestRelease' ./deploy/dev
 
 vulncheck: $(GOVULNCHECK) # Check the Go code and toolchain against the Go vulnerability database

@@ -118,6 +118,7 @@ func TestRelease_Archives(t *testing.T) {
 		s.run("mkdir " + archive + " && cd " + archive + " && " + unpack + ` "$RELEASE/` + archive + `" && ls fanfare*`)
 		s.checkLicense(archive + "/LICENSE")
 		s.checkThirdPartyLicenses(archive)
+		s.run("cd " + archive + "/proto && ls service_config.json fanfare/v1/{fanfare,task}.proto")
 	}
 
 	database := pgtest.NewDatabase(t)
@@ -135,6 +136,18 @@ func TestRelease_Archives(t *testing.T) {
 	s.await(s.example("README.md", "sh", "fanfare edge"), "serving")
 	writeFile(t, s.dir+"/page.mjs", s.example("README.md", "js", "new EventSource"))
 	s.await("node --experimental-eventsource page.mjs", `\d+-1 hello, world`)
+}
+
+func TestRelease_StubsFromArchive(t *testing.T) {
+	t.Parallel()
+	s := newSandbox(t)
+	s.installArchive()
+	s.serve("")
+	const guide = "docs/guides/stubs.md"
+	script := s.example(guide, "python", "insecure_channel") + "\n" + s.example(guide, "python", "def credentials") + "\n" + s.example(guide, "python", "def publish")
+	writeFile(t, s.dir+"/app/example.py", script+"\npublish(b'paid')")
+	s.run(`cd app && cp -r ../bin/proto . && PATH=$(dirname "$FANFARE_TEST_GRPCIO_TOOLS"):$PATH && ` + s.example(guide, "sh", "grpc_tools.protoc") + "\npython example.py")
+	s.await("fanfare subscribe orders ''", "paid")
 }
 
 func TestRelease_GoModule(t *testing.T) {
