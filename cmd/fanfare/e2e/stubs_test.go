@@ -78,7 +78,6 @@ func newStubsProject(t *testing.T) stubsProject {
 	generate := exec.Command(python, p.arguments("python")...)
 	generate.Dir = p.dir
 	output(t, generate)
-	p.setToken("unused")
 	return p
 }
 
@@ -107,6 +106,17 @@ func (p stubsProject) start(address, driver string) *servicetest.Process {
 	return servicetest.Launch(p.t, script)
 }
 
+func TestDocs_GeneratedStubsWithoutAuthentication(t *testing.T) {
+	t.Parallel()
+	_, address := serveInMemory(t)
+	script := newStubsProject(t).start(address, `
+publish(b"paid")
+stub.SealStream(pb.SealStreamRequest(channel="orders"))
+follow(pb.SubscribeRequest(channel="orders"))`)
+	require.NoError(t, script.AwaitExit(t.Context()), script.Log())
+	require.Equal(t, []string{"paid"}, script.Stdout.Lines())
+}
+
 func TestDocs_GeneratedStubsWithTokens(t *testing.T) {
 	t.Parallel()
 	p := newStubsProject(t)
@@ -121,6 +131,7 @@ func TestDocs_GeneratedStubsWithTokens(t *testing.T) {
 	const follow = `follow(pb.SubscribeRequest(channel="orders"))`
 
 	// An invalid token gets one more attempt.
+	p.setToken("invalid")
 	refused := p.start(address, follow)
 	require.Error(t, refused.AwaitExit(t.Context()))
 	require.Equal(t, 1, strings.Count(refused.Log(), "resuming after UNAUTHENTICATED"), refused.Log())
