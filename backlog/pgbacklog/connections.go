@@ -156,7 +156,7 @@ select m.allowed, m.allowed - (select coalesce(sum(numbackends), 0) from pg_stat
 // Admit calls open if the PostgreSQL server has enough free connections. The open function
 // should open a store and a listener. At least 10% of the server's connections, and no
 // fewer than five, must remain free afterwards. Otherwise Admit returns
-// backlog.ErrUnavailable.
+// backlog.ErrUnavailable. Pools that grow later can still use those connections.
 //
 // Use it when many processes may connect at once, as during client failover, and could
 // exhaust the connections that applications need. Concurrent callers are admitted one at

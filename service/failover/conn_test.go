@@ -482,7 +482,7 @@ func TestConn_FlappingHubLosesNothing(t *testing.T) {
 }
 
 func TestConn_FailoverLeavesDatabaseConnectionsFree(t *testing.T) {
-	const usableConns, minFreeConns = 27, 5
+	const usableConns, minFreeConns, startupConns = 27, 5, 4
 	fx := newFixture(t, "max_connections=30", "superuser_reserved_connections=3")
 	fx.createStaleSocket()
 	results := map[*worker]<-chan error{}
@@ -494,14 +494,20 @@ func TestConn_FailoverLeavesDatabaseConnectionsFree(t *testing.T) {
 	for w, result := range results {
 		if err := <-result; err != nil {
 			requireCode(t, err, codes.Unavailable)
-			require.ErrorContains(t, err, "max_connections")
+			require.ErrorContains(t, err, "reserved for other clients")
 			rejectedWorkers = append(rejectedWorkers, w)
 		}
 	}
 	require.NotEmpty(t, rejectedWorkers)
 	require.Less(t, len(rejectedWorkers), len(results))
 	fx.awaitListeners(0, len(results)-len(rejectedWorkers))
-	require.LessOrEqual(t, fx.countSessions("application_name like 'fanfare-%'"), usableConns-minFreeConns)
+	// Pools grow after their admission, so count only sessions that were open when the last worker was
+	// admitted. Those include every session up to the previous worker's listener.
+	openAtLastAdmission := fx.countSessions(`application_name like 'fanfare-%' and backend_start <= (
+		select backend_start from pg_stat_activity where application_name like 'fanfare-listen/%'
+		 order by backend_start desc offset 1 limit 1)`)
+	require.Positive(t, openAtLastAdmission)
+	require.LessOrEqual(t, openAtLastAdmission+startupConns, usableConns-minFreeConns)
 
 	fx.startHub()
 	for w := range results {
