@@ -351,6 +351,15 @@ func TestWork_Warnings(t *testing.T) {
 		f.requireLostLease("task not open")
 		require.Len(t, f.logs.Lines(warning), 1)
 	})
+	runWorkerTest(t, "a handler that fails by itself after a lost lease", func(t *testing.T, f *workerFixture) {
+		result := make(chan error)
+		f.actions <- func() error { return <-result }
+		f.rejectAsNotOpen(f.expect("extend", 0), fanfarev1.TaskState_TASK_STATE_CANCELED)
+		f.requireLostLease("task not open")
+		result <- errors.New("disk full")
+		f.expect("fail", 1)
+		require.Len(t, f.logs.Lines(warning, "disk full"), 1)
+	})
 }
 
 // captureStderr replaces standard error until the test ends, and returns a function that reads it.

@@ -111,18 +111,29 @@ for (const [name, workOptions, expected] of [
   });
 }
 
-test('a server outage causes ever fewer warnings', options, async (t) => {
-  const warn = t.mock.method(console, 'warn', () => {}).mock;
+/** Runs a worker whose first 50 calls fail with UNAVAILABLE, until the next call ends it. */
+async function runThroughOutage(workOptions: WorkOptions, clientClosed: AbortSignal): Promise<void> {
   let calls = 0;
-  const done = new Worker('c', 'g', () => {}, {}, {
+  const done = new Worker('c', 'g', () => {}, workOptions, {
     open() {
       throw new FanfareError(++calls <= 50 ? 'UNAVAILABLE' : 'INVALID_ARGUMENT', 'failed');
     },
     tryRefresh: () => false,
     backoff: { next: () => 0, reset() {} } as unknown as Backoff,
     releaseTimeout: 0,
-    clientClosed: t.signal,
+    clientClosed,
   }).run(undefined);
   await assert.rejects(done, { code: 'INVALID_ARGUMENT' });
+}
+
+test('a server outage causes ever fewer warnings', options, async (t) => {
+  const warn = t.mock.method(console, 'warn', () => {}).mock;
+  await runThroughOutage({}, t.signal);
   assert.equal(warn.callCount(), 6);
+});
+
+test('onError receives every error of a server outage', options, async (t) => {
+  const onError = t.mock.fn();
+  await runThroughOutage({ onError }, t.signal);
+  assert.equal(onError.mock.callCount(), 50);
 });
