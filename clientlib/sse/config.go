@@ -102,7 +102,8 @@ type Config struct {
 	//
 	// Experimental: this field may change in any release.
 	RelayBytes int
-	// MaxRelayBytes limits the total size of all streams' caches. Default: 256 MiB.
+	// MaxRelayBytes limits the total size of all streams' caches. Even below this limit, they drop
+	// an event once no client has needed it for 30 to 60 seconds. Default: 256 MiB.
 	MaxRelayBytes int
 	// MaxReplays limits how many replay pages are read from the server at once. Further
 	// reads wait. A replay page is a batch of stored frames, read for a client that needs

@@ -164,7 +164,8 @@
 // the ring rather than its own queue. A client whose position is not in the ring first reads
 // the backlog in chunks called replay pages. Each page is fetched by a short-lived
 // subscription and shared by clients at the same position. [Config] limits the memory used
-// by rings and pages, and how long a stalled client may hold that memory.
+// by rings and pages, and how long a stalled client may hold that memory. A ring also drops
+// an event once no client has needed it for 30 to 60 seconds. A later page can put it back.
 //
 // A relay can lag behind the stream. Before a request uses an existing relay, the handler
 // asks a server for the stream's newest position and waits until the relay has caught up

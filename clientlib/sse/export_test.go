@@ -23,6 +23,12 @@ func EncodeFrame(s clientlib.Stream, f *clientlib.Frame, json bool) []byte {
 // WakeInTurns makes even the smallest stream use turns. Call it before the first request.
 func (h *Handler) WakeInTurns() { h.maxDirectWakes = 0 }
 
+// EvictUnused does what the sweeper does every 30 seconds.
+func (h *Handler) EvictUnused() { h.evictUnused() }
+
+// AwaitTasks blocks until the handler's background goroutines have ended.
+func (h *Handler) AwaitTasks() { h.tasks.Wait() }
+
 // DelayRounds makes each round of the existing relays start late. They must be idle.
 func (h *Handler) DelayRounds(d time.Duration) {
 	h.mu.Lock()

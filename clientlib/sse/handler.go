@@ -41,6 +41,8 @@ type Handler struct {
 	mu sync.Mutex // guards the fields below
 	// relays holds each stream's shared upstream subscription and event cache.
 	relays map[clientlib.Stream]*relay
+	// stopSweeper ends runSweeper. It is set while relays is not empty.
+	stopSweeper context.CancelFunc
 	// relayRefs is the sum of the reference counts of all relays, including retired ones.
 	relayRefs int
 	// retired holds the relays that have ended but whose event caches are still in use.

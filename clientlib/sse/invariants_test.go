@@ -23,6 +23,8 @@ func (h *Handler) CheckInvariants(flowing bool) (err error) {
 			r, read := cursor.relay, cursor.pendingRead
 			refs[r]++
 			check(r.watchers[cursor.watcherIndex] == cursor, "a cursor is not watching its relay")
+			check(cursor.state != cursorOnRing || cursor.nextIndex >= r.ring.base || r.ring.cursorMayLag, "a backfill can reuse a cursor's index")
+			check(cursor.state == cursorOnRing || cursor.done() || cursor.nextIndex < max(1, r.ring.base), "a cursor off the ring does not keep it")
 			if cursor.page != nil {
 				pageRefs[cursor.page]++
 			} else if read != nil && read.page != nil {
@@ -75,6 +77,25 @@ func (h *Handler) CheckInvariants(flowing bool) (err error) {
 		}
 	}
 	return err
+}
+
+// CheckSweep evicts unused entries, and checks that no cursor has lost one. All goroutines must be blocked.
+func (h *Handler) CheckSweep() error {
+	needed := map[*cursor]uint64{}
+	for c := range h.conns {
+		for _, cursor := range c.cursors {
+			if needed[cursor] = cursor.relay.ring.base; cursor.state == cursorOnRing {
+				needed[cursor] = max(needed[cursor], cursor.nextIndex)
+			}
+		}
+	}
+	h.evictUnused()
+	for cursor, index := range needed {
+		if !cursor.done() && cursor.relay.ring.base > index {
+			return fmt.Errorf("a cursor in state %d has lost entry %d", cursor.state, index)
+		}
+	}
+	return nil
 }
 
 func (r *relay) checkRing() error {

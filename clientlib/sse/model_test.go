@@ -280,6 +280,7 @@ func runModel(t *testing.T, random *rand.Rand, inTurns bool) sse.Stats {
 		hold := random.IntN(3) == 0
 		u.holdSubscribesMatching(func(r *fanfarev1.SubscribeRequest) bool { return hold && isPageRead(r) })
 	})
+	add(8, f.EvictUnused)
 	add(2, addBrowser)
 	add(4, func() { anyBrowser().forceReconnect() })
 	add(4, func() { anyBrowser().stall(anyDelay()) })

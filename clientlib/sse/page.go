@@ -305,6 +305,7 @@ func (r *relay) backfillLocked(p *page) {
 		cached := *e // shares the encodings, but keeps the frame that the page will drop
 		cached.encodeAll(r.stream, r.formats)
 		r.ring.prepend(&cached, previous)
+		r.markNeeded(r.ring.base)
 		r.updatedAt = time.Now()
 	}
 	r.trimLocked(previousBytes)

@@ -238,6 +238,7 @@ func (r *pressureRun) chooseSteps() (steps []func()) {
 	add("sleep", func(*upstream) {
 		time.Sleep(pick[time.Duration](random, 110, 110, 110, 1100, 11_000) * time.Millisecond)
 	}, 1, 4)
+	add("sweep", func(*upstream) { r.check(r.handler.CheckSweep()) }, 0, 2, 12)
 	add("new browser", func(*upstream) { r.addBrowser() }, 1, 3)
 	add("reconnect", withBrowser((*pressureBrowser).connect), 0, 1, 3)
 	add("reconnect ended", func(*upstream) { r.reconnectEnded(false) }, 3)

@@ -100,7 +100,8 @@ func (e *entry) encodeAll(stream clientlib.Stream, formats [numFormats]bool) {
 func (e *entry) isEphemeral() bool { return e.kind == kindEphemeral || e.kind == kindEphemeralGap }
 
 // ring caches a stream's newest entries. Each new entry gets the next index, and indexes
-// never wrap around. The ring holds the entries with indexes in [base, end).
+// never wrap around. The ring holds the entries with indexes in [base, end). Older frames from
+// pages can be prepended, also at the indexes of entries that were evicted as unused.
 type ring struct {
 	entries   []*entry
 	base, end uint64
@@ -119,17 +120,22 @@ type ring struct {
 	// lostEphemeralEnd is the index after the newest ephemeral entry that was evicted or
 	// belongs to an earlier segment.
 	lostEphemeralEnd uint64
+	// cursorMayLag is true if an eviction may have left a cursor at an index below base. That
+	// cursor would take a prepended entry for the evicted one, so prepend must not reuse the index.
+	cursorMayLag bool
 }
 
 // firstIndex is the index of the first entry added to a ring. Lower indexes are for prepend, so
-// this is also the most frames that pages can backfill.
+// this is also the most frames from before the relay started that pages can backfill.
 const firstIndex = 256
 
-// canExtendTo reports whether p precedes the ring, with unused indexes for the frames between
-// them. It is false after an eviction or a gap, so that no index is used twice.
+// canExtendTo reports whether p precedes the ring by at most firstIndex frames, and whether the
+// indexes for those frames are free. It is false while the ring holds a gap.
 func (r *ring) canExtendTo(p clientlib.Position) bool {
-	intact := r.base == r.segmentStart && r.base <= firstIndex
-	return intact && p.Sequence < r.basePosition.Sequence && r.basePosition.Sequence-p.Sequence <= r.base
+	if r.cursorMayLag || r.base < r.segmentStart {
+		return false
+	}
+	return p.Sequence < r.basePosition.Sequence && r.basePosition.Sequence-p.Sequence <= min(r.base, firstIndex)
 }
 
 // canPrepend reports whether e, which follows position previous, is the frame before the ring's
@@ -145,7 +151,7 @@ func (r *ring) canPrepend(e *entry, previous clientlib.Position) bool {
 func (r *ring) prepend(e *entry, previous clientlib.Position) {
 	r.entries = slices.Insert(r.entries, 0, e)
 	r.base--
-	r.segmentStart--
+	r.segmentStart = min(r.segmentStart, r.base)
 	r.bytes += e.size
 	r.basePosition, r.baseAlias = previous, previous
 }
@@ -179,6 +185,15 @@ func (r *ring) clear() {
 	}
 }
 
+// evictUnused evicts the entries before index, and frees their indexes for prepend. No cursor may
+// refer to a lower index.
+func (r *ring) evictUnused(index uint64) {
+	for r.base < index {
+		r.evictOldest()
+		r.cursorMayLag = false
+	}
+}
+
 func (r *ring) evictOldest() {
 	e := r.entries[0]
 	r.entries[0] = nil
@@ -194,6 +209,7 @@ func (r *ring) evictOldest() {
 	}
 	r.base++
 	r.bytes -= e.size
+	r.cursorMayLag = true
 }
 
 func (r *ring) at(index uint64) *entry { return r.entries[index-r.base] }

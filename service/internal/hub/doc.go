@@ -23,6 +23,8 @@
 //	inside the window  return the encoded frames
 //	at the head        return CaughtUp once, then wait or report that the stream ended
 //
+// The window drops a frame once no subscription has needed it for 30 to 60 seconds.
+//
 // Replay and live delivery run the same code, so there is no handover in which a frame
 // could be lost or repeated. A new subscription's [Start] determines only where its cursor
 // begins.

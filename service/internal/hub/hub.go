@@ -391,16 +391,28 @@ func (h *Hub) residentStreams() []*stream {
 	return streams
 }
 
-// runSweeper removes idle streams and enforces MaxTailBytes.
+// sweepInterval is the time between evictions of unused frames, which would otherwise accumulate up
+// to MaxTailBytes. A frame stays for one to two intervals after a subscription last needed it, which
+// is long enough for a client to reconnect.
+const sweepInterval = 30 * time.Second
+
+// runSweeper removes idle streams and unused frames, and enforces MaxTailBytes.
 func (h *Hub) runSweeper(ctx context.Context) error {
 	timer := time.NewTimer(h.cfg.Linger)
 	defer timer.Stop()
+	unused := time.NewTicker(sweepInterval)
+	defer unused.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-h.overLimitSignal:
 			h.evictLRUTails()
+			continue
+		case <-unused.C:
+			for _, s := range h.residentStreams() {
+				s.evictUnusedFrames()
+			}
 			continue
 		case <-h.idleSignal:
 		case <-timer.C:

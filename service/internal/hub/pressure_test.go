@@ -161,6 +161,7 @@ func (r *pressureRun) chooseSteps(calm bool) (steps []func()) {
 			s.evictAllFrames()
 		}
 	}, 0, 4)
+	add("sweep", r.sweep, 0, 2, 12)
 	calmSteps := len(steps)
 	add("close", func(s *history) { r.commit(s, 'C') }, 0, 0, 1, 3)
 	add("seal", func(s *history) { r.commit(s, 'S') }, 0, 0, 0, 1)
@@ -278,6 +279,30 @@ func (r *pressureRun) commit(s *history, change rune) {
 	})
 	for _, c := range r.clients {
 		c.allowCurrentStart()
+	}
+}
+
+// sweep evicts unused frames. The oracle would not notice the loss of a needed one, because pages supply it.
+func (r *pressureRun) sweep(h *history) {
+	s := r.hub.lookupStream(h.name)
+	if s == nil || s.current == nil {
+		return
+	}
+	t, base := s.current, s.current.base.Sequence
+	s.evictUnusedFrames()
+	for _, c := range r.clients {
+		needed := base
+		switch sub := c.sub; {
+		case sub.stream != s || sub.tail == nil:
+			continue
+		case sub.pendingGap != nil && sub.pendingGap.tail == t:
+			needed = max(base, sub.pendingGap.after.Sequence)
+		case sub.tail == t:
+			needed = max(base, sub.cursor.Sequence)
+		}
+		if t.base.Sequence > needed {
+			r.checkClient(c, fmt.Errorf("frame %d was evicted as unused", needed+1))
+		}
 	}
 }
 

@@ -279,6 +279,39 @@ func (s *stream) evictAllFramesLocked(hooks *wakeHooks) int {
 	return freedBytes
 }
 
+// evictUnusedFrames evicts the durable frames that no subscription has needed since the previous call.
+func (s *stream) evictUnusedFrames() {
+	defer s.containPanic()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	t := s.current
+	if t == nil {
+		return
+	}
+	slowest := s.slowestCursorLocked()
+	if n := saturatingSub(min(t.neededAfter, slowest), t.base.Sequence); n > 0 {
+		t.drop(int(n))
+		t.exhaustedLoadBytes = 0
+		s.updateTailBytesLocked(t)
+	}
+	t.neededAfter = slowest
+}
+
+// slowestCursorLocked returns the sequence after which subscriptions still need the current tail's frames.
+func (s *stream) slowestCursorLocked() uint64 {
+	slowest := s.current.head.Sequence
+	for _, sub := range s.subscribers.list {
+		switch {
+		case sub.tail == nil: // the subscription has ended
+		case sub.tail != s.current || sub.pendingGap != nil:
+			return 0 // the subscription may continue anywhere in the current tail
+		default:
+			slowest = min(slowest, sub.cursor.Sequence)
+		}
+	}
+	return slowest
+}
+
 // remove frees a stream that is no longer resident.
 func (s *stream) remove() {
 	s.mu.Lock()

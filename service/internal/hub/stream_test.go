@@ -638,3 +638,52 @@ func TestStream_DrainWithoutReadersCanBeEvicted(t *testing.T) {
 		require.Zero(t, fx.hub.Stats().TailBytes)
 	})
 }
+
+func TestSweep_KeepsFramesWhileSubscribersReturn(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		name := streamName(0)
+		live := fx.subscribe(name, Live())
+		fx.publishDurables(name, 0, 200)
+		live.readDurables(200)
+		for range 5 {
+			time.Sleep(sweepInterval - time.Second)
+			s := fx.subscribe(name, Oldest())
+			s.readDurables(200)
+			s.sub.Close()
+		}
+		require.Zero(t, fx.hub.Stats().Pages)
+		time.Sleep(2 * sweepInterval)
+		require.Zero(t, fx.hub.Stats().TailBytes)
+	})
+}
+
+// The tail may have the only copy of the frames that a stalled subscription has yet to receive.
+func TestSweep_KeepsFramesOfStalledSubscription(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		name := streamName(0)
+		live, stalled := fx.subscribe(name, Live()), fx.subscribe(name, Live())
+		fx.publishDurables(name, 0, 10)
+		live.readDurables(10)
+		fx.store.trim(name, 1)
+		time.Sleep(4 * sweepInterval)
+		expectPayloads(t, stalled.readDurables(10), durablePayloads(0, 10))
+		require.Zero(t, stalled.gapCount())
+	})
+}
+
+// The caller may take a while to close a subscription that has ended.
+func TestSweep_EndedSubscriptionKeepsNothing(t *testing.T) {
+	withHub(t, Config{TailFrames: 4}, func(t *testing.T, fx *fixture) {
+		fx.publishDurables(ordersStream, 0, 1)
+		slow := fx.subscribe(ordersStream, Live())
+		slow.expectCaughtUp()
+		fx.publishEphemerals(ordersStream, 0, 1)
+		fx.publishDurables(ordersStream, 1, 8)
+		synctest.Wait()
+		_, _, err := slow.sub.TryNext(maxDeliveryBytes)
+		require.ErrorIs(t, err, ErrSlowSubscriber)
+		require.Positive(t, fx.hub.Stats().TailBytes)
+		time.Sleep(2*sweepInterval + time.Second)
+		require.Zero(t, fx.hub.Stats().TailBytes)
+	})
+}

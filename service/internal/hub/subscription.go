@@ -570,6 +570,7 @@ func (p placement) pendingGap() *pendingGap {
 func (s *Subscription) enterTailLocked(t *tail, cursor backlog.Position) {
 	s.leavePageLocked()
 	s.cursor = cursor
+	t.neededAfter = min(t.neededAfter, cursor.Sequence)
 	if t == s.tail {
 		return
 	}

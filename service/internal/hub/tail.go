@@ -58,6 +58,8 @@ type tail struct {
 	// exhaustedLoadBytes is the largest LoadRequest.MaxBytes that failed to extend the window
 	// as far back as requested, or 0. A load with no more than that would fail too.
 	exhaustedLoadBytes int
+	// neededAfter is the lowest sequence that a cursor has had since stream.evictUnusedFrames last ran.
+	neededAfter uint64
 
 	// start is the position at which subscriptions enter this tail after their previous
 	// tail has diverged.
