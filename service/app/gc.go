@@ -5,13 +5,13 @@ import (
 	"runtime/debug"
 )
 
-// smallMemoryLimit is the GOMEMLIMIT below which the default caches do not fit.
-const smallMemoryLimit = 800 << 20
+// SmallMemoryLimit is the GOMEMLIMIT below which the default caches do not fit.
+const SmallMemoryLimit = 800 << 20
 
 // cacheBytes returns the size of each cache of recent frames, the hub's and the SSE handler's, or 0
 // for the default. Smaller caches cost lagging subscribers more page reads and ephemeral frames.
 func cacheBytes() int64 {
-	if limit := debug.SetMemoryLimit(-1); limit < smallMemoryLimit {
+	if limit := debug.SetMemoryLimit(-1); limit < SmallMemoryLimit {
 		return limit / 8
 	}
 	return 0

@@ -7,6 +7,7 @@ import (
 	"context"
 	"debug/elf"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"os"
 	"os/exec"
@@ -19,6 +20,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 
@@ -193,6 +195,29 @@ func TestServe_TunesGCUnlessGOGCIsSet(t *testing.T) {
 		return len(server.Stderr.Lines("gc ")) - before
 	}
 	require.LessOrEqual(t, countGCCycles(""), countGCCycles("100")/2)
+}
+
+func TestServers_SetMemoryLimitUnlessGOMEMLIMITIsSet(t *testing.T) {
+	t.Parallel()
+	_, address := serveInMemory(t)
+	available, err := memlimit.FromSystem()
+	require.NoError(t, err)
+	if container, err := memlimit.FromCgroup(); err == nil {
+		available = min(available, container)
+	}
+	metric := regexp.MustCompile(`(?m)^go_gc_gomemlimit_bytes (.+)`)
+	for _, line := range []string{"serve --grpc 127.0.0.1:0 --store sqlite::memory:", "edge --server " + address} {
+		for setting, want := range map[string]float64{"": 0.8 * float64(available), "300MiB": 300 << 20, "off": math.MaxInt64} {
+			cmd := command(t, line+" --http 127.0.0.1:0")
+			cmd.Env = append(cmd.Env, "GOMEMLIMIT="+setting)
+			metrics := output(t, exec.Command("curl", "-sf", httpURL(t, servicetest.Launch(t, cmd))+"/metrics"))
+			match := metric.FindStringSubmatch(metrics)
+			require.NotNil(t, match, metrics)
+			limit, err := strconv.ParseFloat(match[1], 64)
+			require.NoError(t, err)
+			require.InEpsilon(t, want, limit, 0.001, "%s with GOMEMLIMIT=%s", line, setting)
+		}
+	}
 }
 
 func TestServe_DataDirPermissionDenied(t *testing.T) {

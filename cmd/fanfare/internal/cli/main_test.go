@@ -52,8 +52,8 @@ type shell struct {
 }
 
 func newShell(t *testing.T) shell {
-	// Setting GOGC keeps servers from tuning the test process's garbage collector.
-	return shell{t: t, env: []string{"GOGC=100"}}
+	// Setting these keeps servers from tuning the test process's garbage collector.
+	return shell{t: t, env: []string{"GOGC=100", "GOMEMLIMIT=off"}}
 }
 
 func (sh shell) withEnv(env ...string) shell {

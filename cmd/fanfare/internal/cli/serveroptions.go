@@ -169,6 +169,9 @@ func (p *program) runServer(ctx context.Context, o *serverOptions, run func(*slo
 	if err != nil {
 		return err
 	}
+	if p.env["GOMEMLIMIT"] == "" {
+		setMemoryLimit(ctx, logger)
+	}
 	if p.env["GOGC"] == "" {
 		defer app.TuneGC()()
 	}
