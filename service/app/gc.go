@@ -26,9 +26,15 @@ const ballastBytes = 16 << 20
 // so under publish load the server would spend a quarter of its CPU time in the collector.
 //
 // Go has no setting for a minimum heap size, and a higher GOGC would multiply large heaps
-// too. TuneGC therefore allocates a ballast, a block that counts as live but is never used.
+// too. TuneGC therefore allocates a ballast, memory that counts as live but is never used.
 // The ballast also counts toward GOMEMLIMIT.
 func TuneGC() (stop func()) {
-	ballast := make([]byte, ballastBytes)
+	// Go clears a whole block if any of its pages has been used before, which makes the block resident.
+	// Among many small blocks, that happens only to the first few.
+	const blockBytes = 256 << 10
+	ballast := make([][]byte, ballastBytes/blockBytes)
+	for i := range ballast {
+		ballast[i] = make([]byte, blockBytes)
+	}
 	return func() { runtime.KeepAlive(ballast) }
 }
