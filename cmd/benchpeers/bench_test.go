@@ -30,6 +30,7 @@ var (
 	minutes     = flag.Int("minutes", 0, "length of each sustained run, instead of the short comparison")
 	rate        = flag.Int("rate", 5000, "messages per second that a sustained run offers")
 	overload    = flag.Bool("overload", false, "run Fanfare beyond its capacity, instead of the comparison")
+	memoryRun   = flag.Int("memory", 0, "minutes of steady traffic during which memory is measured, instead of the comparison")
 
 	// "make bench-peers" sets these paths.
 	binDir         = flag.String("bin", "", "directory that holds fanfare and receives the report")
@@ -86,8 +87,8 @@ func BenchmarkPeers(b *testing.B) {
 }
 
 func skipUnlessComparingPeers(b *testing.B) {
-	if *baseline != "" || *minutes != 0 || *overload {
-		b.Skip("-baseline, -minutes and -overload select other benchmarks")
+	if *baseline != "" || *minutes != 0 || *overload || *memoryRun != 0 {
+		b.Skip("-baseline, -minutes, -overload and -memory select other benchmarks")
 	}
 	require.NotEmpty(b, *binDir, `run this benchmark with "make bench-peers"`)
 }

@@ -95,8 +95,8 @@ func allNeighbors() []neighbor {
 // BenchmarkNeighbors measures how long a quiet user waits during someone else's work, and how long
 // that work takes. With -baseline, it measures both builds.
 func BenchmarkNeighbors(b *testing.B) {
-	if *minutes != 0 || *overload {
-		b.Skip("-minutes and -overload select other benchmarks")
+	if *minutes != 0 || *overload || *memoryRun != 0 {
+		b.Skip("-minutes, -overload and -memory select other benchmarks")
 	}
 	require.NotEmpty(b, *binDir, `run this benchmark with "make bench-peers"`)
 	paths := map[string]string{"current": fanfarePath(), "baseline": *baseline}

@@ -88,6 +88,17 @@ func memoryKiB(b *testing.B, pids []int) (total float64) {
 	return total
 }
 
+// statusMiB returns one of the sizes in a process's status file; see proc_pid_status(5).
+func statusMiB(b *testing.B, pid int, field string) float64 {
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+	require.NoError(b, err)
+	match := regexp.MustCompile(field + `:\s+(\d+) kB`).FindSubmatch(status)
+	require.NotNil(b, match, "process %d has exited", pid)
+	kib, err := strconv.ParseFloat(string(match[1]), 64)
+	require.NoError(b, err)
+	return kib / 1024
+}
+
 // startCPUTimer returns a function that reports the processes' CPU time since this call.
 func startCPUTimer(b *testing.B, pids []int) func() time.Duration {
 	read := func() map[int]time.Duration {

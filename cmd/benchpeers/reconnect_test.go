@@ -12,7 +12,6 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"net/url"
-	"os"
 	"os/exec"
 	"regexp"
 	"strconv"
@@ -371,13 +370,5 @@ func (h *centrifugoHistory) restart(b *testing.B, s *security) (pid int, connect
 	}
 }
 
-var peakMemoryPattern = regexp.MustCompile(`VmHWM:\s+(\d+) kB`)
-
 // peakMemoryMiB returns the highest resident set size of a process so far.
-func peakMemoryMiB(b *testing.B, pid int) float64 {
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
-	require.NoError(b, err)
-	kib, err := strconv.ParseFloat(string(peakMemoryPattern.FindSubmatch(status)[1]), 64)
-	require.NoError(b, err)
-	return kib / 1024
-}
+func peakMemoryMiB(b *testing.B, pid int) float64 { return statusMiB(b, pid, "VmHWM") }
