@@ -33,6 +33,7 @@ func (f *fixture) replay(target, until string) (pages int) {
 	before := f.statsWhenIdle().Pages
 	b := f.open(target)
 	b.await(until)
+	synctest.Wait() // the handler enforces MaxRelayBytes after it has delivered the page
 	b.disconnect()
 	return int(f.statsWhenIdle().Pages - before)
 }
