@@ -1,6 +1,10 @@
 package auth
 
 import (
+	"crypto/sha256"
+	"fmt"
+	"runtime/debug"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -42,7 +46,7 @@ func TestCache_EntriesExpire(t *testing.T) {
 
 func TestCache_IsBounded(t *testing.T) {
 	t.Parallel()
-	var c cache
+	c := newCache()
 	now := time.Now()
 	hash := func(i int) (h tokenHash) {
 		h[0], h[1], h[2] = byte(i), byte(i>>8), byte(i>>16)
@@ -56,6 +60,51 @@ func TestCache_IsBounded(t *testing.T) {
 		require.LessOrEqual(t, len(c.newer)+len(c.older), 2*cacheGenerationSize)
 	}
 	require.Nil(t, c.get(hash(1), now), "an unused entry must be evicted")
+}
+
+// isCached reports whether v's cache holds the token, even if the entry has expired.
+func isCached(v *Verifier, token string) bool {
+	v.cache.mu.Lock()
+	defer v.cache.mu.Unlock()
+	hash := tokenHash(sha256.Sum256([]byte(token)))
+	return v.cache.newer[hash].identity != nil || v.cache.older[hash].identity != nil
+}
+
+func TestCache_DropsUnusedTokens(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		v := newVerifier(t, Config{Keys: secretSigner().keys(t, "")})
+		for round := range 2 { // the second round starts with a cache that has emptied itself
+			var tokens []string
+			for i := range 30 {
+				tokens = append(tokens, secretSigner().sign(t, claim("sub", fmt.Sprint(round, i))))
+				require.NoError(t, tryVerify(t, v, tokens[i]))
+				time.Sleep(cacheTTL / 5)
+				synctest.Wait()
+				require.True(t, isCached(v, tokens[max(0, i-3)]), "a token must stay until its entry expires")
+				require.False(t, i >= 9 && isCached(v, tokens[i-9]), "a token must leave after twice that time")
+			}
+			time.Sleep(2 * cacheTTL)
+			require.False(t, isCached(v, tokens[len(tokens)-1]), "a token must leave even if no other arrives")
+		}
+	})
+}
+
+// The test is not parallel, because it changes the memory limit of the process.
+func TestCache_FitsMemoryLimit(t *testing.T) {
+	rules, err := ParseRules([]byte(`[{"subscribe": [{"channel": "room", "scope": "{tenant}/{rooms}"}]}]`))
+	require.NoError(t, err)
+	const limit, tokenBytes = 16 << 20, 100 * 1000
+	previousLimit := debug.SetMemoryLimit(limit)
+	v := newVerifier(t, Config{Keys: secretSigner().keys(t, ""), Rules: rules})
+	debug.SetMemoryLimit(previousLimit)
+	var tokens []string
+	for i := range 100 {
+		tokens = append(tokens, secretSigner().sign(t, claim("tenant", fmt.Sprintf("%01000d", i)), claim("rooms", slices.Repeat([]int{1}, 100))))
+		require.NoError(t, tryVerify(t, v, tokens[i]))
+	}
+	cached := slices.DeleteFunc(tokens, func(token string) bool { return !isCached(v, token) })
+	require.LessOrEqual(t, len(cached), limit/8/tokenBytes)
+	require.GreaterOrEqual(t, len(cached), limit/16/tokenBytes)
 }
 
 func BenchmarkVerify(b *testing.B) {

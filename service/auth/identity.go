@@ -184,6 +184,20 @@ func (i *Identity) patternsFor(a Action) []Permission {
 	}
 }
 
+// permissionBytes estimates the memory that the identity's permissions use.
+func (i *Identity) permissionBytes() int64 {
+	const permissionSize = 40 // without the strings
+	var size int
+	for a := Subscribe; a <= Edge; a++ {
+		patterns := i.patternsFor(a)
+		size += cap(patterns) * permissionSize
+		for _, p := range patterns {
+			size += len(p.Channel) + len(p.Scope)
+		}
+	}
+	return int64(size)
+}
+
 func matches(pattern, name string, exact bool) bool {
 	if prefix, ok := strings.CutSuffix(pattern, "*"); ok && !exact {
 		return strings.HasPrefix(name, prefix)

@@ -78,7 +78,7 @@ type Verifier struct {
 	rules            []Rule
 	internalToken    string
 	internalIdentity *Identity
-	cache            cache
+	cache            *cache
 }
 
 // NewVerifier returns a Verifier.
@@ -96,7 +96,7 @@ func NewVerifier(ctx context.Context, config Config) (*Verifier, error) {
 	if len(config.Keys) == 0 && config.JWKSURL == "" {
 		return nil, errors.New("token verification requires a key or a JWKS URL")
 	}
-	v := &Verifier{leeway: config.Leeway, keys: config.Keys, permissionsClaim: config.PermissionsClaim, rules: config.Rules, internalIdentity: Trusted()}
+	v := &Verifier{leeway: config.Leeway, keys: config.Keys, permissionsClaim: config.PermissionsClaim, rules: config.Rules, internalIdentity: Trusted(), cache: newCache()}
 	methods := supportedAlgorithms(config.Keys)
 	if config.JWKSURL != "" {
 		var err error

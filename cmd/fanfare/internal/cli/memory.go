@@ -11,7 +11,7 @@ import (
 )
 
 // setMemoryLimit fits Go's memory limit to the container or the machine, which Go does not do by
-// itself. It must run before the server starts, because the server sizes its caches by that limit.
+// itself. It must run before the verifier and the server are created, which size their caches by it.
 func setMemoryLimit(ctx context.Context, logger *slog.Logger) {
 	limit, ok := defaultMemoryLimit(memlimit.FromCgroup, memlimit.FromSystem)
 	if !ok {

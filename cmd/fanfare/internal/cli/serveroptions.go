@@ -165,12 +165,12 @@ func (p *program) runServer(ctx context.Context, o *serverOptions, run func(*slo
 		return err
 	}
 	o.monitoring.ServerCertificates = o.tls.certificates
+	if p.env["GOMEMLIMIT"] == "" {
+		setMemoryLimit(ctx, logger)
+	}
 	verifier, err := o.auth.newVerifier(ctx, logger)
 	if err != nil {
 		return err
-	}
-	if p.env["GOMEMLIMIT"] == "" {
-		setMemoryLimit(ctx, logger)
 	}
 	if p.env["GOGC"] == "" {
 		defer app.TuneGC()()
