@@ -210,7 +210,9 @@ func TestJanitor_ShrinksSlowBatches(t *testing.T) {
 
 func TestJanitor_FailedStepDoesNotSkipOthers(t *testing.T) {
 	t.Parallel()
-	const slowDelete = `create function slow() returns trigger language plpgsql as 'begin perform pg_sleep(600); end';
+	// Like a busy server, the function keeps the janitor lock for a moment after it is canceled.
+	const slowDelete = `create function slow() returns trigger language plpgsql as
+			'begin perform pg_sleep(600); exception when query_canceled then perform pg_sleep(0.5); raise; end';
 		create trigger slow before delete on fanfare.idempotency_keys execute function slow()`
 	for name, fault := range map[string]string{
 		"error":  "alter table fanfare.idempotency_keys rename to missing",
@@ -221,6 +223,7 @@ func TestJanitor_FailedStepDoesNotSkipOthers(t *testing.T) {
 			t.Parallel()
 			s := openStore(t)
 			s.fillStreams(t, "c", 1, 1)
+			s.execute(t, "update fanfare.streams set cleanup_at = now()")
 			pgtest.Exec(t, pgtest.Dial(t, s.url), fault)
 			j := newJanitor(s.publishPool, s.sql, &s.leaseExpiry, s.cfg)
 			j.txTimeout = 2 * time.Second
