@@ -68,7 +68,7 @@ type DiagnoseConfig struct {
 	// the check if the replicas poll instead of using LISTEN.
 	CheckListen func(ctx context.Context, originSQL string, notify NotifyFunc) Finding
 
-	// largeFramesBytes is the size of channel_frames from which an age limit is advised. Tests lower it.
+	// largeFramesBytes is the size of the streams and frames from which an age limit is advised. Tests lower it.
 	largeFramesBytes int64
 }
 
@@ -698,7 +698,8 @@ func (d *diagnosis) checkBloat(ctx context.Context) (Finding, error) {
 
 const retentionSQL = `
 select size, pg_size_pretty(size), exists (select from fanfare.policies where channel = '' and prefix and retention_age is not null)
-  from pg_total_relation_size(format('%I.channel_frames', $1::text)) size`
+  from (select sum(pg_total_relation_size(format('%I.%I', $1::text, name)))::bigint
+          from unnest(array['channel_frames', 'streams', 'stream_names']) name) total(size)`
 
 func (d *diagnosis) checkRetention(ctx context.Context) (Finding, error) {
 	schema := d.cfg.Store.Schema
@@ -707,9 +708,9 @@ func (d *diagnosis) checkRetention(ctx context.Context) (Finding, error) {
 	var chosen bool
 	err := d.pool.QueryRow(ctx, qualify(schema, retentionSQL), schema).Scan(&bytes, &size, &chosen)
 	if chosen {
-		return newFinding("stored frames take %s, and a default retention_age has been chosen", size), err
+		return newFinding("streams and their frames take %s, and a default retention_age has been chosen", size), err
 	}
-	f := newFinding("stored frames take %s, and no default retention_age has been chosen, so open streams keep their backlogs forever", size)
+	f := newFinding("streams and their frames take %s, and no default retention_age has been chosen, so open streams keep their backlogs forever", size)
 	if bytes > d.cfg.largeFramesBytes {
 		f = f.warn(qualify(schema, "run SELECT fanfare.set_policy('', prefix => true, retention_age => '30 days'), or choose '0' to keep frames; ") +
 			"a limit deletes older frames at once, also from feeds and from streams that hold a latest value, and idle streams then restart their numbering")

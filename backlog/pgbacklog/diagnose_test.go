@@ -31,6 +31,15 @@ func requireFinding(t *testing.T, cfg DiagnoseConfig, check string, verdict Verd
 	return f
 }
 
+// A stream with one small frame takes several times as much space as that frame.
+func TestDiagnose_RetentionCountsStreams(t *testing.T) {
+	t.Parallel()
+	cfg := DiagnoseConfig{Store: Config{URL: migrateDefaultSchema(t, pgtest.NewDatabase(t))}, largeFramesBytes: 200 << 10}
+	requireFinding(t, cfg, "retention", VerdictOK, "no default")
+	execute(t, cfg.Store.URL, "select fanfare.publish('c', md5(i::text), '') from generate_series(1, 500) i")
+	requireFinding(t, cfg, "retention", VerdictWarn, "no default")
+}
+
 func TestDiagnose_ChecksSequencesOfCustomSchema(t *testing.T) {
 	t.Parallel()
 	cfg := DiagnoseConfig{Store: Config{URL: pgtest.NewDatabase(t), Schema: "Shop's"}}
