@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import abc
+import copy
 import threading
 import time
 from collections.abc import Sequence
@@ -111,19 +112,22 @@ class Batch:
             )
 
     def results(self, count: int, error: Optional[Exception]) -> list[Union[Published, Exception]]:
-        """Returns the results of the first ``count`` frames of the queue, given the error that ended the retries."""
+        """Returns the results of the first ``count`` frames of the queue, given the error that ended the retries.
+
+        Frames do not share an exception, because its traceback would grow with each `Future.result`.
+        """
         results: dict[int, Union[Published, Exception]] = {**self._published, **self._out_of_order}
         error = error or self._final_error or next(iter(self._out_of_order.values()), None)
         if error is None:
             return [results[index] for index in range(count)]
-        aborted = FanfareError(grpc.StatusCode.ABORTED, f"frame not published because an earlier frame failed: {error}")
+        aborted = f"frame not published because an earlier frame failed: {error}"
         if self.unpublished:
             first = self.unpublished[0]
             if isinstance(error, FanfareError):
-                results.update(dict.fromkeys(self._maybe_stored - results.keys(), outcome_unknown(error)))
+                results.update({index: outcome_unknown(error) for index in self._maybe_stored - results.keys()})
                 error = after_ambiguous_attempt(error) if first in self._maybe_stored else error
             results[first] = error
-        return [results.get(index, aborted) for index in range(count)]
+        return [results.get(index) or FanfareError(grpc.StatusCode.ABORTED, aborted) for index in range(count)]
 
 
 class Call:
@@ -184,7 +188,7 @@ class Call:
         error = error or FanfareError(grpc.StatusCode.CANCELLED, "the call ended without a response")
         with self._lock:
             for batch, done in {batch: done for batch, _, done in self._waiting.values()}.items():
-                batch.call_error = error
+                batch.call_error = copy.copy(error)  # each publisher may raise it
                 done()
             self._waiting.clear()
 

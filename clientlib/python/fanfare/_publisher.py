@@ -13,6 +13,7 @@ from typing import NamedTuple, Optional
 from ._pipeline import MAX_CALL_BYTES, MAX_CALL_FRAMES, Batch
 from ._requests import publish_request
 from ._retry import logger
+from .errors import StoredError
 from .frames import FrameInput, Published
 from .v1 import fanfare_pb2 as pb
 
@@ -56,7 +57,7 @@ class PublisherBase(abc.ABC):
         self._sending = False
         self._ever_accepted = False
         self._last_future: Optional[Future[Published]] = None
-        self._failure: Optional[Exception] = None
+        self._failure: Optional[StoredError] = None
 
     @abc.abstractmethod
     def _start_sender(self) -> None:
@@ -72,7 +73,7 @@ class PublisherBase(abc.ABC):
 
     def _raise_if_failed(self) -> None:
         if self._failure is not None:
-            raise self._failure
+            self._failure.raise_again()
 
     def _waits_at_exit(self, status: object, timeout: float) -> Iterator[tuple[Future[Published], float]]:
         """Yields the last frame's future and the seconds to wait for it, for as long as the queue shrinks.
@@ -91,7 +92,7 @@ class PublisherBase(abc.ABC):
         if not status:
             self._raise_if_failed()
         elif self._failure is not None:
-            logger.warning("exiting after a publisher failed: %s", self._failure)
+            logger.warning("exiting after a publisher failed: %s", self._failure.error)
 
     def _enqueue(self, frame: FrameInput) -> Future[Published]:
         try:
@@ -99,7 +100,7 @@ class PublisherBase(abc.ABC):
         except Exception as error:
             with self._lock:
                 self._raise_if_failed()
-                self._failure = error  # the frames already queued are still sent
+                self._failure = StoredError(error)  # the frames already queued are still sent
             raise
         queued = _QueuedFrame(request.frame, request.ByteSize(), idempotent, Future())
         queued.result.set_running_or_notify_cancel()  # a queued frame cannot be canceled
@@ -107,7 +108,7 @@ class PublisherBase(abc.ABC):
             self._append(queued)
         except BaseException as error:
             # A signal handler or gevent may have raised after the frame was queued, but before a sender started.
-            if error is not self._failure:
+            if self._failure is None or error is not self._failure.error:
                 self._restart_sender()
             raise
         return queued.result
@@ -159,7 +160,7 @@ class PublisherBase(abc.ABC):
             results = batch.results(count, error)
             self._ever_accepted |= not batch.failed
             if batch.failed:
-                self._failure = next(result for result in results if isinstance(result, Exception))
+                self._failure = StoredError(next(result for result in results if isinstance(result, Exception)))
         for queued, result in zip(finished, results):
             if isinstance(result, Exception):
                 queued.result.set_exception(result)

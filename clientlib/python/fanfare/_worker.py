@@ -16,7 +16,7 @@ from ._base import ClientBase
 from ._requests import complete_request, extend_request, fail_request, task_from_proto
 from ._resumption import BACKOFF_RESET_SECONDS
 from ._retry import Backoff, logger
-from .errors import FanfareError, from_proto_error, is_permanent
+from .errors import FanfareError, StoredError, from_proto_error, is_permanent
 from .tasks import PermanentFailure, RetryAfter, Task
 from .v1 import fanfare_pb2 as pb
 from .v1 import task_pb2
@@ -114,7 +114,7 @@ class WorkerBase(abc.ABC):
         # handlers. At _exit_at, it exits even if tasks are unfinished.
         self._cancel_at = math.inf
         self._exit_at = math.inf
-        self._failure: Optional[Exception] = None
+        self._failure: Optional[StoredError] = None
         self._request_ids = itertools.count(1)
         self._retry_warned_at: dict[str, float] = {}  # by error reason
         self._failed_calls = 0  # since the last call that lasted
@@ -144,7 +144,7 @@ class WorkerBase(abc.ABC):
 
     def _handle_close(self, failure: Optional[Exception] = None) -> None:
         if not self._closed:
-            self._closed, self._failure = True, failure
+            self._closed, self._failure = True, None if failure is None else StoredError(failure)
 
     def _handle_disconnect(self) -> None:
         self._send = None

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any, Optional, Union
+from types import TracebackType
+from typing import Any, NoReturn, Optional, Union
 
 import grpc
 
@@ -137,6 +138,22 @@ class TokenError(FanfareError):
 
     def __init__(self, cause: object) -> None:
         super().__init__(grpc.StatusCode.UNKNOWN, f"get token: {str(cause) or repr(cause)}")
+
+
+class StoredError:
+    """An error that every later call raises again.
+
+    Each raise adds the callers' stack frames to the traceback, and keeps their locals alive. Starting
+    from the first traceback each time keeps the size constant, and still shows the call that failed.
+    """
+
+    def __init__(self, error: Exception) -> None:
+        self.error = error
+        self._first_traceback: Optional[TracebackType] = None
+
+    def raise_again(self) -> NoReturn:
+        self._first_traceback = self._first_traceback or self.error.__traceback__
+        raise self.error.with_traceback(self._first_traceback)
 
 
 def from_proto_error(error: pb.Error) -> FanfareError:
