@@ -144,7 +144,11 @@ class WorkerBase(abc.ABC):
 
     def _handle_close(self, failure: Optional[Exception] = None) -> None:
         if not self._closed:
-            self._closed, self._failure = True, None if failure is None else StoredError(failure)
+            self._closed = True
+            if failure is not None:
+                self._failure = StoredError(failure)
+                # A program that runs the worker in the background may never call wait.
+                logger.error("%s: stopped and will not reconnect: %s", self._name, failure)
 
     def _handle_disconnect(self) -> None:
         self._send = None

@@ -9,6 +9,8 @@ import io
 import logging
 import queue
 import re
+import subprocess
+import tempfile
 import threading
 import time
 import unittest
@@ -33,7 +35,7 @@ from fanfare.errors import FanfareError
 from fanfare.v1 import task_pb2 as pb
 from fanfare.v1.task_pb2_grpc import TaskServiceStub
 
-from .helpers import TIMEOUT, Proxy, Server, eventually
+from .helpers import TIMEOUT, Proxy, Server, eventually, server_binary
 
 
 class ThreadedTest(unittest.TestCase):
@@ -48,14 +50,14 @@ class ThreadedTest(unittest.TestCase):
         self.group = self.id()
         self.proxy = Proxy(self.server.port)
         self.addCleanup(self.proxy.close)
-        self.client = self.connect()
+        self.client = self.connect(self.proxy.target)
         self.addCleanup(self.client.close)
         self.started_tasks: queue.Queue[Task] = queue.Queue()
         self.finish = threading.Event()
         self.addCleanup(self.finish.set)
 
-    def connect(self) -> Any:
-        return Client(self.proxy.target, backoff=(0.01, 0.1))
+    def connect(self, target: str, **options: Any) -> Any:
+        return Client(target, backoff=(0.01, 0.1), **options)
 
     def adapt_handler(self, handler: Callable[[Task], object]) -> Any:
         return handler
@@ -291,6 +293,32 @@ class ThreadedTest(unittest.TestCase):
         worker.wait()
         self.assertTrue(task.canceled)
 
+    def test_expired_token_is_logged_without_wait(self) -> None:
+        with tempfile.NamedTemporaryFile("w") as secret:
+            print("0123456789abcdef" * 2, file=secret, flush=True)
+            server = Server("--jwt-secret-file", secret.name, "--jwt-leeway", "0s")
+            self.addCleanup(server.close)
+            sign = [server_binary(), "token", "--jwt-secret-file", secret.name, "--work", "c", "--expires-in", "2s"]
+            client = self.connect(server.target, token=subprocess.check_output(sign, env={}, text=True))
+        self.addCleanup(client.close)
+        with self.assertLogs("fanfare") as logs:
+            worker = client.work("c", self.group, self.adapt_handler(self.blocking_handler))
+            eventually("an error is logged", lambda: any(record.levelname == "ERROR" for record in logs.records))
+            with self.assertRaises(FanfareError) as raised:
+                worker.wait()
+        self.assertEqual(raised.exception.reason, "TOKEN_EXPIRED")
+        self.assertRegex(logs.output[-1], "^ERROR.*stopped.*TOKEN_EXPIRED")
+
+    def test_shutdown_is_not_logged_as_failure(self) -> None:
+        self.capture_logs()
+        for count, shut_down in enumerate((lambda w: w.stop(), lambda w: w.close(), lambda _: self.client.close()), 1):
+            worker = self.start_worker(lambda _: None)
+            self.enqueue()
+            self.wait_for_states(*["COMPLETED 1"] * count)
+            shut_down(worker)
+            worker.wait()
+        self.assertNotIn("stopped", self.logs.getvalue())
+
     def test_server_drain_logs_at_info_and_caps_retry_delay(self) -> None:
         self.enqueue()
         worker = self.start_worker(self.blocking_handler)
@@ -353,8 +381,8 @@ class AsyncioTest(ThreadedTest):
         cls.addClassCleanup(cls.loop.call_soon_threadsafe, cls.loop.stop)
         super().setUpClass()
 
-    def connect(self) -> Any:
-        return BlockingAdapter(aio.Client(self.proxy.target, backoff=(0.01, 0.1)), self.loop)
+    def connect(self, target: str, **options: Any) -> Any:
+        return BlockingAdapter(aio.Client(target, backoff=(0.01, 0.1), **options), self.loop)
 
     def adapt_handler(self, handler: Callable[[Task], object]) -> Any:
         async def run(task: Task) -> object:
