@@ -94,7 +94,8 @@ class Subscription:
     async def next(self, timeout):
         """Returns the next response, or an empty one after the timeout."""
         try:
-            return await asyncio.wait_for(self.responses.get(), timeout)
+            async with asyncio.timeout(timeout):  # Before Python 3.12, wait_for can swallow a cancellation.
+                return await self.responses.get()
         except asyncio.TimeoutError:
             return pb.SessionResponse()
 
@@ -163,12 +164,14 @@ class Adapter:
                 await stream.prepare(request)
                 await stream.write(retry_field)
                 while not response.HasField("ended"):
-                    await asyncio.wait_for(stream.write(encode_response(response, subscribe).encode()), WRITE_TIMEOUT)
+                    async with asyncio.timeout(WRITE_TIMEOUT):
+                        await stream.write(encode_response(response, subscribe).encode())
                     if response.HasField("closed"):
                         break
                     subscription.return_credit(response)
                     response = await subscription.next(KEEPALIVE_INTERVAL)
-                await asyncio.wait_for(stream.write_eof(), WRITE_TIMEOUT)
+                async with asyncio.timeout(WRITE_TIMEOUT):
+                    await stream.write_eof()
             except (asyncio.TimeoutError, ConnectionError):
                 if request.transport:
                     request.transport.abort()  # A normal close would wait for the browser to read.

@@ -91,7 +91,8 @@ class Call:
         """Returns the next response. Raises CallError if the call ends or stays silent."""
         try:
             # A proxy can keep a dead call open, and answer the keepalive pings itself.
-            response = await asyncio.wait_for(self._call.read(), SILENCE_TIMEOUT)
+            async with asyncio.timeout(SILENCE_TIMEOUT):
+                response = await self._call.read()
         except asyncio.TimeoutError:
             raise CallError("UNAVAILABLE", f"no response for {SILENCE_TIMEOUT} seconds") from None
         except grpc.aio.AioRpcError as error:

@@ -80,7 +80,8 @@ class Worker:
                     raise
                 max_delay = min(2, LEASE / 6) if self.claims else None  # the leases are running out
                 with contextlib.suppress(asyncio.TimeoutError):
-                    await asyncio.wait_for(self.retry.wait(error), max_delay)
+                    async with asyncio.timeout(max_delay):
+                        await self.retry.wait(error)
 
     def dispatch(self, response):
         if response.HasField("started"):
@@ -127,9 +128,12 @@ class Worker:
         while True:
             await asyncio.sleep(renewed + LEASE / 3 - time.monotonic())
             sent = time.monotonic()
+            if sent >= renewed + LEASE:
+                return  # After a long pause, an extension would only delay the next attempt.
             extension = self.request(extend=pb.ExtendTaskRequest(**ids))
             try:
-                result = await asyncio.wait_for(extension, renewed + LEASE - sent)
+                async with asyncio.timeout(renewed + LEASE - sent):
+                    result = await extension
             except asyncio.TimeoutError:
                 return
             if result.HasField("error"):
