@@ -27,6 +27,14 @@ groups:
           summary: The {{ $labels.usage }} TLS certificate expires within 7 days, or has expired.
           runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfarecertificateexpiring
 
+      - alert: FanfareEdgeTokenExpiring
+        expr: fanfare_edge_token_expiring == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: An edge's token has not been renewed. It expires soon, or has expired.
+          runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfareedgetokenexpiring
+
       - alert: FanfareStoreDown
         expr: fanfare_store_up == 0
         for: 1m

@@ -12,6 +12,8 @@ tests:
       # The certificates expire 6 days (bad) and 8 days (good) after the test starts.
       - {series: 'fanfare_tls_certificate_expiry_timestamp_seconds{job="fanfare-bad",instance="1"}', values: 518400+0x30}
       - {series: 'fanfare_tls_certificate_expiry_timestamp_seconds{job="fanfare-good",instance="1"}', values: 691200+0x30}
+      - {series: 'fanfare_edge_token_expiring{job="fanfare-bad",instance="1"}', values: 1+0x30}
+      - {series: 'fanfare_edge_token_expiring{job="fanfare-good",instance="1"}', values: 0+0x30}
       - {series: 'fanfare_store_up{job="fanfare-bad",instance="2"}', values: 0+0x30}
       - {series: 'fanfare_store_up{job="fanfare-good",instance="2"}', values: 1+0x30}
       - {series: 'fanfare_listener_up{job="fanfare-bad",instance="3"}', values: 0+0x30}
@@ -68,6 +70,7 @@ tests:
           - {labels: '{alertname="FanfareDown",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareNotReady",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareCertificateExpiring",job="fanfare-bad"}', value: 1}
+          - {labels: '{alertname="FanfareEdgeTokenExpiring",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareStoreDown",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareListenerDown",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareListenerFlapping",job="fanfare-bad"}', value: 1}

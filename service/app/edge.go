@@ -120,6 +120,7 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	lifecycle.Start("loops", func(ctx context.Context) error { return e.loops.Run(ctx, cfg.Logger) })
 	e.gateway.AttachEdge(client, holder, e.healthHandler(), e.isReady)
 	registry.AddReadiness(e.isReady)
+	registry.AddEdgeToken(e.expiry.expiring.Load)
 	registry.AddEventStreams(e.gateway.Stats)
 	lifecycle.Start("http", e.gateway.Run)
 	lifecycle.OnStop(e.gateway.Detach)
@@ -167,6 +168,7 @@ type edge struct {
 	gateway   *gateway.Gateway
 	startedAt time.Time
 	loops     backlog.Loops
+	expiry    tokenExpiry
 
 	mu        sync.Mutex // guards the fields below
 	state     edgeState
@@ -241,6 +243,7 @@ func (e *edge) watchToken(ctx context.Context) error {
 	defer ticker.Stop()
 	lastCheckCompleted := true
 	for {
+		e.checkTokenExpiry(ctx)
 		problem, err := e.checkToken(ctx)
 		checkCompleted := err == nil || problem != ""
 		if lastCheckCompleted && !checkCompleted && ctx.Err() == nil {
@@ -262,6 +265,16 @@ func (e *edge) watchToken(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		}
+	}
+}
+
+// checkTokenExpiry needs no server, so the warning also comes during an outage.
+func (e *edge) checkTokenExpiry(ctx context.Context) {
+	if e.cfg.Token == nil {
+		return
+	}
+	if token, err := e.cfg.Token(ctx, false); err == nil { // checkToken reports the error
+		e.expiry.observe(token, time.Now(), e.cfg.Logger)
 	}
 }
 

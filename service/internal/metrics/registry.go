@@ -134,6 +134,13 @@ func (r *Registry) AddCertificates(serverExpiry, clientExpiry func() time.Time) 
 	})
 }
 
+// AddEdgeToken exports whether an edge's token is overdue for renewal.
+func (r *Registry) AddEdgeToken(expiring func() bool) {
+	r.add(func(s sampleWriter) {
+		s.boolGauge("fanfare_edge_token_expiring", "1 if the edge's token is near or past its expiry.", expiring())
+	})
+}
+
 // AddLog exports the number of lines that the process's log has lost.
 func (r *Registry) AddLog(dropped func() uint64) {
 	r.add(func(s sampleWriter) {

@@ -46,7 +46,8 @@ The edge's own token (--token-file or FANFARE_TOKEN) must allow subscribing to
 every stream that the edge relays. All browsers share this token's quotas, so
 issue the token with higher quotas than the defaults; see "fanfare token --help".
 If the edge authorizes browsers, its token also needs the edge permission, to
-read revocations.
+read revocations. Replace the token file before the token expires, or the edge
+stops serving streams.
 
 The edge authorizes each browser in one of two ways:
 

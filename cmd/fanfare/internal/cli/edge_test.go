@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/golang-jwt/jwt/v5"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -168,6 +169,23 @@ func TestEdge_ReportsUnusableToken(t *testing.T) {
 	testenv.Eventually(t, "edge uses the new token", func() bool {
 		return openEvents(t, url+"/v1/events/c/s").await("^event: ") != "event: fanfare.reconnect"
 	})
+}
+
+func TestEdge_ReportsExpiringToken(t *testing.T) {
+	testenv.Integration(t)
+	t.Parallel()
+	claims := jwt.MapClaims{
+		"iat": time.Now().Add(-24 * time.Hour).Unix(), "exp": time.Now().Add(time.Hour).Unix(),
+		"fanfare": `{"subscribe": [{"channel": "c", "scope": "*"}]}`,
+	}
+	token, err := jwt.NewWithClaims(jwt.SigningMethodHS256, claims).SignedString([]byte(testSecret))
+	require.NoError(t, err)
+	tokenFile := tempFile(t, token)
+	url := startServer(t, "--jwt-secret-file", tempFile(t, testSecret)).start(edgeOnFreePort, "--token-file", tokenFile).url()
+	awaitMetrics(t, url, "fanfare_edge_token_expiring 1")
+	awaitHealth(t, url, http.StatusOK, `"ready"`)
+	replaceFile(t, tokenFile, signToken(t, "--subscribe c"))
+	awaitMetrics(t, url, "fanfare_edge_token_expiring 0")
 }
 
 // Without JWT keys the edge cannot identify callers, so it must not issue signed URLs.

@@ -51,7 +51,7 @@ such as "service:". Otherwise, revoking a user of the same name stops the servic
   fanfare token --jwt-secret-file secret --admin --subscribe '*' --subscribe fanfare.feed --presence '*'
 
   # An edge (a relay for browsers) serves many users, so it needs higher quotas:
-  fanfare token --jwt-secret-file secret --subject service:edge --edge --subscribe '*' --quota-subscriptions 50000`,
+  fanfare token --jwt-secret-file secret --subject service:edge --edge --subscribe '*' --quota-subscriptions 50000 --expires-in 24h`,
 		Args: requireNoArgs,
 		RunE: withFailureExitCode(func(cmd *cobra.Command, _ []string) error {
 			o.envSecret = p.envSecret(cmd, len(o.secretFiles) > 0)
