@@ -107,6 +107,7 @@ func TestSweep_RunsOnlyWhileClientsAreConnected(t *testing.T) {
 		require.True(t, ended.Load())
 
 		f.stayConnected(streamPath)
+		f.replay("/v1/events/orders/2", "1-1") // the sweeper must outlive this stream's relay
 		require.Positive(t, f.statsWhenIdle().RelayBytes)
 		time.Sleep(time.Minute)
 		require.Zero(t, f.statsWhenIdle().RelayBytes)
