@@ -1,6 +1,11 @@
 package integration
 
 import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -8,6 +13,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/embedded"
+	"github.com/fanfare-io/fanfare/service/internal/work"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -61,4 +67,59 @@ func TestMigration_HealthyStartDoesNotWarn(t *testing.T) {
 	require.NoError(t, <-done)
 
 	require.Empty(t, logs.Lines("still migrating", "schema=fanfare"))
+}
+
+// This test runs the commands of the troubleshooting page, beside a running replica whose role
+// does not own the schema.
+func TestMigration_DocumentedRepairOfViewsLosesNothing(t *testing.T) {
+	parallel(t)
+	page, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/operations/troubleshooting.md"))
+	require.NoError(t, err)
+	script := regexp.MustCompile("(?s)```sh\n(SCHEMA=.*?)```").FindSubmatch(page)
+	require.NotNil(t, script)
+
+	server := pgtest.Start(t)
+	admin := pgtest.Dial(t, server.URL("postgres"))
+	for _, statement := range []string{"create role owner login", "create role replica login", "create database app owner owner"} {
+		pgtest.Exec(t, admin, statement)
+	}
+	urlFor := func(role string) string { return strings.Replace(server.URL("app"), "//postgres@", "//"+role+"@", 1) }
+	ownerURL, replicaURL := urlFor("owner"), urlFor("replica")
+	owner := pgtest.Dial(t, servicetest.MigrateDatabase(t, ownerURL))
+	require.Equal(t, "owner", pgtest.Query[string](t, owner, "select current_user::text"))
+	const grantsSQL = `grant usage on schema fanfare to replica; grant execute on all functions in schema fanfare to replica;
+		grant select, insert, update, delete on all tables in schema fanfare to replica`
+	pgtest.Exec(t, owner, grantsSQL+"; create table t (); select fanfare.stream_table('t', 'app')")
+	fx := newFixture(t, servicetest.Database{URL: replicaURL})
+	sub := fx.subscribe(live(applicationStream))
+	repair := func(url string) {
+		cmd := exec.CommandContext(fx.ctx, "sh", "-ec", string(script[1]))
+		cmd.Dir, cmd.Env = t.TempDir(), append(os.Environ(), "OWNER_DATABASE_URL="+url, "SCRATCH_DATABASE_URL="+server.NewDatabase(t),
+			"PATH="+server.BinDir()+string(os.PathListSeparator)+filepath.Dir(testenv.Build(t, "cmd/fanfare")))
+		output, err := cmd.CombinedOutput()
+		require.NoError(t, err, "%s", output)
+	}
+
+	// The remaining views keep their grants, and the views that depend on them.
+	pgtest.Exec(t, owner, "create view report as select from fanfare.stream_states; drop view fanfare.policy_lock")
+	repair(urlFor("postgres"))
+	require.NoError(t, pgbacklog.Migrate(fx.ctx, replicaURL, "", nil))
+	require.Equal(t, "owner", pgtest.Query[string](t, owner, "select viewowner::text from pg_views where viewname = 'policy_lock'"))
+	pgtest.Exec(t, owner, "drop view report")
+
+	fx.publish(durable(applicationStream, "stored"))
+	sub.requirePayloads("stored")
+	views := pgtest.Query[string](t, owner, "select string_agg('fanfare.' || viewname, ', ') from pg_views where schemaname = 'fanfare'")
+	pgtest.Exec(t, owner, "drop view "+views)
+	pgtest.Exec(t, owner, "insert into t default values")
+	taskID := pgtest.Query[int64](t, owner, "select task_id from fanfare.enqueue('jobs', 'emails', 'waiting')")
+	require.ErrorContains(t, pgbacklog.Migrate(fx.ctx, ownerURL, "", nil), "troubleshooting.md#a-schema-tool-dropped-objects")
+	repair(ownerURL)
+	pgtest.Exec(t, owner, grantsSQL)
+
+	require.NoError(t, pgbacklog.Migrate(fx.ctx, replicaURL, "", nil))
+	sub.requireSequences(2, 2) // the signal
+	require.Empty(t, sub.gaps())
+	require.Len(t, fx.readFrames(applicationStream, nil).GetFrames(), 2)
+	require.Equal(t, taskID, nextWorkResponse(t, fx.openIdleWorker(work.MinPollInterval)).GetClaim().GetTask().GetId())
 }
