@@ -156,6 +156,21 @@ func TestWorker_ReleasesClaimsWhileStopping(t *testing.T) {
 	require.NotRegexp(t, "(?s)(task 2: released.*){4}", w.process.Log())
 }
 
+// The event loops of Windows inherit add_signal_handler from AbstractEventLoop, where it is not implemented.
+func TestWorker_StopsWithoutLoopSignalHandlers(t *testing.T) {
+	t.Parallel()
+	w := newWorkerFixture(t)
+	w.replace("worker.py", "import common\n", "import common\ndel asyncio.SelectorEventLoop.add_signal_handler\n")
+	call := w.connect()
+	w.startFirstTask(call)
+	call.forwardAll()
+	require.NoError(t, w.process.Signal(syscall.SIGINT))
+	w.await("stopping")
+	w.finishHandlers()
+	require.NoError(t, w.process.AwaitExit(t.Context()))
+	w.requireTask(1, fanfarev1.TaskState_TASK_STATE_COMPLETED, 1)
+}
+
 func TestWorker_ExitsAtSecondSignal(t *testing.T) {
 	t.Parallel()
 	w := newWorkerFixture(t)
