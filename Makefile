@@ -149,7 +149,7 @@ test-upgrade: $(FANFARE_TEST_PREVIOUS_SOURCE)/bin/fanfare # Upgrade from the pre
 	$(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 -run '^TestPreviousRelease$$' ./clientlib/conformance
 	FANFARE_LONG=1 $(WITH_POSTGRES) $(GO_TEST) -count 1 -v -run '^TestMigrate_UnderTraffic' ./backlog/pgbacklog
 
-test-compat: $(COMPAT_TOOLS) test-metrics test-existing-application test-sse-clients test-web-guides test-java test-stubs test-python-versions # Test Prometheus, SSE clients, React 18, Django, Vue, Java, Python, SQL drivers, migration tools and PgBouncer
+test-compat: $(COMPAT_TOOLS) test-metrics test-existing-application test-sse-clients test-web-guides test-java test-stubs test-python-versions # Test Prometheus, SSE clients, React 18, Django, Vue, Java, Python, Jest, SQL drivers, migration tools, MikroORM and PgBouncer
 	$(MAKE) test-react REACT_VERSION=18
 	clientlib/typescript/setup.sh
 	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -timeout 30m -skip 'Upgrade$$' ./service/compat

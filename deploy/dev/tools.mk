@@ -206,6 +206,12 @@ MAVEN := $(call prebuilt,maven,mvn)
 export FANFARE_TEST_GRPCURL ?= $(call prebuilt,grpcurl,grpcurl)
 COMPAT_TOOLS += $(filter $(TOOLS)/%,$(FANFARE_TEST_GRPCURL) $(FANFARE_TEST_HEALTH_PROBE))
 
+# MikroORM 7 needs Node.js 22.17 or later, which is newer than the other tests need.
+export FANFARE_TEST_NEW_NODE ?= $(TOOLS)/conda/nodejs/bin/node
+export FANFARE_TEST_MIKRO_ORM := $(TOOLS)/mikro-orm
+export FANFARE_TEST_JEST := $(TOOLS)/jest
+COMPAT_TOOLS += $(filter $(TOOLS)/%,$(FANFARE_TEST_NEW_NODE)) $(FANFARE_TEST_MIKRO_ORM)/npm-installed $(FANFARE_TEST_JEST)/npm-installed
+
 # Ruby with Rails 6.1, from Debian 12. It starts in the same way as PgBouncer above.
 export FANFARE_TEST_RAILS := $(TOOLS)/rails-bookworm/ruby
 

@@ -64,6 +64,24 @@ func TestTestingGuide(t *testing.T) {
 	pgtest.Exec(t, conn, "drop owned by "+role+"; drop role "+role)
 }
 
+// The client is packed, not linked: Jest ignores only the files whose real path is in node_modules.
+func TestTestingGuide_ComponentUnderJest(t *testing.T) {
+	t.Parallel()
+	server, _ := servicetest.Serve(t, "--store", "sqlite::memory:")
+	console, err := server.AwaitOutput(t.Context(), `console on (\S+)/`)
+	require.NoError(t, err)
+	dir := filepath.Join(t.TempDir(), "app")
+	require.NoError(t, os.CopyFS(dir, os.DirFS("testdata/jest")))
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "jest.config.js"), []byte(guideBlock(t, "testing.md", "// jest.config.js")), 0o600))
+
+	cmd := frameworkCommand(t, dir, `ln -s "${FANFARE_TEST_JEST:?}/node_modules" ..
+		echo '{}' > package.json
+		npm install --offline --no-audit "./$(npm pack --loglevel=warn "$0/clientlib/browser")"
+		../node_modules/.bin/jest --no-cache --no-color`)
+	cmd.Env = append(cmd.Env, "SERVER_URL="+console[1])
+	require.Regexp(t, `Tests: +1 passed`, mustRunCommand(t, cmd))
+}
+
 func TestPython_Gevent(t *testing.T) {
 	t.Parallel()
 	_, address := servicetest.Serve(t, "--store", "sqlite::memory:")
