@@ -736,6 +736,7 @@ func TestDocumentedRemoval_FailsNoWrite(t *testing.T) {
 	require.NoError(t, <-removed)
 	pgtest.Exec(t, writer, "insert into orders values (2)")
 	require.True(t, pgtest.Query[bool](t, writer, "select to_regnamespace('fanfare') is null"))
+	require.Equal(t, "0", pgtest.Query[string](t, operator, "show lock_timeout"), "a pooler would pass the setting on to the application")
 }
 
 // SECURITY DEFINER functions run as their owner, which on a subscriber is usually a superuser.

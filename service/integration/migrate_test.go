@@ -69,6 +69,20 @@ func TestMigration_HealthyStartDoesNotWarn(t *testing.T) {
 	require.Empty(t, logs.Lines("still migrating", "schema=fanfare"))
 }
 
+// withSessionCheck is a prefix for a shell script. It makes each psql command fail if the command
+// leaves its session with another search_path, role or setting, which a transaction pooler would
+// pass on to the application.
+//
+// The check commits first, because SET LOCAL looks like SET until --single-transaction has ended.
+const withSessionCheck = `psql() {
+	command psql "$@" --command commit --command "do \$\$ declare changed text; begin
+		select string_agg(name, ', ') into changed from pg_settings where source = 'session';
+		assert changed is null, 'the session keeps the settings ' || changed;
+		assert current_user = session_user, 'the session keeps the role ' || current_user;
+	end \$\$"
+}
+`
+
 // This test runs the commands of the troubleshooting page, beside a running replica whose role
 // does not own the schema.
 func TestMigration_DocumentedRepairOfViewsLosesNothing(t *testing.T) {
@@ -93,7 +107,7 @@ func TestMigration_DocumentedRepairOfViewsLosesNothing(t *testing.T) {
 	fx := newFixture(t, servicetest.Database{URL: replicaURL})
 	sub := fx.subscribe(live(applicationStream))
 	repair := func(url string) {
-		cmd := exec.CommandContext(fx.ctx, "sh", "-ec", string(script[1]))
+		cmd := exec.CommandContext(fx.ctx, "sh", "-ec", withSessionCheck+string(script[1]))
 		cmd.Dir, cmd.Env = t.TempDir(), append(os.Environ(), "OWNER_DATABASE_URL="+url, "SCRATCH_DATABASE_URL="+server.NewDatabase(t),
 			"PATH="+server.BinDir()+string(os.PathListSeparator)+filepath.Dir(testenv.Build(t, "cmd/fanfare")))
 		output, err := cmd.CombinedOutput()
