@@ -39,7 +39,7 @@ func Dial(targets []string, creds credentials.TransportCredentials, options ...g
 		grpc.WithTransportCredentials(creds),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxMessageBytes)),
 	}, options...)
-	target := "fanfare:///" + url.PathEscape(strings.Join(targets, ","))
+	target := "fanfare+list:///" + url.PathEscape(strings.Join(targets, ","))
 	if len(targets) == 1 {
 		target = targets[0]
 	}

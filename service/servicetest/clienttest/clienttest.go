@@ -62,7 +62,7 @@ func Context(t testing.TB) context.Context {
 func Connect(t testing.TB, addresses []string, options ...grpc.DialOption) *grpc.ClientConn {
 	t.Helper()
 	defaults := append(clientlib.DialOptions(), grpc.WithTransportCredentials(insecure.NewCredentials()))
-	conn, err := grpc.NewClient("fanfare:///"+strings.Join(addresses, ","), append(defaults, options...)...)
+	conn, err := grpc.NewClient("fanfare+list:///"+strings.Join(addresses, ","), append(defaults, options...)...)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = conn.Close() })
 	return conn
