@@ -76,7 +76,7 @@ func ExampleDial() {
 // Use a connection that the application owns, for example to share it with generated stubs.
 func ExampleNew() {
 	plaintext := grpc.WithTransportCredentials(insecure.NewCredentials())
-	conn, err := grpc.NewClient(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"), append(clientlib.DialOptions(), plaintext)...)
+	conn, err := grpc.NewClient(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"), append(clientlib.DialOptions(), plaintext, grpc.WithDisableServiceConfig())...)
 	if err != nil {
 		log.Panic(err)
 	}

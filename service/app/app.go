@@ -37,6 +37,7 @@ func Dial(targets []string, creds credentials.TransportCredentials, options ...g
 	}
 	options = append([]grpc.DialOption{
 		grpc.WithTransportCredentials(creds),
+		grpc.WithDisableServiceConfig(), // skips a DNS TXT query, which some DNS servers never answer
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxMessageBytes)),
 	}, options...)
 	target := "fanfare+list:///" + url.PathEscape(strings.Join(targets, ","))
