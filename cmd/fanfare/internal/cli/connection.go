@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/resolver"
 	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
 
@@ -327,11 +328,18 @@ const probeTimeout = time.Second
 // section 3.4).
 const http2Preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00"
 
-// checkServer rejects HTTP URLs as values of --server.
+// checkServer rejects a URL to which gRPC would try to connect forever, such as the tcp:// URL
+// that Kubernetes puts in FANFARE_PORT.
 func checkServer(server string) error {
-	scheme, rest, found := strings.Cut(server, "://")
-	if found && (scheme == "http" || scheme == "https") {
-		return usagef("invalid --server %q: use %s, without %s://", server, strings.TrimRight(rest, "/"), scheme)
+	scheme, rest, isURL := strings.Cut(server, "://")
+	if !isURL {
+		return nil
+	}
+	// gRPC takes a target with an unknown scheme for a host name. In dns://HOST:PORT, it takes
+	// the address for that of a DNS server, and has no name to look up.
+	unknownScheme := resolver.Get(strings.ToLower(scheme)) == nil
+	if unknownScheme || scheme == "dns" && !strings.Contains(rest, "/") {
+		return usagef("invalid --server %q: use %s, without %s://", server, strings.Trim(rest, "/"), scheme)
 	}
 	return nil
 }
