@@ -242,6 +242,37 @@ func TestContainers_Compose(t *testing.T) {
 		}
 	})
 
+	t.Run("other containers connect by name", func(t *testing.T) {
+		const server = "fanfare:7420"
+		token := p.docker(t, "compose", "exec", "-T", "fanfare", "fanfare", "token", "--edge", "--publish", "*", "--seal", "*", "--subscribe", "*")
+		newContainer := []string{"compose", "run", "--no-deps", "-T", "--env", "FANFARE_TOKEN=" + token}
+		edge := uniqueName()
+		t.Cleanup(func() {
+			if t.Failed() {
+				out, _ := exec.Command(p.engine, "logs", edge).CombinedOutput()
+				t.Logf("edge: %s", out)
+			}
+			p.docker(t, "rm", "--force", edge)
+		})
+		p.docker(t, append(newContainer, "--detach", "--name", edge, "--publish", "127.0.0.1::7480", "fanfare", "edge", "--server", server)...)
+		p.docker(t, append(newContainer, "--rm", "fanfare", "publish", "--server", server, "news", "weather", "--data", "sunny", "--seal")...)
+
+		edgeURL := "http://" + p.docker(t, "port", edge, "7480")
+		testenv.Eventually(t, "the edge is ready", func() bool {
+			_, ok := httpGet(edgeURL + "/healthz")
+			return ok
+		})
+		request, err := http.NewRequestWithContext(clienttest.Context(t), http.MethodGet, edgeURL+"/v1/events/news/weather", nil)
+		require.NoError(t, err)
+		request.Header.Set("Authorization", "Bearer "+p.token)
+		response, err := http.DefaultClient.Do(request)
+		require.NoError(t, err)
+		defer response.Body.Close()
+		events, err := io.ReadAll(response.Body) // the response ends because the stream is sealed
+		require.NoError(t, err)
+		require.Contains(t, string(events), "data: sunny\n")
+	})
+
 	t.Run("replica cut off from PostgreSQL", func(t *testing.T) {
 		ip := p.ip(t, p.replicas(t)[0])
 		const psql = `psql --username fanfare --command 'SELECT pg_reload_conf()' `
