@@ -4,11 +4,17 @@ package conformance_test
 
 import (
 	"encoding/base64"
+	"fmt"
+	"slices"
 	"strconv"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // TestOversizedFrame checks a frame that makes gRPC end the publisher's call. The frames before it
@@ -62,5 +68,39 @@ func TestRefreshAfterRejection(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+// TestSilentHost checks that publishes leave a host that has stopped answering, although they time
+// out before a connection attempt or a keepalive ping does.
+func TestSilentHost(t *testing.T) {
+	server := startAuthServer(t).Addr
+	for name, command := range agentCommands(t) {
+		for _, connected := range []bool{false, true} {
+			t.Run(fmt.Sprint(name, "/connected=", connected), func(t *testing.T) {
+				t.Parallel()
+				hosts := []*pgtest.ProxyServer{pgtest.Proxy(t, server), pgtest.Proxy(t, server)}
+				slices.SortFunc(hosts, func(x, y *pgtest.ProxyServer) int { return strings.Compare(x.Addr(), y.Addr()) })
+				preferred := hosts[0]
+				a := startAgent(t, command, []string{hosts[0].Addr(), hosts[1].Addr()}, false, []duration{duration(time.Hour)})
+				publish := func(timeout time.Duration) message {
+					a.send(message{"op": "publish", "id": "p", "channel": "c", "scope": "s", "payload": "", "timeout_ms": timeout.Milliseconds()})
+					return a.next("p")
+				}
+				if connected {
+					// The Go client uses whichever host it connects to first, so one publish may not be enough.
+					testenv.Eventually(t, "a response from the preferred host", func() bool {
+						before := preferred.BytesToClient()
+						require.Equal(t, "published", publish(time.Minute).text("event"))
+						return before > 0 && preferred.BytesToClient() > before
+					})
+				}
+
+				preferred.Blackhole(pgtest.BothWays)
+				publish(500 * time.Millisecond) // may fail
+				result := publish(4 * time.Second)
+				require.Equal(t, "published", result.text("event"), "%v", result)
+			})
+		}
 	}
 }

@@ -336,7 +336,8 @@ def start_subscription(client: Union[Client, aio.Client], command: Message) -> A
 def call_client(client: Union[Client, aio.Client], command: Message) -> Any:
     """Calls the client method named by a command. For the asyncio client, the result is an awaitable."""
     if command["op"] == "publish":
-        return client.publish(**vars(parse_frame(command)))
+        timeout = command["timeout_ms"] / 1000 if "timeout_ms" in command else None
+        return client.publish(**vars(parse_frame(command)), timeout=timeout)
     if command["op"] == "publish_batch":
         return client.publish_batch(map(parse_frame, command["frames"]))
     arguments = {name: command[name] for name in ("channel", "scope", "after", "limit", "subject") if name in command}

@@ -221,6 +221,11 @@ func (a *agent) close() {
 }
 
 func (a *agent) publish(ctx context.Context, c command) {
+	if c.TimeoutMillis > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, time.Duration(c.TimeoutMillis)*time.Millisecond)
+		defer cancel()
+	}
 	result, err := a.client.Publish(ctx, c.frameInput())
 	a.respond(c.ID, encodePublished(c.ID, result), err)
 }
@@ -330,6 +335,7 @@ type command struct {
 	Token         string      `json:"token"`
 	TokenURL      string      `json:"token_url"`
 	IdleMillis    int         `json:"idle_timeout_ms"`
+	TimeoutMillis int         `json:"timeout_ms"`
 	Subject       string      `json:"subject"`
 	Group         string      `json:"group"`
 	HandlerMillis int         `json:"handler_ms"`

@@ -35,6 +35,7 @@ interface Command extends FrameCommand {
   token?: string;
   token_url?: string;
   idle_timeout_ms?: number;
+  timeout_ms?: number;
   frames: FrameCommand[];
   after?: string;
   limit?: number;
@@ -81,7 +82,7 @@ async function run(command: Command): Promise<void> {
       tokens = command.tokens as string[];
       break;
     case 'publish':
-      emit('published', command.id, encodeResult(await requireClient().publish(parseFrame(command))));
+      emit('published', command.id, encodeResult(await requireClient().publish(parseFrame(command), { timeout: command.timeout_ms })));
       break;
     case 'publish_batch': {
       const results = await requireClient().publishBatch(command.frames.map(parseFrame));

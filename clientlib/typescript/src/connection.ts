@@ -14,6 +14,7 @@ export class Connection {
   /** The number of Subscribe and Work calls that use this connection or wait for it. */
   streamingCalls = 0;
   #session: Session | undefined;
+  #abandoned = false;
 
   constructor(client: Client) {
     this.client = client;
@@ -25,6 +26,11 @@ export class Connection {
     return this.client.getChannel().getConnectivityState(true) === connectivityState.READY;
   }
 
+  /** Reports whether a call has given up waiting for a connection attempt that is still pending. */
+  hasAbandonedAttempt(): boolean {
+    return this.#abandoned && this.client.getChannel().getConnectivityState(false) === connectivityState.CONNECTING;
+  }
+
   /**
    * Returns the session that new calls use, or undefined if the channel does not become ready within
    * `timeout` milliseconds. Without the timeout, an unresponsive host would block calls for minutes.
@@ -33,6 +39,9 @@ export class Connection {
     const deadline = Date.now() + timeout;
     while (!signal.aborted) {
       const state = this.client.getChannel().getConnectivityState(true);
+      if (state !== connectivityState.CONNECTING) {
+        this.#abandoned = false;
+      }
       if (state === connectivityState.READY) {
         this.#session ??= this.#watchSession();
         return this.#session;
@@ -41,6 +50,7 @@ export class Connection {
         return undefined;
       }
       if (!(await this.#waitForStateChange(state, deadline, signal))) {
+        this.#abandoned = true;
         return undefined;
       }
     }

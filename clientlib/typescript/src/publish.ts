@@ -54,7 +54,10 @@ export interface Published {
 
 /** Options of a publish or another unary call. */
 export interface RequestOptions {
-  /** Cancels the call. The server may still carry out a canceled call. */
+  /**
+   * Cancels the call. The server may still carry out a canceled call. For a deadline, use `timeout` or
+   * `AbortSignal.timeout`, which also make later calls leave a replica that has stopped answering.
+   */
   signal?: AbortSignal | undefined;
   /** Overrides the client's timeout, in milliseconds. */
   timeout?: number | undefined;

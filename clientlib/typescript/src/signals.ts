@@ -20,6 +20,11 @@ export function onAbort(signal: AbortSignal | undefined, callback: () => void): 
   return () => unregister(signal, key);
 }
 
+/** Reports whether the signal has aborted for another reason than the timeout of `AbortSignal.timeout`. */
+export function isCanceled(signal: AbortSignal | undefined): boolean {
+  return Boolean(signal?.aborted) && (signal?.reason as Error | null)?.name !== 'TimeoutError';
+}
+
 /** Adds the signal's shared listener if necessary, and returns the callbacks that the listener runs. */
 function ensureListener(signal: AbortSignal): Map<symbol, () => void> {
   let signalCallbacks = callbacks.get(signal);

@@ -2,6 +2,7 @@ import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
 import dns from 'node:dns';
 import { once } from 'node:events';
+import { connect, createServer, type AddressInfo, type Socket } from 'node:net';
 import { test, type TestContext } from 'node:test';
 
 import { create, type MessageInitShape } from '@bufbuild/protobuf';
@@ -20,6 +21,8 @@ class Replica {
   stable = true;
   /** If set, publishes fail with this code. */
   publishError: status | undefined;
+  /** If set, publishes call this function and get no response. */
+  ignorePublish: (() => void) | undefined;
   publishes = 0;
   readonly checks: string[] = [];
   readonly subscribeCalls: SubscribeCall[] = [];
@@ -34,6 +37,9 @@ class Replica {
       },
       publish: (call, done) => {
         this.publishes++;
+        if (this.ignorePublish) {
+          return this.ignorePublish();
+        }
         return this.publishError ? done({ code: this.publishError }) : ackPublish(call, done);
       },
       publishPipeline: (call) => call.on('end', () => call.end()).on('data', ({ requestId }) => {
@@ -80,8 +86,19 @@ async function startReplicas(t: TestContext, options: ServerOptions = {}) {
   return { a, b, c, random, targets: replicas.map(({ address }) => address), name: `name.test:${port}` };
 }
 
+/** Starts a host that passes its connections to `accept`. By default it is silent, and sorts before the replicas `b` and `c`. */
+async function startHost(t: TestContext, accept: (socket: Socket) => void = () => {}, ip = '127.0.0.1', port = 0): Promise<string> {
+  const server = createServer((socket) => {
+    t.after(() => socket.destroy());
+    accept(socket.on('error', () => {}));
+  }).listen(port, ip);
+  t.after(() => server.close());
+  await once(server, 'listening');
+  return `${ip}:${(server.address() as AddressInfo).port}`;
+}
+
 /** Makes every name resolve to the replicas that `current` returns. */
-function mockLookup(t: TestContext, current: () => Replica[]) {
+function mockLookup(t: TestContext, current: () => { address: string }[]) {
   return t.mock.method(dns.promises, 'lookup', async () => current().map(({ address }) => ({ address: address.split(':')[0], family: 4 })));
 }
 
@@ -275,6 +292,119 @@ test('a foreign CANCELLED makes subscriptions and workers fail over, but closing
   await waitUntil('the worker starts', () => b.workCalls.length > 0);
   b.workCalls[0]!.emit('error', { code: status.CANCELLED });
   await waitUntil('the worker resumes', () => c.workCalls.length > 0);
+});
+
+for (const [name, shortTimeout] of Object.entries({
+  'the timeout option': () => ({ timeout: 500 }),
+  'AbortSignal.timeout': () => ({ signal: AbortSignal.timeout(500) }),
+})) {
+  test(`${name} makes calls leave a host that does not answer the connection`, async (t) => {
+    const { b } = await startReplicas(t);
+    const client = newClient(t, [await startHost(t), b.address], { connectTimeout: 60_000 });
+    await assert.rejects(client.publish({ channel: 'c' }, shortTimeout()), { code: 'CANCELLED' });
+    await client.publish({ channel: 'c' });
+  });
+
+  test(`${name} makes calls leave a connected replica that has stopped answering`, async (t) => {
+    const { a, b, targets } = await startReplicas(t);
+    const client = newClient(t, targets);
+    await client.publish({ channel: 'c' });
+    a.ignorePublish = () => {};
+    await assert.rejects(client.publish({ channel: 'c' }, shortTimeout()), { reason: 'OUTCOME_UNKNOWN' });
+    a.ignorePublish = undefined;
+    await client.publish({ channel: 'c' });
+    assert.equal(b.publishes, 1);
+  });
+}
+
+test('a timeout on the only connected replica does not send calls back to a silent host', async (t) => {
+  const { b } = await startReplicas(t);
+  const client = newClient(t, [await startHost(t), b.address], { connectTimeout: 60_000 });
+  await assert.rejects(client.publish({ channel: 'c' }, { timeout: 500 }), { code: 'CANCELLED' });
+  await client.publish({ channel: 'c' });
+  b.ignorePublish = () => {};
+  await assert.rejects(client.publish({ channel: 'c' }, { timeout: 500 }), { reason: 'OUTCOME_UNKNOWN' });
+  b.ignorePublish = undefined;
+  await client.publish({ channel: 'c' });
+});
+
+for (const [when, elapsed] of [['during', 0], ['after', 31_000]] as const) {
+  test(`a timeout does not send calls back to a silent host ${when} its cooldown`, async (t) => {
+    const { b } = await startReplicas(t);
+    const advance = mockClock(t);
+    const proxy = await Proxy.start(t, b.address);
+    const client = newClient(t, [proxy.address, b.address], { connectTimeout: 60_000 });
+    const events = await follow(client);
+    proxy.cut();
+    proxy.dropResponses();
+    await waitUntil('the subscription has moved', () => events.includes('subscribed'));
+    advance(elapsed);
+    b.ignorePublish = () => {};
+    await assert.rejects(client.publish({ channel: 'c' }, { timeout: 500 }), { reason: 'OUTCOME_UNKNOWN' });
+    b.ignorePublish = undefined;
+    await client.publish({ channel: 'c' });
+  });
+}
+
+test('a subscription returns to a replica that failed long ago, instead of waiting for the one that has just failed', async (t) => {
+  const { a } = await startReplicas(t);
+  const advance = mockClock(t);
+  const proxies = [await Proxy.start(t, a.address), await Proxy.start(t, a.address)];
+  await follow(newClient(t, proxies.map(({ address }) => address), { connectTimeout: 60_000 }));
+  const inUse = () => proxies.find(({ openConnections }) => openConnections > 0)!;
+  inUse().cut();
+  await waitUntil('the subscription has moved', () => a.subscribeCalls.length === 2);
+  advance(3_600_000);
+  const silent = inUse();
+  silent.cut();
+  silent.dropResponses();
+  await waitUntil('the subscription has returned', () => a.subscribeCalls.length === 3);
+});
+
+test('a timeout while connecting makes the client look up its name again', async (t) => {
+  const { b, c, name } = await startReplicas(t);
+  const advance = mockClock(t);
+  const port = Number(name.split(':')[1]);
+  let published = await Promise.all(['127.0.0.8', '127.0.0.9'].map(async (ip) => ({ address: await startHost(t, undefined, ip, port) })));
+  mockLookup(t, () => published);
+  const client = newClient(t, name, { connectTimeout: 60_000 });
+  await assert.rejects(client.publish({ channel: 'c' }, { timeout: 500 }), { code: 'CANCELLED' });
+  published = [b, c];
+  advance(1_000);
+  await client.publish({ channel: 'c' }, { timeout: 500 }).catch(() => {}); // starts the lookup, but does not wait for it
+  await client.publish({ channel: 'c' });
+});
+
+test('canceling a call does not make calls leave its replica', async (t) => {
+  const { a, targets } = await startReplicas(t);
+  const client = newClient(t, targets);
+  const controller = new AbortController();
+  a.ignorePublish = () => controller.abort();
+  await assert.rejects(client.publish({ channel: 'c' }, { signal: controller.signal }), { reason: 'OUTCOME_UNKNOWN' });
+  a.ignorePublish = undefined;
+  await client.publish({ channel: 'c' });
+  assert.equal(a.publishes, 2);
+});
+
+test('calls return to a healthy host after one was canceled while connecting to it', async (t) => {
+  const { b, c } = await startReplicas(t);
+  const [host, port] = c.address.split(':');
+  const controller = new AbortController();
+  const routeToC = await startHost(t, (socket) => {
+    controller.abort();
+    const upstream = connect(Number(port), host).on('error', () => {});
+    t.after(() => upstream.destroy());
+    socket.pipe(upstream).pipe(socket);
+  });
+  t.mock.method(performance, 'now', () => 0); // a cooldown would never end
+  const client = newClient(t, [routeToC, b.address]);
+  await assert.rejects(client.publish({ channel: 'c' }, { signal: controller.signal }), { code: 'CANCELLED' });
+  await waitUntil('publishes return', async () => {
+    await client.publish({ channel: 'c' });
+    return c.publishes > 0;
+  });
+  await follow(client);
+  assert.equal(c.subscribeCalls.length, 1);
 });
 
 test('after MAX_CALL_AGE, each call picks a random replica and none is in cooldown', async (t) => {
