@@ -128,7 +128,13 @@ func (c *cluster) configFile(name string) string {
 	return filepath.Join(testenv.Root(c.t), "deploy/cluster", name)
 }
 
-func (c *cluster) startDatabase() {
+// startDatabase sets the replication mode before Patroni starts. If it changed while a standby
+// was starting, that standby could stay synchronous after its promotion.
+func (c *cluster) startDatabase(synchronous bool) {
+	config, err := os.ReadFile(c.configFile("patroni.yml"))
+	require.NoError(c.t, err)
+	config = regexp.MustCompile(`(synchronous_mode\w*): true`).ReplaceAll(config, fmt.Appendf(nil, "$1: %t", synchronous))
+	require.NoError(c.t, os.WriteFile(filepath.Join(c.dir, "patroni.yml"), config, 0o644))
 	c.launch("etcd", exec.Command("etcd", "--listen-client-urls", "http://0.0.0.0:2379", "--advertise-client-urls", "http://etcd:2379"))
 	c.launch("haproxy", exec.Command("haproxy", "-db", "-f", c.configFile("haproxy.cfg")))
 	for _, host := range databaseHosts {
@@ -141,7 +147,7 @@ func (c *cluster) startDatabase() {
 func (c *cluster) startPatroni(host string) {
 	home := filepath.Join(c.dir, host)
 	require.NoError(c.t, os.MkdirAll(home, 0o700))
-	cmd := exec.Command("unshare", "--map-user=65534", "--map-group=65534", "--pid", "--kill-child", "--mount-proc", "patroni", c.configFile("patroni.yml"))
+	cmd := exec.Command("unshare", "--map-user=65534", "--map-group=65534", "--pid", "--kill-child", "--mount-proc", "patroni", "patroni.yml")
 	cmd.Env = append(os.Environ(), "HOME="+home, "TZ=UTC", "LC_ALL=C",
 		"PATRONI_NAME="+host, "PATRONI_ETCD3_HOSTS=etcd:2379",
 		"PATRONI_RESTAPI_CONNECT_ADDRESS="+host+":8008", "PATRONI_POSTGRESQL_CONNECT_ADDRESS="+host+":5432",

@@ -79,12 +79,7 @@ func startClusterRun(t *testing.T, seed uint64, synchronous bool) *clusterRun {
 	}}
 	c.maxPause = 500 * time.Millisecond
 	c.createNetwork()
-	c.startDatabase()
-	if !synchronous {
-		c.poll("Patroni to change its configuration", func() bool {
-			return c.callPatroni("db1", "PATCH", "/config", `{"synchronous_mode": false, "synchronous_mode_strict": false}`)
-		})
-	}
+	c.startDatabase(synchronous)
 	c.primary = c.awaitStandbys(synchronous)
 	c.tasks = newTaskChaosRun(c.chaosRun, 2, c.startFanfare()...)
 	pgtest.Exec(t, pgtest.Dial(t, c.db.URL), `create table orders (scope text, name text);
