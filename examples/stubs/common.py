@@ -123,6 +123,8 @@ class Retry:
             return error.delay is not None
         if error.code in ("UNIMPLEMENTED", "PERMISSION_DENIED"):
             return self._has_worked and error.reason is None  # a proxy's 404 or 403
+        if error.code == "ABORTED":
+            return error.reason is None  # some libraries report a broken connection this way
         return error.code in ("UNAVAILABLE", "UNKNOWN", "INTERNAL", "CANCELLED", "UNAUTHENTICATED")
 
     async def wait(self, error):

@@ -250,14 +250,18 @@ func TestDocs_GeneratedStubsHaveKeepaliveOptionsOfPythonClient(t *testing.T) {
 func TestDocs_GeneratedStubsResumeAfterProxyResponse(t *testing.T) {
 	t.Parallel()
 	project := newStubsProject(t)
-	for code, status := range map[string]int{"UNIMPLEMENTED": http.StatusNotFound, "PERMISSION_DENIED": http.StatusForbidden, "OK": http.StatusOK} {
+	// Connect for Node.js reports a broken connection as ABORTED without a reason. Here the proxy sends that status.
+	grpcStatus := map[string]string{"OK": "0", "ABORTED": "10"}
+	for code, status := range map[string]int{
+		"UNIMPLEMENTED": http.StatusNotFound, "PERMISSION_DENIED": http.StatusForbidden, "OK": http.StatusOK, "ABORTED": http.StatusOK,
+	} {
 		t.Run(code, func(t *testing.T) {
 			p := project
 			p.t = t
 			noRoute := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 				if status == http.StatusOK {
 					w.Header().Set("Content-Type", "application/grpc")
-					w.Header().Set("Grpc-Status", "0")
+					w.Header().Set("Grpc-Status", grpcStatus[code])
 				}
 				w.WriteHeader(status)
 			}))
