@@ -54,7 +54,8 @@ func withoutSender(headers map[string]string) map[string]string {
 }
 
 // Subscribed reports that the subscription is active: every frame committed from now on
-// will be delivered. It precedes all frames and is repeated after each reconnect.
+// will be delivered, or reported in a [Gap]. It precedes all frames and is repeated after
+// each reconnect.
 type Subscribed struct {
 	// Head is the stream's newest position, or zero if the stream does not exist.
 	Head Position

@@ -76,8 +76,8 @@ export interface EphemeralFrame extends FrameContent {
 export type Frame = DurableFrame | EphemeralFrame;
 
 /**
- * The subscription is active: frames committed from now on will be delivered. This event
- * is sent again after each reconnect.
+ * The subscription is active: frames committed from now on will be delivered, or reported in
+ * a `gap` event. This event is sent again after each reconnect.
  */
 export interface Subscribed {
   readonly type: 'subscribed';

@@ -1235,8 +1235,8 @@ type SubscribeRequest_Oldest struct {
 }
 
 type SubscribeRequest_Live struct {
-	// Deliver only frames committed after Subscribed, and any ephemeral frames that were still
-	// in transit to the server. Must be true if set.
+	// Deliver only frames committed after Subscribed, and any that were still in transit:
+	// ephemeral frames, and those from the SQL function fanfare.send. Must be true if set.
 	Live bool `protobuf:"varint,4,opt,name=live,proto3,oneof"`
 }
 

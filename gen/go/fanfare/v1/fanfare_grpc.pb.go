@@ -139,9 +139,10 @@ type FanfareServiceClient interface {
 	// replay are delivered after it.
 	//
 	// The first response is always Subscribed. Every frame committed after that reaches
-	// the subscription. The call lasts until the client cancels it, the stream is closed or
-	// sealed (Closed, then status OK), or the server ends it with an error status. Set no
-	// deadline. While the stream is idle, the server sends a Heartbeat every 15 seconds.
+	// the subscription, or a Gap reports it. The call lasts until the client cancels it, the
+	// stream is closed or sealed (Closed, then status OK), or the server ends it with an error
+	// status. Set no deadline. While the stream is idle, the server sends a Heartbeat every 15
+	// seconds.
 	//
 	// When the server shuts down (DRAINING) or the call reaches its maximum age
 	// (MAX_CALL_AGE), the server sends Reconnect before the status. A client that is not
@@ -571,9 +572,10 @@ type FanfareServiceServer interface {
 	// replay are delivered after it.
 	//
 	// The first response is always Subscribed. Every frame committed after that reaches
-	// the subscription. The call lasts until the client cancels it, the stream is closed or
-	// sealed (Closed, then status OK), or the server ends it with an error status. Set no
-	// deadline. While the stream is idle, the server sends a Heartbeat every 15 seconds.
+	// the subscription, or a Gap reports it. The call lasts until the client cancels it, the
+	// stream is closed or sealed (Closed, then status OK), or the server ends it with an error
+	// status. Set no deadline. While the stream is idle, the server sends a Heartbeat every 15
+	// seconds.
 	//
 	// When the server shuts down (DRAINING) or the call reaches its maximum age
 	// (MAX_CALL_AGE), the server sends Reconnect before the status. A client that is not

@@ -539,8 +539,8 @@ export type SubscribeRequest = Message<"fanfare.v1.SubscribeRequest"> & {
     case: "oldest";
   } | {
     /**
-     * Deliver only frames committed after Subscribed, and any ephemeral frames that were still
-     * in transit to the server. Must be true if set.
+     * Deliver only frames committed after Subscribed, and any that were still in transit:
+     * ephemeral frames, and those from the SQL function fanfare.send. Must be true if set.
      *
      * @generated from field: bool live = 4;
      */
@@ -2847,9 +2847,10 @@ export const FanfareService: GenService<{
    * replay are delivered after it.
    *
    * The first response is always Subscribed. Every frame committed after that reaches
-   * the subscription. The call lasts until the client cancels it, the stream is closed or
-   * sealed (Closed, then status OK), or the server ends it with an error status. Set no
-   * deadline. While the stream is idle, the server sends a Heartbeat every 15 seconds.
+   * the subscription, or a Gap reports it. The call lasts until the client cancels it, the
+   * stream is closed or sealed (Closed, then status OK), or the server ends it with an error
+   * status. Set no deadline. While the stream is idle, the server sends a Heartbeat every 15
+   * seconds.
    *
    * When the server shuts down (DRAINING) or the call reaches its maximum age
    * (MAX_CALL_AGE), the server sends Reconnect before the status. A client that is not
