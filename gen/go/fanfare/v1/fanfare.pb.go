@@ -1236,7 +1236,7 @@ type SubscribeRequest_Oldest struct {
 
 type SubscribeRequest_Live struct {
 	// Deliver only frames committed after Subscribed, and any that were still in transit:
-	// ephemeral frames, and those from the SQL function fanfare.send. Must be true if set.
+	// ephemeral frames, and those from fanfare.send or table triggers. Must be true if set.
 	Live bool `protobuf:"varint,4,opt,name=live,proto3,oneof"`
 }
 

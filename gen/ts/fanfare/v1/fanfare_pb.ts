@@ -540,7 +540,7 @@ export type SubscribeRequest = Message<"fanfare.v1.SubscribeRequest"> & {
   } | {
     /**
      * Deliver only frames committed after Subscribed, and any that were still in transit:
-     * ephemeral frames, and those from the SQL function fanfare.send. Must be true if set.
+     * ephemeral frames, and those from fanfare.send or table triggers. Must be true if set.
      *
      * @generated from field: bool live = 4;
      */
