@@ -70,15 +70,16 @@ func TestMigration_HealthyStartDoesNotWarn(t *testing.T) {
 }
 
 // withSessionCheck is a prefix for a shell script. It makes each psql command fail if the command
-// leaves its session with another search_path, role or setting, which a transaction pooler would
-// pass on to the application.
+// changes its session's search_path, role or other settings, which a transaction pooler would pass
+// on to the application. The session starts with a search_path of its own, as it does with
+// PgBouncer's connect_query.
 //
 // The check commits first, because SET LOCAL looks like SET until --single-transaction has ended.
 const withSessionCheck = `psql() {
-	command psql "$@" --command commit --command "do \$\$ declare changed text; begin
-		select string_agg(name, ', ') into changed from pg_settings where source = 'session';
-		assert changed is null, 'the session keeps the settings ' || changed;
-		assert current_user = session_user, 'the session keeps the role ' || current_user;
+	command psql --command 'set search_path = shop' "$@" --command commit --command "do \$\$ declare settings text; begin
+		select string_agg(name || '=' || setting, ', ') into settings from pg_settings where source = 'session';
+		assert settings = 'search_path=shop', format('the session has the settings %L', settings);
+		assert current_user = session_user, 'the session has the role ' || current_user;
 	end \$\$"
 }
 `
@@ -109,7 +110,7 @@ func TestMigration_DocumentedRepairOfViewsLosesNothing(t *testing.T) {
 	repair := func(url string) {
 		cmd := exec.CommandContext(fx.ctx, "sh", "-ec", withSessionCheck+string(script[1]))
 		cmd.Dir, cmd.Env = t.TempDir(), append(os.Environ(), "OWNER_DATABASE_URL="+url, "SCRATCH_DATABASE_URL="+server.NewDatabase(t),
-			"PATH="+server.BinDir()+string(os.PathListSeparator)+filepath.Dir(testenv.Build(t, "cmd/fanfare")))
+			"PATH="+server.BinDir()+":"+filepath.Dir(testenv.Build(t, "cmd/fanfare"))+":"+os.Getenv("PATH"))
 		output, err := cmd.CombinedOutput()
 		require.NoError(t, err, "%s", output)
 	}
