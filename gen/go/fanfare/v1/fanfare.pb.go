@@ -1526,7 +1526,7 @@ func (*SubscribeResponse_Closed) isSubscribeResponse_Notice() {}
 func (*SubscribeResponse_Reconnect) isSubscribeResponse_Notice() {}
 
 // Subscribed acknowledges a subscription. Every frame that commits after the server sends
-// this notice will be delivered.
+// this notice will be delivered, or reported in a Gap.
 type Subscribed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The stream's newest position; 0-0 if it does not exist or has carried only ephemeral

@@ -729,7 +729,7 @@ export const SubscribeResponseSchema: GenMessage<SubscribeResponse> = /*@__PURE_
 
 /**
  * Subscribed acknowledges a subscription. Every frame that commits after the server sends
- * this notice will be delivered.
+ * this notice will be delivered, or reported in a Gap.
  *
  * @generated from message fanfare.v1.Subscribed
  */
