@@ -338,8 +338,9 @@ func checkServer(server string) error {
 	// gRPC takes a target with an unknown scheme for a host name. In dns://HOST:PORT, it takes
 	// the address for that of a DNS server, and has no name to look up.
 	unknownScheme := resolver.Get(strings.ToLower(scheme)) == nil
-	if unknownScheme || scheme == "dns" && !strings.Contains(rest, "/") {
-		return usagef("invalid --server %q: use %s, without %s://", server, strings.Trim(rest, "/"), scheme)
+	if unknownScheme || scheme == "dns" && !strings.Contains(strings.TrimRight(rest, "/"), "/") {
+		address := strings.Trim(strings.ReplaceAll(server, scheme+"://", ""), "/")
+		return usagef("invalid --server %q: use %s, without %s://", server, address, scheme)
 	}
 	return nil
 }
