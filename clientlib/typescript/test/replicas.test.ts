@@ -317,6 +317,19 @@ for (const [name, shortTimeout] of Object.entries({
   });
 }
 
+test('a timeout sends calls back to a replica in cooldown if it is connected', async (t) => {
+  const { a, b } = await startReplicas(t);
+  const client = newClient(t, [a.address, b.address]);
+  for (const replica of [a, b]) {
+    await client.publish({ channel: 'c' }); // connects, so that the next call times out on an open connection
+    replica.ignorePublish = () => {};
+    await assert.rejects(client.publish({ channel: 'c' }, { timeout: 500 }), { reason: 'OUTCOME_UNKNOWN' });
+    replica.ignorePublish = undefined;
+  }
+  await client.publish({ channel: 'c' });
+  assert.deepEqual([a.publishes, b.publishes], [3, 2]);
+});
+
 test('a timeout on the only connected replica does not send calls back to a silent host', async (t) => {
   const { b } = await startReplicas(t);
   const client = newClient(t, [await startHost(t), b.address], { connectTimeout: 60_000 });
