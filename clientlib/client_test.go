@@ -325,7 +325,9 @@ func TestClient_SurvivesChaos(t *testing.T) {
 			})
 		}
 
-		for n := range faults {
+		// All subscriptions may be on one replica, and the random faults may all hit the other.
+		// In that case, continue until a subscription has been interrupted.
+		for n := 0; (n < faults || interruptions.Load() == 0) && ctx.Err() == nil; n++ {
 			i := mathrand.IntN(len(cluster.Proxies))
 			switch fault := []string{"reset", "drain", "refuse", "crash", "cut", "reset"}[n%6]; fault {
 			case "cut":
@@ -344,8 +346,8 @@ func TestClient_SurvivesChaos(t *testing.T) {
 			cluster.Proxies[i].Restore()
 		}
 		stop.Store(true)
-		require.NoError(t, group.Wait())
-		require.Positive(t, interruptions.Load())
+		assert.NoError(t, group.Wait())
+		assert.Positive(t, interruptions.Load(), "no subscription reported an interruption")
 	})
 }
 
