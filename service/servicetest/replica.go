@@ -3,6 +3,7 @@ package servicetest
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net"
@@ -77,7 +78,8 @@ type Replica struct {
 	Client     fanfarev1.FanfareServiceClient
 	TaskClient fanfarev1.TaskServiceClient
 
-	stopOnce sync.Once
+	sqliteFile string // empty unless the store is a SQLite file
+	stopOnce   sync.Once
 }
 
 // Start migrates the store at storeURL (postgres://..., sqlite:PATH or sqlite::memory:),
@@ -109,6 +111,9 @@ func Start(t testing.TB, storeURL string, options ...func(*Config)) *Replica {
 	require.NoError(t, err, "open store")
 	r.Store, r.Bus, r.Listener = store.Backend, store.Bus, store.Listener
 	r.ListenerBus, _ = store.Bus.(*listener.Bus)
+	if s, ok := store.Backend.(*sqlitebacklog.Store); ok && s.Path() != sqlitebacklog.MemoryPath {
+		r.sqliteFile = s.Path()
+	}
 	if cfg.WrapStore != nil {
 		cfg.WrapStore(store)
 	}
@@ -149,6 +154,7 @@ func (r *Replica) Connect() (*grpc.ClientConn, error) {
 
 // Stop stops the replica without a graceful shutdown, so clients see a crash. If a component
 // of the replica has failed, Stop returns the first such error. Later calls return nil.
+// Once Stop has returned, another replica can open the store.
 func (r *Replica) Stop() (err error) {
 	r.stopOnce.Do(func() {
 		r.Replica.Stop()
@@ -156,6 +162,9 @@ func (r *Replica) Stop() (err error) {
 		select {
 		case err = <-r.Failed():
 		default:
+		}
+		if r.sqliteFile != "" {
+			err = errors.Join(err, testenv.AwaitUnlocked(r.sqliteFile))
 		}
 	})
 	return err

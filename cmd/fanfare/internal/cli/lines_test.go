@@ -193,7 +193,8 @@ func TestPublishLines_BoundsLinesAfterUnconfirmedLine(t *testing.T) {
 
 func TestPublishLines_SurvivesServerRestart(t *testing.T) {
 	t.Parallel()
-	flags := []string{"--store", "sqlite:" + filepath.Join(t.TempDir(), "db"), "--grpc", socketAddress(t)}
+	file := filepath.Join(t.TempDir(), "db")
+	flags := []string{"--store", "sqlite:" + file, "--grpc", socketAddress(t)}
 	s := startServer(t, flags...)
 	stdin, writer := io.Pipe()
 	defer writer.Close()
@@ -202,6 +203,7 @@ func TestPublishLines_SurvivesServerRestart(t *testing.T) {
 	publisher.await(`-1\n`)
 	s.stop().expect(exitOK)
 	fmt.Fprintln(writer, "b")
+	require.NoError(t, testenv.AwaitUnlocked(file))
 	s = startServer(t, flags...)
 	require.NoError(t, writer.Close())
 	publisher.wait().expect(exitOK)

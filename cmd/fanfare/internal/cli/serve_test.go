@@ -123,7 +123,8 @@ func TestServe_SQLiteErrors(t *testing.T) {
 func TestServe_ListenErrors(t *testing.T) {
 	t.Parallel()
 	// All cases share a data directory, so each failed start must release the store's lock.
-	sh := newShell(t).withEnv("FANFARE_DATA_DIR=" + t.TempDir())
+	dir := t.TempDir()
+	sh := newShell(t).withEnv("FANFARE_DATA_DIR=" + dir)
 	for address, want := range map[string]string{
 		listenTCP(t).Addr().String():                       "address already in use",
 		startServer(t, "--grpc", socketAddress(t)).address: "address already in use",
@@ -132,6 +133,7 @@ func TestServe_ListenErrors(t *testing.T) {
 	} {
 		for _, flag := range []string{"--grpc", "--http"} {
 			sh.run(serveOnFreePorts, flag, address).expectError(exitFailed, address+": "+want, "use "+flag)
+			require.NoError(t, testenv.AwaitUnlocked(filepath.Join(dir, dataFile)))
 		}
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"io"
 	"net/http"
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -130,12 +131,14 @@ func TestSubscribe_ReportsGap(t *testing.T) {
 func TestSubscribe_SurvivesRestart(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
-	flags := []string{"--data-dir", t.TempDir(), "--grpc", socketAddress(t)}
+	dir := t.TempDir()
+	flags := []string{"--data-dir", dir, "--grpc", socketAddress(t)}
 	s := newShell(t).serve(flags...)
 	position := strings.TrimSpace(s.mustRun("publish c s --data before"))
 	subscriber := s.start("subscribe c s --count 2")
 	subscriber.await("caught up")
 	s.stop().expect(exitOK)
+	require.NoError(t, testenv.AwaitUnlocked(filepath.Join(dir, dataFile)))
 	newShell(t).serve(flags...).mustRun("publish c s --data after")
 	r := subscriber.wait().expect(exitOK, "interrupted at "+position, "DRAINING")
 	require.Equal(t, "before\nafter\n", r.stdout)
