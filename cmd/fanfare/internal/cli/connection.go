@@ -339,6 +339,7 @@ func checkServer(server string) error {
 	// the address for that of a DNS server, and has no name to look up.
 	unknownScheme := resolver.Get(strings.ToLower(scheme)) == nil
 	if unknownScheme || scheme == "dns" && !strings.Contains(strings.TrimRight(rest, "/"), "/") {
+		scheme = scheme[strings.LastIndex(scheme, ",")+1:] // the URL may follow other addresses in a list
 		address := strings.Trim(strings.ReplaceAll(server, scheme+"://", ""), "/")
 		return usagef("invalid --server %q: use %s, without %s://", server, address, scheme)
 	}
