@@ -12,9 +12,11 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -83,6 +85,33 @@ func TestModel(t *testing.T) {
 			})
 		}
 	}
+}
+
+// TestModel reaches this case only about once in a few thousand runs. The subscriber is still
+// replaying when the rest of its epoch is deleted and the stream reopens.
+func TestModel_EpochDeletedDuringReplay(t *testing.T) {
+	withHub(t, Config{TailFrames: 2}, func(t *testing.T, fx *fixture) {
+		stream := &modelStream{name: ordersStream}
+		fx.publishEphemerals(ordersStream, 0, 1)
+		fx.publishDurables(ordersStream, 0, 5)
+		s := fx.subscribe(ordersStream, Oldest())
+
+		fx.bus.pause()
+		fx.bus.publishByReference(ordersStream, "deleted")
+		fx.store.trim(ordersStream, 0)
+		stream.trims.Add(1)
+		fx.bus.close(ordersStream)
+		stream.closes.Add(1)
+		fx.bus.publish(ordersStream, "reopened")
+		fx.bus.resume()
+		synctest.Wait()
+
+		c := &modelClient{modelRun: &modelRun{fixture: fx}, stream: stream}
+		for _, reason := range []GapReason{GapEphemeralMaybeMissed, GapEphemeralMaybeMissed, GapEpochChanged} {
+			require.NoError(t, c.checkNotice(s.expectGap(reason)))
+		}
+		expectPayloads(t, s.readDurables(1), []string{"reopened"})
+	})
 }
 
 func newModelRun(t *testing.T, seed uint64, faults string, maxDirectWakes int) *modelRun {
@@ -264,8 +293,9 @@ type modelClient struct {
 	position backlog.Position
 	frames   int
 	notices  []Notice
-	// awaitsEpochChange is true after a GapEphemeralMaybeMissed that no outage explains.
-	awaitsEpochChange bool
+	// unexplainedGaps counts the GapEphemeralMaybeMissed notices that no outage explains.
+	// A GapEpochChanged must follow them.
+	unexplainedGaps int
 }
 
 func (c *modelClient) readUntilFinalFrame(ctx context.Context) error {
@@ -307,7 +337,7 @@ func (c *modelClient) readSubscription(ctx context.Context, sub *Subscription, s
 	if subscribed.Resumed && s.position.Sequence != c.position.Sequence {
 		return false, fmt.Errorf("resumed after %s, asked for %s", s.position, c.position)
 	}
-	c.notices, c.awaitsEpochChange = nil, false
+	c.notices, c.unexplainedGaps = nil, 0
 	for range c.random.IntN(60) {
 		readCtx, cancel := context.WithTimeout(ctx, time.Duration(1+c.random.IntN(30))*time.Millisecond)
 		framesBefore := len(s.durable)
@@ -355,10 +385,12 @@ func (c *modelClient) stall() { time.Sleep(time.Duration(c.random.IntN(5000)) * 
 // reported seal was committed. n is nil for a delivery of frames.
 func (c *modelClient) checkNotice(n Notice) error {
 	g, isGap := n.(Gap)
-	if c.awaitsEpochChange && (!isGap || g.Reason != GapEpochChanged) {
+	if g.Reason == GapEpochChanged {
+		c.unexplainedGaps = 0
+	}
+	if c.unexplainedGaps > 0 && g.Reason != GapEphemeralMaybeMissed {
 		return fmt.Errorf("ephemeral gap without a cause, followed by %+v", n)
 	}
-	c.awaitsEpochChange = false
 	if n == nil {
 		return nil
 	}
@@ -373,8 +405,10 @@ func (c *modelClient) checkNotice(n Notice) error {
 		c.ephemeralGapCount.Add(1)
 		return nil
 	}
-	if g.Reason == GapEphemeralMaybeMissed {
-		c.awaitsEpochChange = true // a move to another epoch can skip ephemeral frames
+	// A move to another epoch can skip ephemeral frames. The hub may report that twice: when it
+	// abandons the old tail, and when it moves the subscription.
+	if g.Reason == GapEphemeralMaybeMissed && c.unexplainedGaps < 2 {
+		c.unexplainedGaps++
 		return nil
 	}
 	closed, trimmed, lost := c.stream.closes.Load() > 0, c.stream.trims.Load() > 0, c.stream.commitLosses.Load() > 0
