@@ -157,6 +157,8 @@ func (r *Replica) Connect() (*grpc.ClientConn, error) {
 // Once Stop has returned, another replica can open the store.
 func (r *Replica) Stop() (err error) {
 	r.stopOnce.Do(func() {
+		// A process that crashes cannot report that its members have left.
+		r.Server.Presence().Drain()
 		r.Replica.Stop()
 		_ = r.Conn.Close()
 		select {
