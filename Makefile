@@ -225,9 +225,9 @@ apidiff: $(APIDIFF) $(FANFARE_TEST_PREVIOUS_SOURCE)/bin/fanfare # Check that the
 proto-baseline: $(TOOLS)/generate/npm-installed # Record the protobuf API of a release, which lint-proto then protects
 	$(BUF) build --exclude-source-info --output proto/baseline.binpb
 
-.PHONY: lint lint-go lint-docs lint-proto lint-python lint-browser lint-console lint-actions lint-version generate generate-copy browser console docs
+.PHONY: lint lint-go lint-docs lint-proto lint-python lint-js lint-browser lint-console lint-actions lint-version generate generate-copy browser console docs
 
-lint: lint-go lint-docs lint-proto lint-python lint-browser lint-console lint-actions lint-version ## Run all linters
+lint: lint-go lint-docs lint-proto lint-python lint-js lint-browser lint-console lint-actions lint-version ## Run all linters
 
 lint-go: $(GOLANGCI_LINT) # Run golangci-lint, and go vet on the benchmark modules
 	$(GOLANGCI_LINT) run
@@ -248,6 +248,9 @@ lint-proto: $(GENERATORS) # Lint the protobuf files, and check for breaking chan
 lint-python: $(TOOLS)/lint/pip-installed # Check the Python client and examples with ruff and mypy
 	cd clientlib/python && export PATH='$(TOOLS)/lint/bin':"$$PATH" && \
 		ruff check . ../../examples/{llm-stream,stubs} && ruff format --diff . ../../examples/{llm-stream,stubs} && python -m mypy
+
+lint-js: $(TOOLS)/lint/npm-installed # Run ESLint on JavaScript and TypeScript, except the files in deploy/dev/eslint-ignore.txt
+	NODE_PATH='$(TOOLS)/lint/node_modules' '$(TOOLS)/lint/node_modules/.bin/eslint' --config deploy/dev/eslint.config.cjs --max-warnings 0 .
 
 lint-browser: # Type-check the browser client and check that fanfare.js is up to date
 	@clientlib/browser/setup.sh
