@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import abc
+import contextvars
 import copy
 import threading
 from collections import deque
@@ -162,7 +163,8 @@ class PublisherBase(abc.ABC):
             if batch.failed:
                 self._failure = StoredError(next(result for result in results if isinstance(result, Exception)))
         for queued, result in zip(finished, results):
+            # The future's callbacks must not change the context of later callbacks, or of the token callback.
             if isinstance(result, Exception):
-                queued.result.set_exception(result)
+                contextvars.copy_context().run(queued.result.set_exception, result)
             else:
-                queued.result.set_result(result)
+                contextvars.copy_context().run(queued.result.set_result, result)

@@ -34,7 +34,7 @@ class Replica(rpc.FanfareServiceServicer, task_pb2_grpc.TaskServiceServicer):
     """Streams the items that the test passes to `send`, and records requests."""
 
     def __init__(self, test: unittest.TestCase) -> None:
-        self.health: Optional[bytes] = NOT_SERVING  # None answers NOT_FOUND, like 0.2.0
+        self.health: Optional[bytes] = NOT_SERVING  # None answers NOT_FOUND
         self.checks: list[bytes] = []
         self.calls: list[queue.SimpleQueue[Any]] = []
         self.work_requests: list[task_pb2.WorkRequest] = []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import inspect
 import io
 import logging
@@ -329,6 +330,23 @@ class ThreadedTest(unittest.TestCase):
             # lease.
             self.assertEqual(worker._retry_delay(error, 0), 600)
         self.assertEqual([record.levelname for record in logs.records], ["INFO"])
+
+    def test_each_task_has_its_own_context(self) -> None:
+        tenant = contextvars.ContextVar("tenant", default=b"")
+        inherited: list[bytes] = []
+
+        def handler(task: Task) -> None:
+            inherited.append(tenant.get())
+            tenant.set(task.payload)
+
+        self.enqueue(b"acme")
+        self.enqueue(b"globex")
+        # Unlike start_worker, this does not move an asyncio handler to a thread with a copy of the context.
+        worker = self.client.work("c", self.group, handler)
+        self.addCleanup(worker.wait)
+        self.addCleanup(worker.close)
+        self.wait_for_states("COMPLETED 1", "COMPLETED 1")
+        self.assertEqual(inherited, [b"", b""])
 
     def test_reconnect_keeps_handlers_and_resends_results(self) -> None:
         # A restart pauses lease expiry, so it would disturb the tests that share a server.

@@ -1,3 +1,4 @@
+import { AsyncResource } from 'node:async_hooks';
 import { PassThrough, type Readable, type Writable } from 'node:stream';
 import { inspect, types } from 'node:util';
 
@@ -22,6 +23,8 @@ import { failRequest, leaseToProto, PermanentFailure, RetryAfter, taskFromProto,
  * still running 10 s later, the worker reports it and gives its slot to another task.
  *
  * A handler that blocks the event loop also blocks lease extensions and `handlerTimeout`.
+ *
+ * Each task starts with its own copy of the `AsyncLocalStorage` context of the call of `work`.
  */
 export type TaskHandler = (task: Task, signal: AbortSignal) => unknown;
 
@@ -126,6 +129,8 @@ export class Worker {
   /** When a failed request was last reported, by error reason. */
   readonly #warnedAt = new Map<string, number>();
   readonly #deps: WorkerDeps;
+  /** The asynchronous context in which the application started the worker. */
+  readonly #context = new AsyncResource('FanfareWorker');
   readonly #exitController = new AbortController();
   readonly #leases = new Set<Lease>();
   /**
@@ -173,7 +178,8 @@ export class Worker {
       console.warn('fanfare: worker for channel %j, group %j%s:', channel, group, subject, error);
     };
     this.#onHandlerError = options.onError ?? warn;
-    this.#onError = options.onError ?? ((error, task) => warn(String(error), task));
+    const onError = options.onError ?? ((error, task) => warn(String(error), task));
+    this.#onError = (error, task) => this.#inNewContext(() => onError(error, task));
     this.#limitsWarnings = !options.onError;
   }
 
@@ -279,8 +285,16 @@ export class Worker {
     if (this.#stopping || this.#exitController.signal.aborted) {
       release(lease);
     } else {
-      void this.#runHandler(lease);
+      this.#inNewContext(() => void this.#runHandler(lease));
     }
+  }
+
+  /**
+   * Runs the application's code in a copy of the worker's context. Otherwise a store that it sets
+   * with `AsyncLocalStorage.enterWith`, such as a tenant, would stay set for later tasks.
+   */
+  #inNewContext(callback: () => void): void {
+    this.#context.runInAsyncScope(() => new AsyncResource('FanfareTask').runInAsyncScope(callback));
   }
 
   async #runHandler(lease: Lease): Promise<void> {
@@ -348,8 +362,13 @@ export class Worker {
   #abandonLease(lease: Lease, reason: FanfareError): void {
     this.#leases.delete(lease);
     if (!lease.result) {
-      abortHandler(lease, reason);
+      this.#abortHandler(lease, reason);
     }
+  }
+
+  #abortHandler(lease: Lease, reason: FanfareError): void {
+    lease.handlerDeadline = performance.now() + abandonMs;
+    this.#inNewContext(() => lease.controller.abort(reason));
   }
 
   #abandonHandler(lease: Lease): void {
@@ -424,11 +443,11 @@ export class Worker {
         continue; // the token stays valid until the task is claimed again, so still send the result
       }
       if (now >= this.#abortHandlersAt) {
-        abortHandler(lease, new FanfareError('CANCELLED', 'the worker is stopping'));
+        this.#abortHandler(lease, new FanfareError('CANCELLED', 'the worker is stopping'));
         release(lease);
       } else if (now >= lease.handlerDeadline) {
         const error = new FanfareError('DEADLINE_EXCEEDED', `handler timed out after ${this.#handlerTimeout} ms`);
-        abortHandler(lease, error);
+        this.#abortHandler(lease, error);
         setResult(lease, failAction(lease.task, error));
         this.#onError(error, lease.task);
       } else if (expiryError) {
@@ -475,11 +494,6 @@ function checkResult(result: unknown): void {
 
 function encodeRequest(request: Request): Buffer {
   return encode(WorkRequestSchema, create(WorkRequestSchema, request));
-}
-
-function abortHandler(lease: Lease, reason: FanfareError): void {
-  lease.handlerDeadline = performance.now() + abandonMs;
-  lease.controller.abort(reason);
 }
 
 function setResult(lease: Lease, result: Action): void {

@@ -1,4 +1,5 @@
 import assert from 'node:assert/strict';
+import { AsyncLocalStorage } from 'node:async_hooks';
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { test, type TestContext } from 'node:test';
@@ -49,6 +50,36 @@ async function setUp(t: TestContext) {
     hoursUntilDue: async (index = 0) => Math.round((Number((await listTasks())[index]!.due!.seconds) * 1000 - Date.now()) / hour),
   };
 }
+
+test('each task has its own context, which starts as that of the call of work', async (t) => {
+  const { stop, enqueue, work, cancel, waitForStates } = await setUp(t);
+  const storage = new AsyncLocalStorage<string>();
+  const seen: string[] = [];
+  const enter = (name: string) => {
+    seen.push(`${name} sees ${storage.getStore()}`);
+    storage.enterWith(name);
+  };
+  for (let i = 0; i < 3; i++) {
+    await enqueue({ maxAttempts: 1 });
+  }
+  const worker = storage.run('work', () => work({ lease: 1500, onError: (_, task) => enter(`onError ${task?.id}`) }, async (task, signal) => {
+    enter(`handler ${task.id}`);
+    if (task.id === 1n) {
+      throw new Error('failed');
+    } else if (task.id === 2n) {
+      signal.addEventListener('abort', () => enter('abort listener'));
+      await Promise.all([once(signal, 'abort'), cancel(task)]);
+    }
+  }));
+  await waitForStates('DEAD 1', 'CANCELED 1', 'COMPLETED 1');
+  stop.abort();
+  await worker;
+  assert.deepEqual(seen, [
+    'handler 1 sees work', 'onError 1 sees handler 1',
+    'handler 2 sees work', 'onError 2 sees work', 'abort listener sees work',
+    'handler 3 sees work',
+  ]);
+});
 
 test('claims, extends, fails and completes a task by ID', async (t) => {
   const { client, enqueue, states, hoursUntilDue } = await setUp(t);
