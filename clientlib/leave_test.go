@@ -18,7 +18,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
-// countingHealth is a health service that counts its checks. Like a 0.2.0 server, it does not know
+// countingHealth is a health service that counts its checks. It does not know
 // the service "stable" until setStable is called.
 type countingHealth struct {
 	*health.Server

@@ -67,13 +67,13 @@ func (c *publishCall) ack(payload string) {
 
 func (c *publishCall) ackWith(payload string, result *fanfarev1.PublishResponse) {
 	c.respond(&fanfarev1.PublishPipelineResponse{
-		RequestId: c.requestIDs[payload], SupportsIndependentFrames: true, Outcome: &fanfarev1.PublishPipelineResponse_Published{Published: result},
+		RequestId: c.requestIDs[payload], Outcome: &fanfarev1.PublishPipelineResponse_Published{Published: result},
 	})
 }
 
 func (c *publishCall) reject(payload string, e *fanfarev1.Error) {
 	c.respond(&fanfarev1.PublishPipelineResponse{
-		RequestId: c.requestIDs[payload], SupportsIndependentFrames: true, Outcome: &fanfarev1.PublishPipelineResponse_Error{Error: e},
+		RequestId: c.requestIDs[payload], Outcome: &fanfarev1.PublishPipelineResponse_Error{Error: e},
 	})
 }
 
@@ -535,7 +535,7 @@ func TestPublisher_ClientSideRejection(t *testing.T) {
 			requireResults(t, pending)
 		})
 		runSynctest(t, name+" in a combined message", func(t *testing.T) {
-			server, _, pending := queueBehindHeldFrame(t, true, frames, test.option)
+			server, _, pending := queueBehindHeldFrame(t, frames, test.option)
 			<-pending[2].Done() // it aborts a second RPC, which carries the frames one by one
 			synctest.Wait()
 			for len(server.calls) > 0 {
@@ -579,20 +579,13 @@ func (s heldStream) SendMsg(m any) error {
 	return s.ClientStream.SendMsg(m)
 }
 
-// queueBehindHeldFrame publishes the frame "first", which the server acknowledges, and the frame
-// "held", behind which it queues the given frames. It then lets all messages through.
-func queueBehindHeldFrame(t *testing.T, serverCombines bool, frames []clientlib.FrameInput, options ...grpc.DialOption) (*fakeServer, *publishCall, []*clientlib.Pending) {
-	proceed := make(chan struct{}, 1)
+// queueBehindHeldFrame publishes the frame "held", behind which it queues the given frames. It then
+// lets all messages through.
+func queueBehindHeldFrame(t *testing.T, frames []clientlib.FrameInput, options ...grpc.DialOption) (*fakeServer, *publishCall, []*clientlib.Pending) {
+	proceed := make(chan struct{})
 	server, p := newFakePublisher(t, append(options, holdSends(proceed))...)
-	proceed <- struct{}{}
-	enqueue(t, p, "s", "first")
-	call := server.acceptPublishPipeline()
-	call.expect("first")
-	call.respond(&fanfarev1.PublishPipelineResponse{
-		RequestId: call.requestIDs["first"], SupportsIndependentFrames: serverCombines,
-		Outcome: &fanfarev1.PublishPipelineResponse_Published{Published: &fanfarev1.PublishResponse{}},
-	})
 	enqueue(t, p, "s", "held")
+	call := server.acceptPublishPipeline()
 	synctest.Wait()
 	var pending []*clientlib.Pending
 	for _, f := range frames {
@@ -605,18 +598,16 @@ func queueBehindHeldFrame(t *testing.T, serverCombines bool, frames []clientlib.
 func TestPublisher_CombinesWaitingFrames(t *testing.T) {
 	small, large, invalid := frame("s", "x"), frame("s", strings.Repeat("x", 40<<10)), frame("\xff", "x")
 	for name, test := range map[string]struct {
-		serverCombines bool
-		frames         []clientlib.FrameInput
-		messageSizes   []int
+		frames       []clientlib.FrameInput
+		messageSizes []int
 	}{
-		"small frames":             {true, []clientlib.FrameInput{small, small, small}, []int{3}},
-		"size limit":               {true, []clientlib.FrameInput{large, small, large, large}, []int{2, 1, 1}},
-		"frame limit":              {true, slices.Repeat([]clientlib.FrameInput{ephemeral("", "")}, 1001), []int{1000, 1}},
-		"gap in the request IDs":   {true, []clientlib.FrameInput{small, invalid, small, small}, []int{1, 2}},
-		"server of an old version": {false, []clientlib.FrameInput{small, small, small}, []int{1, 1, 1}},
+		"small frames":           {[]clientlib.FrameInput{small, small, small}, []int{3}},
+		"size limit":             {[]clientlib.FrameInput{large, small, large, large}, []int{2, 1, 1}},
+		"frame limit":            {slices.Repeat([]clientlib.FrameInput{ephemeral("", "")}, 1001), []int{1000, 1}},
+		"gap in the request IDs": {[]clientlib.FrameInput{small, invalid, small, small}, []int{1, 2}},
 	} {
 		runSynctest(t, name, func(t *testing.T) {
-			_, call, _ := queueBehindHeldFrame(t, test.serverCombines, test.frames)
+			_, call, _ := queueBehindHeldFrame(t, test.frames)
 			call.expect("held")
 			for _, size := range test.messageSizes {
 				request, err := call.stream.Recv()
@@ -631,7 +622,7 @@ func TestPublisher_CombinesWaitingFrames(t *testing.T) {
 func TestPublisher_ResendsSinglyIfClientRefusesCombinedMessage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, b := strings.Repeat("a", sendLimit*2/3), strings.Repeat("b", sendLimit*2/3)
-		server, _, pending := queueBehindHeldFrame(t, true, []clientlib.FrameInput{ephemeral("s", a), ephemeral("s", b)},
+		server, _, pending := queueBehindHeldFrame(t, []clientlib.FrameInput{ephemeral("s", a), ephemeral("s", b)},
 			grpc.WithDefaultCallOptions(grpc.MaxCallSendMsgSize(sendLimit)))
 		server.acceptPublishPipeline().expectAndAck("held", a, b)
 		requirePublished(t, pending...)
@@ -661,6 +652,7 @@ func TestPublisher_CopiesExpected(t *testing.T) {
 		proceed := make(chan struct{})
 		server, p := newFakePublisher(t, holdSends(proceed))
 		enqueue(t, p, "s", "held")
+		synctest.Wait()
 		f := frame("s", "conditional")
 		f.Expected = &clientlib.Expected{Sequence: 1}
 		pending := enqueueFrame(t, p, f)

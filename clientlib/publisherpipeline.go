@@ -64,9 +64,6 @@ type pipeline struct {
 	isolating bool
 	// poisonAttempts counts consecutive RPCs aborted by the isolated frame.
 	poisonAttempts int
-	// serverCombines is true once the current RPC's server has confirmed that one rejected frame
-	// does not abort the others in its message.
-	serverCombines bool
 	// neverCombine is true once the client's own gRPC stack has refused a message with several frames.
 	neverCombine bool
 	ackTimers    ackTimers
@@ -199,7 +196,7 @@ func (p *Publisher) nextMessage() (frames []*Pending, finished bool) {
 
 // canAppendLocked reports whether f may join a message, which would then have the given size.
 func (p *Publisher) canAppendLocked(message []*Pending, f *Pending, bytes int) bool {
-	return p.serverCombines && !p.neverCombine && f.id == message[len(message)-1].id+1 &&
+	return !p.neverCombine && f.id == message[len(message)-1].id+1 &&
 		bytes <= maxCombinedBytes && len(message) < maxCombinedFrames
 }
 
@@ -289,14 +286,13 @@ func (p *Publisher) finished() bool {
 }
 
 // handleAcks handles the acknowledgments of one response.
-func (p *Publisher) handleAcks(acks []*fanfarev1.PublishPipelineResponse, serverCombines bool) {
+func (p *Publisher) handleAcks(acks []*fanfarev1.PublishPipelineResponse) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.left {
 		return // a rejection that raced with the cancellation would undo leaveIfSafeLocked's check
 	}
 	defer p.leaveIfSafeLocked()
-	p.serverCombines = serverCombines
 	before := len(p.inFlight)
 	for _, ack := range acks {
 		p.handleAckLocked(ack)

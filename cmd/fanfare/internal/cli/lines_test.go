@@ -74,10 +74,11 @@ func unknownOutcomeResponse(line uint64) proto.Message {
 	return failedResponse(line, codes.Unknown, fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN)
 }
 
-// recvLines receives up to limit requests and returns how many it received.
+// recvLines receives messages until they have carried at least limit lines, and returns the number of lines.
 func (c *fakeCall) recvLines(limit int) (n int) {
-	for n < limit && c.RecvMsg(new(fanfarev1.PublishPipelineRequest)) == nil {
-		n++
+	var request fanfarev1.PublishPipelineRequest
+	for n < limit && c.RecvMsg(&request) == nil {
+		n += 1 + len(request.GetMoreFrames())
 	}
 	return n
 }
