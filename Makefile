@@ -208,7 +208,7 @@ bench-tasks: # Compare the task queue with River (about five minutes, on an idle
 bench-go: # Run the Go benchmarks
 	$(WITH_POSTGRES) go test -p 1 -run '^$$' -bench . -benchmem -timeout 60m ./...
 
-.PHONY: release release-check vulncheck apidiff proto-baseline
+.PHONY: release release-check vulncheck apidiff proto-baseline fixtures
 
 release: $(RELEASE_TOOLS) # Build the artifacts of the current commit into bin/release; limit them with PLATFORMS=linux_amd64
 	$(WITH_RELEASE_TOOLS) deploy/dev/release.sh
@@ -224,6 +224,12 @@ apidiff: $(APIDIFF) $(FANFARE_TEST_PREVIOUS_SOURCE)/bin/fanfare # Check that the
 
 proto-baseline: $(TOOLS)/generate/npm-installed # Record the protobuf API of a release, which lint-proto then protects
 	$(BUF) build --exclude-source-info --output proto/baseline.binpb
+
+# The oldest supported PostgreSQL writes the dump, so that every version can load it.
+COMMIT ?= HEAD
+fixtures: # Add to backlog/fixtures the databases that COMMIT (default HEAD) writes, unless their versions are there
+	commit=$$(git rev-parse --short=8 '$(COMMIT)^{commit}') && binary='$(TOOLS)'/source-$$commit/bin/fanfare && $(MAKE) "$$binary" && \
+		POSTGRES_VERSION=$(firstword $(POSTGRES_VERSIONS)) $(WITH_POSTGRES) go test ./backlog/fixtures -v $(TEST_ARGS) -record "$$binary" -commit "$$commit"
 
 .PHONY: lint lint-go lint-docs lint-proto lint-python lint-js lint-browser lint-console lint-actions lint-version generate generate-copy browser console docs
 

@@ -24,7 +24,9 @@ type SchemaPin struct {
 // CheckReleasedSchemas fails if installations of a released version could not use or upgrade
 // to the store's schema. released maps each release to its pin, and must include the newest
 // release in CHANGELOG.md. migrations and checksum describe the working tree.
-func CheckReleasedSchemas(t *testing.T, released map[string]SchemaPin, migrations []string, checksum string) {
+//
+// Each released version must also have a fixture, whose name starts with store.
+func CheckReleasedSchemas(t *testing.T, store string, released map[string]SchemaPin, migrations []string, checksum string) {
 	t.Helper()
 	pin := func(version int) SchemaPin {
 		hash := sha256.Sum256([]byte(strings.Join(migrations[:version], "\x00")))
@@ -40,6 +42,8 @@ func CheckReleasedSchemas(t *testing.T, released map[string]SchemaPin, migration
 				"the SQL of release %s was edited, so existing installations would refuse this build; "+
 					"add migrations/%04d_topic.sql, even if it holds only a comment", release, want.Version+1)
 		}
+		require.DirExists(t, filepath.Join(testenv.Root(t), "backlog", "fixtures", "testdata", fmt.Sprintf("%s-%02d", store, want.Version)),
+			"release %s has no stored fixture; commit its SQL and run make fixtures", release)
 	}
 	changelog, err := os.ReadFile(filepath.Join(testenv.Root(t), "CHANGELOG.md"))
 	require.NoError(t, err)

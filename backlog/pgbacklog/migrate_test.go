@@ -32,7 +32,7 @@ func TestReleasedSchemasAreUnchanged(t *testing.T) {
 	for version := 1; version <= schemaVersion; version++ {
 		migrations = append(migrations, embeddedSchema.migrations[version])
 	}
-	backlogtest.CheckReleasedSchemas(t, map[string]backlogtest.SchemaPin{
+	backlogtest.CheckReleasedSchemas(t, "postgresql", map[string]backlogtest.SchemaPin{
 		"0.1.0":  {Version: 1, Migrations: "ceae774abfd9e613", Checksum: releasedChecksums[1]},
 		"0.2.0":  {Version: 2, Migrations: "1b13844052dd005f", Checksum: releasedChecksums[2]},
 		"0.3.0":  {Version: 3, Migrations: "b00611ce87262d8a", Checksum: releasedChecksums[3]},

@@ -272,7 +272,7 @@ func TestOpen_NewerSchema(t *testing.T) {
 
 func TestReleasedSchemasAreUnchanged(t *testing.T) {
 	t.Parallel()
-	backlogtest.CheckReleasedSchemas(t, map[string]backlogtest.SchemaPin{
+	backlogtest.CheckReleasedSchemas(t, "sqlite", map[string]backlogtest.SchemaPin{
 		"0.1.0":  {Version: 1, Migrations: "f557c241f6ec31da", Checksum: fmt.Sprint(releasedChecksums[1])},
 		"0.2.0":  {Version: 2, Migrations: "499d56a8b0db6c3a", Checksum: fmt.Sprint(releasedChecksums[2])},
 		"0.3.0":  {Version: 2, Migrations: "499d56a8b0db6c3a", Checksum: fmt.Sprint(releasedChecksums[2])},
