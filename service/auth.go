@@ -17,6 +17,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/internal/forwarded"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
@@ -89,11 +90,12 @@ func (s *Server) admitCaller(ctx context.Context, method string, caller *auth.Id
 
 // verifyCaller verifies the call's bearer token. Calls over a Unix socket need no token,
 // because the socket's file mode controls access. If such a call sends a token anyway,
-// the token's permissions apply.
+// the token's permissions apply. A call that a proxy or an edge without keys has relayed needs
+// a token, because its client has not passed the file mode.
 func (s *Server) verifyCaller(ctx context.Context) (*auth.Identity, error) {
 	values := metadata.ValueFromIncomingContext(ctx, authorizationKey)
 	switch {
-	case len(values) == 0 && isUnixSocket(ctx):
+	case len(values) == 0 && isUnixSocket(ctx) && !forwarded.Any(incomingHeader(ctx)):
 		return trustedIdentity, nil
 	case len(values) == 0:
 		return nil, errNoToken
@@ -109,6 +111,36 @@ func (s *Server) verifyCaller(ctx context.Context) (*auth.Identity, error) {
 		return nil, err
 	}
 	return caller, s.checkToken(caller)
+}
+
+func incomingHeader(ctx context.Context) forwarded.Header {
+	return func(name string) []string { return metadata.ValueFromIncomingContext(ctx, name) }
+}
+
+func refuseForwardedUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	if err := checkForwarded(ctx, info.FullMethod); err != nil {
+		return nil, err
+	}
+	return handler(ctx, req)
+}
+
+func refuseForwardedStream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+	if err := checkForwarded(stream.Context(), info.FullMethod); err != nil {
+		return err
+	}
+	return handler(srv, stream)
+}
+
+// checkForwarded keeps a proxy from exposing a server that has no keys. In-process calls come from
+// the application, or from the HTTP gateway, which has its own check.
+func checkForwarded(ctx context.Context, method string) error {
+	if methods[method].Public || isInProcess(ctx) {
+		return nil
+	}
+	if err := forwarded.Check(incomingHeader(ctx)); err != nil {
+		return &rpcError{code: codes.PermissionDenied, reason: fanfarev1.ErrorReason_ERROR_REASON_PERMISSION_DENIED, message: err.Error()}
+	}
+	return nil
 }
 
 var errNoToken = fmt.Errorf("%w: no token provided", auth.ErrInvalid)

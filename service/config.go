@@ -104,8 +104,11 @@ type Config struct {
 	// outbox.
 	Outbox backlog.OutboxReader
 	// Verifier verifies the bearer token in each call's "authorization" metadata. Nil
-	// disables authentication and permits every call.
+	// disables authentication and permits every call, except those that a proxy has forwarded from
+	// another machine.
 	Verifier *auth.Verifier
+	// AllowForwarded permits those calls too.
+	AllowForwarded bool
 	// Revocations holds the revoked subjects. If it is set, [Server.FollowRevocations] must run,
 	// and the server is not ready while they are stale. Nil disables the checks.
 	Revocations *auth.Revocations

@@ -25,7 +25,7 @@ import (
 //  2. Transport limits, then logging. Logging wraps the next two steps so that it records
 //     recovered panics and authentication failures.
 //  3. Panic recovery.
-//  4. Authentication and quotas, if enabled.
+//  4. Authentication and quotas or, without keys, refusing the remote clients of a proxy.
 //  5. Streaming only: ending the call when the server drains or the token expires. This
 //     step needs the verified token from step 4.
 //  6. Unary only: reading the request. Earlier interceptors see an empty message, and
@@ -45,6 +45,8 @@ func (s *Server) unaryInterceptors() []grpc.UnaryServerInterceptor {
 	)
 	if s.cfg.Verifier != nil {
 		interceptors = append(interceptors, s.authenticateUnary)
+	} else if !s.cfg.AllowForwarded {
+		interceptors = append(interceptors, refuseForwardedUnary)
 	}
 	return append(interceptors, readRequest, limitUnreadResponses, throttle, s.recheckToken, disableCompressionUnary)
 }
@@ -57,6 +59,8 @@ func (s *Server) streamInterceptors() []grpc.StreamServerInterceptor {
 	)
 	if s.cfg.Verifier != nil {
 		interceptors = append(interceptors, s.authenticateStream)
+	} else if !s.cfg.AllowForwarded {
+		interceptors = append(interceptors, refuseForwardedStream)
 	}
 	return append(interceptors, s.closeOnDrainOrExpiry, limitReflectionRequests, disableCompressionStream)
 }

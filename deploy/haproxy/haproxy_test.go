@@ -124,6 +124,16 @@ func readBody(t *testing.T, response *http.Response) string {
 	return string(body)
 }
 
+// A replica without keys can refuse remote clients only if it learns their addresses.
+func TestClientAddress_IsForwarded(t *testing.T) {
+	t.Parallel()
+	proxy := startProxy(t, edit(t, haproxytest.Config(t), `(?m)^    stick-table`, "    http-request set-src req.hdr(test-client)\n$0"), startReplica(t))
+	for client, want := range map[string]int{"127.0.0.1": http.StatusOK, "203.0.113.7": http.StatusForbidden} {
+		response, _ := send(t, proxy.HTTP, http.MethodGet, "/v1/streams", "Test-Client: "+client, "X-Forwarded-For: 127.0.0.1")
+		require.Equal(t, want, response.StatusCode, client)
+	}
+}
+
 func TestMetrics_ArePrivate(t *testing.T) {
 	t.Parallel()
 	const metric = "fanfare_ready"

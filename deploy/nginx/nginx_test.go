@@ -287,7 +287,7 @@ func TestSSE_IsNotBuffered(t *testing.T) {
 func TestSubscribeOverHTTP_IsNotBuffered(t *testing.T) {
 	t.Parallel()
 	address := pgtest.FreeAddress(t)
-	servicetest.Serve(t, "--store", "sqlite::memory:", "--http", address)
+	servicetest.Serve(t, "--store", "sqlite::memory:", "--http", address, "--insecure-allow-remote") // a default nginx hides its clients
 	for name, nginx := range startProxyVariants(t, address) {
 		for protocol, option := range map[string]connect.ClientOption{"Connect": connect.WithProtoJSON(), "gRPC-Web": connect.WithGRPCWeb()} {
 			t.Run(name+"/"+protocol, func(t *testing.T) {

@@ -60,6 +60,22 @@ type EdgeConfig struct {
 	OnReady func(Addresses)
 }
 
+// relaysAnonymously reports whether the edge cannot authorize browsers, and was not told to serve
+// anyone. Its browsers may then read only what a server gives to any anonymous client.
+func (cfg EdgeConfig) relaysAnonymously() bool {
+	return cfg.Gateway.Verifier == nil && cfg.Gateway.Signer == nil && !cfg.Gateway.AllowForwarded
+}
+
+// viaEdge marks calls as a proxy's (RFC 9110, section 7.6.3), so that a server with keys does not
+// trust them on its Unix socket.
+type viaEdge struct{}
+
+func (viaEdge) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	return map[string]string{"via": "1.1 fanfare-edge"}, nil
+}
+
+func (viaEdge) RequireTransportSecurity() bool { return false }
+
 const (
 	// edgeServiceConfig is a gRPC service config that skips replicas that are
 	// draining or have lost their LISTEN connection. Unlike gRPC's round_robin policy, the
@@ -70,6 +86,7 @@ const (
 	tokenCheckTimeout  = 5 * time.Second
 
 	noReadyServerMessage     = "no ready server is connected"
+	noKeysMessage            = "the servers require tokens, but the edge has no keys; give it the servers' --jwt-* flags and, unless it uses their Unix socket, a token"
 	revocationsDeniedMessage = `cannot read revocations: the edge's token lacks the "edge" permission (fanfare token --edge)`
 )
 
@@ -85,7 +102,11 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	defer lifecycle.Stop()
 
 	// The connection must never go idle, because /healthz reports its state.
-	conn, err := Dial(cfg.Servers, cfg.Credentials, grpc.WithDefaultServiceConfig(edgeServiceConfig), grpc.WithIdleTimeout(0))
+	options := []grpc.DialOption{grpc.WithDefaultServiceConfig(edgeServiceConfig), grpc.WithIdleTimeout(0)}
+	if cfg.relaysAnonymously() {
+		options = append(options, grpc.WithPerRPCCredentials(viaEdge{}))
+	}
+	conn, err := Dial(cfg.Servers, cfg.Credentials, options...)
 	if err != nil {
 		return fmt.Errorf("connect to %s: %w", strings.Join(cfg.Servers, ", "), err)
 	}
@@ -297,6 +318,8 @@ func (e *edge) checkToken(ctx context.Context) (problem string, err error) {
 	switch code := status.Code(err); {
 	case errors.Is(err, io.EOF), code == codes.Unimplemented: // the server checks the token before it returns Unimplemented
 		return "", nil
+	case code == codes.Unauthenticated && e.cfg.relaysAnonymously():
+		return noKeysMessage, err
 	case code == codes.Unauthenticated, code == codes.PermissionDenied:
 		return "edge token rejected: " + status.Convert(err).Message(), err
 	default:

@@ -61,7 +61,7 @@ func (c MonitoringConfig) start(ctx context.Context, lifecycle *replica.Lifecycl
 		ErrorLog:     slog.NewLogLogger(logger.Handler(), slog.LevelDebug),
 	}
 	if tcp, ok := lis.Addr().(*net.TCPAddr); ok && tcp.IP.IsLoopback() {
-		server.Handler = gateway.LoopbackOnly(server.Handler, nil)
+		server.Handler = gateway.LoopbackOnly(server.Handler, nil, "give --metrics-addr another address")
 	}
 	lifecycle.Start("metrics", func(ctx context.Context) error {
 		context.AfterFunc(ctx, func() { _ = server.Close() })

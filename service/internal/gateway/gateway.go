@@ -86,6 +86,9 @@ type Config struct {
 	// protects an unauthenticated server from DNS rebinding. It has no effect unless
 	// the listener is bound to a loopback address.
 	LoopbackOnly bool
+	// AllowForwarded serves requests that a proxy has forwarded from another machine, although
+	// there is neither a Verifier nor a Signer.
+	AllowForwarded bool
 	// TLS enables HTTPS. Its NextProtos must include "h2" for HTTP/2. Nil means plaintext.
 	TLS *tls.Config
 	// Verifier verifies bearer tokens. Nil disables token authentication.
@@ -221,7 +224,11 @@ func New(lis net.Listener, config Config) *Gateway {
 		ErrorLog: log.New(&errorLog{logger: logger}, "", 0),
 	}
 	if tcp, ok := lis.Addr().(*net.TCPAddr); config.LoopbackOnly && ok && tcp.IP.IsLoopback() {
-		g.server.Handler = LoopbackOnly(g.server.Handler, originMatcher(config.AllowedOrigins))
+		g.server.Handler = LoopbackOnly(g.server.Handler, originMatcher(config.AllowedOrigins),
+			"require tokens with the --jwt-* flags, or pass --insecure-allow-remote and --http to serve anyone")
+	}
+	if config.Verifier == nil && config.Signer == nil && !config.AllowForwarded {
+		g.server.Handler = refuseForwarded(g.server.Handler, logger)
 	}
 	g.setHandler(http.NotFoundHandler())
 	return g

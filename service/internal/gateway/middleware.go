@@ -4,9 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"net/http"
-	"net/netip"
 	"net/url"
 	"regexp"
 	"runtime/debug"
@@ -16,6 +14,8 @@ import (
 
 	"github.com/rs/cors"
 
+	"github.com/fanfare-io/fanfare/backlog/logsample"
+	"github.com/fanfare-io/fanfare/service/internal/forwarded"
 	"github.com/fanfare-io/fanfare/service/internal/gateway/transcode"
 )
 
@@ -181,18 +181,18 @@ func rejectUnlistedOrigins(next http.Handler, allowed []string) http.Handler {
 // Host must be localhost or a loopback address, with an optional port. A missing Host
 // header, which HTTP/1.0 permits, is accepted because browsers always send the header.
 // An Origin header, if present, must either name localhost or a loopback address, or be
-// accepted by isAllowedOrigin. isAllowedOrigin may be nil.
-func LoopbackOnly(next http.Handler, isAllowedOrigin func(origin string) bool) http.Handler {
+// accepted by isAllowedOrigin. isAllowedOrigin may be nil. hostRemedy says how to allow other hosts.
+func LoopbackOnly(next http.Handler, isAllowedOrigin func(origin string) bool, hostRemedy string) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.Host != "" && !isLoopback(r.Host) {
-			transcode.Reject(w, http.StatusForbidden, "forbidden Host header: this server accepts only localhost or a loopback address")
+		if r.Host != "" && !forwarded.IsLoopback(r.Host) {
+			transcode.Reject(w, http.StatusForbidden, "forbidden Host header: this server accepts only localhost or a loopback address; "+hostRemedy)
 			return
 		}
 		for _, origin := range r.Header.Values("Origin") {
 			if isAllowedOrigin != nil && isAllowedOrigin(origin) {
 				continue
 			}
-			if u, err := url.Parse(origin); err != nil || !isLoopback(u.Host) {
+			if u, err := url.Parse(origin); err != nil || !forwarded.IsLoopback(u.Host) {
 				transcode.Reject(w, http.StatusForbidden, "forbidden Origin header: this server accepts only loopback and explicitly allowed origins")
 				return
 			}
@@ -201,16 +201,17 @@ func LoopbackOnly(next http.Handler, isAllowedOrigin func(origin string) bool) h
 	})
 }
 
-// isLoopback reports whether a host, with an optional port, is localhost or a loopback
-// address. It does not resolve names.
-func isLoopback(hostport string) bool {
-	host, _, err := net.SplitHostPort(hostport)
-	if err != nil {
-		host = strings.TrimSuffix(strings.TrimPrefix(hostport, "["), "]")
-	}
-	if strings.EqualFold(host, "localhost") {
-		return true
-	}
-	address, err := netip.ParseAddr(host)
-	return err == nil && address.Unmap().IsLoopback()
+// refuseForwarded keeps a proxy from exposing a server that has no keys. It exempts the endpoints
+// for monitoring, which never need a token. It also logs refusals, because an EventSource does not
+// show the response to its user.
+func refuseForwarded(next http.Handler, logger *slog.Logger) http.Handler {
+	var sampler logsample.Sampler
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if err := forwarded.CheckHTTP(r); err != nil && !slices.Contains([]string{"/healthz", "/livez", "/metrics"}, r.URL.Path) {
+			sampler.Log(r.Context(), logger, slog.LevelWarn, "HTTP request refused", "peer.address", r.RemoteAddr, "error", err)
+			transcode.Reject(w, http.StatusForbidden, err.Error())
+			return
+		}
+		next.ServeHTTP(w, r)
+	})
 }

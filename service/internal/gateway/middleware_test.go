@@ -69,7 +69,7 @@ func TestCORS_WildcardOrigins(t *testing.T) {
 
 func TestLoopbackOnly_ChecksHostAndOrigin(t *testing.T) {
 	t.Parallel()
-	handler := LoopbackOnly(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}), originMatcher([]string{"https://allowed.example"}))
+	handler := LoopbackOnly(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}), originMatcher([]string{"https://allowed.example"}), "")
 	for _, tc := range []struct {
 		host, origin string
 		status       int

@@ -363,7 +363,7 @@ func TestRPC_ClientStreamingNeedsGRPCPort(t *testing.T) {
 
 func TestRPC_LogsRealPeerAddress(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, Config{})
+	f := newFixture(t, Config{AllowForwarded: true})
 	spoofedHeader := withHeader("X-Forwarded-For", "192.0.2.1")
 	get(t, f.url+"/v1/streams/get?channel=missing", spoofedHeader)
 	send(t, f.url+fanfarev1.FanfareService_CloseStream_FullMethodName, "{}", spoofedHeader)

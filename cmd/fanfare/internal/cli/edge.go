@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -56,8 +57,8 @@ The edge authorizes each browser in one of two ways:
 
 If both are configured, browsers can exchange a JWT for a signed URL. If only
 --signed-url-key-file is set, your application must sign the URLs with that key.
-If neither is configured, any client can read every stream, so the edge listens
-only on a loopback address or a Unix socket.
+If neither is configured, the edge serves only local clients, and only from
+servers that have no keys either, unless you pass --insecure-allow-remote.
 
 On SIGTERM or SIGINT, /healthz returns 503, the edge keeps serving for
 --drain-delay, and browsers are then asked to reconnect. On a second signal, the
@@ -74,8 +75,9 @@ edge exits immediately.`,
 				return err
 			}
 			p.warnEmptySecurityFlags(cmd, &o.serverOptions)
-			if o.token.credentials() != nil && !o.authRequired() {
-				p.warn(cmd, "warning: the edge has no keys, so any client can read every stream that the edge's token allows; unless those streams are public, give the edge the servers' --jwt-* flags")
+			if o.token.credentials() != nil && !o.remoteAllowed() {
+				return cmp.Or(o.token.check(), usagef("the edge has a token but no keys, so any client could read every stream that the token allows; "+
+					"give the edge the servers' --jwt-* flags, or pass --insecure-allow-remote if those streams are public"))
 			}
 			if o.upstreamTLS == (clientTLS{}) {
 				p.warnIfEmpty(cmd, "TLS to --server is off", "tls", "tls-ca-file", "tls-client-cert-file", "tls-server-name")

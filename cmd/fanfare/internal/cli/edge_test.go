@@ -154,7 +154,7 @@ func TestEdge_ReportsUnusableToken(t *testing.T) {
 	t.Parallel()
 	s := startServer(t, "--jwt-secret-file", tempFile(t, testSecret))
 	tokenFile := tempFile(t, "invalid")
-	url := s.start(edgeOnFreePort, "--token-file", tokenFile).url()
+	url := s.start(edgeOnFreePort, "--token-file", tokenFile, "--insecure-allow-remote").url()
 	awaitHealth(t, url, http.StatusServiceUnavailable, "edge token rejected")
 	require.NoError(t, os.Remove(tokenFile))
 	require.NotContains(t, awaitHealth(t, url, http.StatusServiceUnavailable, "cannot read edge token"), tokenFile)
@@ -181,7 +181,7 @@ func TestEdge_ReportsExpiringToken(t *testing.T) {
 	token, err := jwt.NewWithClaims(jwt.SigningMethodHS256, claims).SignedString([]byte(testSecret))
 	require.NoError(t, err)
 	tokenFile := tempFile(t, token)
-	url := startServer(t, "--jwt-secret-file", tempFile(t, testSecret)).start(edgeOnFreePort, "--token-file", tokenFile).url()
+	url := startServer(t, "--jwt-secret-file", tempFile(t, testSecret)).start(edgeOnFreePort, "--token-file", tokenFile, "--insecure-allow-remote").url()
 	awaitMetrics(t, url, "fanfare_edge_token_expiring 1")
 	awaitHealth(t, url, http.StatusOK, `"ready"`)
 	replaceFile(t, tokenFile, signToken(t, "--subscribe c"))
@@ -201,13 +201,38 @@ func TestEdge_SigningKeyWithoutJWT(t *testing.T) {
 	openEvents(t, base+signed.String()).await("fanfare.caught_up")
 }
 
-func TestEdge_WarnsIfItHasTokenButNoKeys(t *testing.T) {
+func TestEdge_WithoutKeysNeverExposesServerWithKeys(t *testing.T) {
 	t.Parallel()
-	const warning = "the edge has no keys"
-	require.NotContains(t, newShell(t).run(edgeUnableToListen).expect(exitFailed).stderr, warning)
-	sh := newShell(t).withEnv("FANFARE_TOKEN=token")
-	sh.run(edgeUnableToListen).expect(exitFailed, warning)
-	for _, flag := range []string{"--jwt-secret-file", "--signed-url-key-file"} {
-		require.NotContains(t, sh.run(edgeUnableToListen, flag, tempFile(t, testSecret)).expect(exitFailed).stderr, warning)
+	secretFile := tempFile(t, testSecret)
+	token := signToken(t, "--edge --subscribe * --publish * --presence *")
+	for network, address := range map[string]string{"tcp": "127.0.0.1:0", "unix": socketAddress(t)} {
+		t.Run(network, func(t *testing.T) {
+			t.Parallel()
+			s := startServer(t, "--jwt-secret-file", secretFile, "--grpc", address)
+			s.withToken(token).mustRun("publish c s --data private")
+
+			s.withToken(token).run(edgeOnFreePort).expectError(exitUsage, "has a token but no keys", "--insecure-allow-remote")
+			url := s.start(edgeOnFreePort).url()
+			require.Equal(t, "event: fanfare.reconnect", openEvents(t, url+"/v1/events/c/s").await("^event: "))
+			require.NotEqual(t, http.StatusOK, httpStatus(t, url+"/v1/presence?channel=c&scope=s"))
+			awaitHealth(t, url, http.StatusServiceUnavailable, "the edge has no keys")
+
+			public := []shell{s.withToken(token)}
+			if network == "unix" {
+				public = append(public, s.shell)
+			}
+			for _, sh := range public {
+				openEvents(t, sh.start(edgeOnFreePort, "--insecure-allow-remote").url()+"/v1/events/c/s?from=oldest").await("^data: private$")
+				url := sh.start(edgeOnFreePort, "--jwt-secret-file", secretFile).url()
+				openEvents(t, url+"/v1/events/c/s?from=oldest", "Authorization", "Bearer "+token).await("^data: private$")
+			}
+		})
 	}
+}
+
+func TestEdge_WithoutKeysServesServerWithoutKeysOnUnixSocket(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "--grpc", socketAddress(t))
+	s.mustRun("publish c s --data x")
+	openEvents(t, s.start(edgeOnFreePort).url()+"/v1/events/c/s?from=oldest").await("^data: x$")
 }

@@ -79,9 +79,10 @@ and the default port is in use, HTTP is disabled.
 sockets stay in plaintext.
 
 Without authentication, the server listens only on loopback addresses and Unix
-sockets. Set --jwt-secret-file, --jwt-public-key-file or --jwt-jwks-url to require
-tokens and allow other addresses. gRPC clients on a Unix socket need no token; the
-socket's file permissions control access.
+sockets, and refuses requests that a proxy forwards from other machines. Set
+--jwt-secret-file, --jwt-public-key-file or --jwt-jwks-url to require tokens and
+allow remote clients. gRPC clients on a Unix socket need no token; the socket's
+file permissions control access.
 
 If your database or connection pooler does not support LISTEN, use
 --poll-interval. Frames are then delayed by up to two intervals, and ephemeral
@@ -289,6 +290,7 @@ func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.
 		Quota:        o.quota,
 		Service: service.Config{
 			Verifier:           verifier,
+			AllowForwarded:     o.allowRemote,
 			MaxCallAge:         o.maxCallAge,
 			MaxSubscriptions:   o.maxSubscriptions,
 			Instance:           o.instance,

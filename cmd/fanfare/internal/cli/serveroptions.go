@@ -73,7 +73,7 @@ func (o *serverOptions) addFlags(cmd *cobra.Command) {
 	f.StringVar(&o.cookie, "http-cookie", "", "`NAME` of a cookie that can carry the JWT in Server-Sent Events (SSE) requests")
 	f.StringArrayVar(&o.signingKeyFiles, "signed-url-key-file", nil, "accept SSE URLs signed with the key at `PATH` (32 bytes or more) in place of a JWT; if repeated, every key is accepted and the first key signs new URLs")
 	f.IntVar(&o.quota.Subscriptions, "quota-subscriptions", app.DefaultQuotaSubscriptions, "maximum subscriptions, including SSE, per user (JWT subject), unless the user's token allows more")
-	f.BoolVar(&o.allowRemote, "insecure-allow-remote", false, "allow listening on non-loopback addresses without authentication, exposing all streams to the network")
+	f.BoolVar(&o.allowRemote, "insecure-allow-remote", false, "serve remote clients without authentication, directly or through a proxy, exposing all streams to the network")
 	f.DurationVar(&o.drainDelay, "drain-delay", 5*time.Second, "time to keep serving after a shutdown signal, so that load balancers can move traffic away")
 	f.DurationVar(&o.presence.Grace, "presence-grace", app.DefaultPresenceGrace, "how long a member stays on a stream after its last connection has ended")
 	f.StringVar(&o.monitoring.Address, "metrics-addr", "", "serve /metrics on `ADDRESS` (HOST:PORT or unix:///PATH) instead of the HTTP port; this address also serves /healthz and /livez, and has no TLS or authentication")
@@ -136,6 +136,7 @@ func (o *serverOptions) gatewayConfig(verifier *auth.Verifier) app.GatewayConfig
 		// the flag just to allow remote gRPC clients, and the default HTTP port must then
 		// keep its protection against DNS rebinding.
 		LoopbackOnly:       !o.authRequired() && (!o.allowRemote || !o.httpSet),
+		AllowForwarded:     o.allowRemote,
 		TLS:                o.tls.config,
 		Verifier:           verifier,
 		Cookie:             o.cookie,
