@@ -154,11 +154,15 @@ func TestKubernetes(t *testing.T) {
 			"defaults": {"", "--reset-values", "2"},
 			"reuse":    {"tls.secretName=tls", "--reuse-values", "2"},
 			"sqlite":   {"store=sqlite,replicaCount=1", "--reset-values", "1"},
+			"stopped":  {"replicaCount=3", "--reuse-values", "3"},
 		} {
 			n := newNamespace(t, kubeconfig, name)
 			n.deploy(previousChart, "--set", tt.values)
 			const security = "..securityContext"
 			before := n.deployment(".spec.template.spec" + security)
+			if name == "stopped" { // as in the installation guide, but no controller runs that could cascade
+				n.kubectl("delete", "deployment", "fanfare")
+			}
 			n.deploy(chart, "--set", tt.values, "--set", "image.tag=new", tt.flag)
 			require.NoError(t, n.admitPod(), name)
 			require.Equal(t, "fanfare:new", n.deployment(".spec.template.spec.containers[0].image"), name)

@@ -122,7 +122,7 @@ $(TOOLS)/haproxy-%/haproxy:
 	chmod +x '$@'
 
 # The release that test-upgrade, test-deploy and apidiff start from.
-PREVIOUS_RELEASE := a7f7a436
+PREVIOUS_RELEASE := c1fec69b
 export FANFARE_TEST_PREVIOUS_SOURCE ?= $(TOOLS)/source-$(PREVIOUS_RELEASE)
 
 $(TOOLS)/source-%/bin/fanfare:

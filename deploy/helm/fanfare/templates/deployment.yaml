@@ -2,9 +2,8 @@
 {{- $sqlite := eq .Values.store "sqlite" }}
 {{- $tls := .Values.tls.secretName }}
 {{- $secrets := dict "auth" .Values.auth.secretName "tls" $tls "client-ca" .Values.tls.clientCASecretName }}
-{{- /* "helm upgrade --reuse-values" omits the defaults of values that were added after 0.1.0. */}}
 {{- $account := .Values.serviceAccount | default dict }}
-{{- $podSecurity := hasKey .Values "podSecurityContext" | ternary .Values.podSecurityContext (dict "fsGroup" 65532) }}
+{{- $podSecurity := .Values.podSecurityContext | default dict }}
 {{- $liveness := include "fanfare.probe" (dict "tls" $tls "path" "/livez" "service" "liveness") -}}
 apiVersion: apps/v1
 kind: Deployment
@@ -51,7 +50,7 @@ spec:
       enableServiceLinks: false
       securityContext:
         {{- $defaults := dict "runAsNonRoot" true "seccompProfile" (dict "type" "RuntimeDefault") }}
-        {{- mergeOverwrite $defaults ($podSecurity | default dict) | toYaml | nindent 8 }}
+        {{- mergeOverwrite $defaults $podSecurity | toYaml | nindent 8 }}
       {{- pick .Values "imagePullSecrets" "nodeSelector" "tolerations" "affinity" "initContainers" | toYaml | nindent 6 }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ quote . }}
@@ -137,7 +136,7 @@ spec:
           securityContext:
             {{- $defaults := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
             {{- /* Kubernetes takes only the user from the image, and would run the server in group 0. */}}
-            {{- if not (hasKey ($podSecurity | default dict) "runAsGroup") }}
+            {{- if not (hasKey $podSecurity "runAsGroup") }}
             {{- $_ := set $defaults "runAsGroup" 65532 }}
             {{- end }}
             {{- mergeOverwrite $defaults (.Values.securityContext | default dict) | toYaml | nindent 12 }}
