@@ -128,8 +128,6 @@ class Adapter:
                 await retry.wait(error)
 
     def dispatch(self, response):
-        if response.frames and not response.credit_used:
-            raise RuntimeError("the server does not report credit_used; upgrade it")
         if response.HasField("ended"):
             logging.warning("subscription ended: %s", response.ended.error.message)
         for subscription_id in response.subscription_ids or [s.id for s in self.subscriptions.values() if s.started]:
@@ -209,5 +207,5 @@ if __name__ == "__main__":
     parser.add_argument("--port", type=int, default=7495)
     try:
         asyncio.run(main(parser.parse_args().port))
-    except (OSError, RuntimeError, KeyboardInterrupt) as error:
+    except (OSError, KeyboardInterrupt) as error:
         raise SystemExit(str(error)) from None

@@ -179,18 +179,6 @@ func TestAdapter_ReturnsAllCredit(t *testing.T) {
 	}
 }
 
-// Without a credit limit, the server leaves credit_used at 0, as servers before 0.9.0 always do.
-func TestAdapter_ExitsWithoutCreditUsed(t *testing.T) {
-	t.Parallel()
-	p := newProject(t)
-	p.replace("adapter.py", `, "credit": WINDOW`, "")
-	fx := startAdapter(p)
-	openBrowser(t, fx.url("a"), "")
-	clienttest.Publish(t, fx.client, "a", "1")
-	require.EqualError(t, fx.adapter.AwaitExit(t.Context()), "exit status 1")
-	require.Contains(t, fx.adapter.Log(), "does not report credit_used")
-}
-
 // The session and the first browser take both of the server's places.
 func TestAdapter_EndsResponseAfterEnded(t *testing.T) {
 	t.Parallel()

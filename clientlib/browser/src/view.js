@@ -290,7 +290,7 @@ export function rowSource(stream, { snapshot, key } = {}) {
           `snapshot of another stream: got ${JSON.stringify({ channel, scope })}, but the page follows ${JSON.stringify(stream)}`,
         );
       }
-      // A snapshot may lack the key, as in older versions.
+      // A snapshot that the application builds with fanfare.head may have no key.
       if (key === undefined && primaryKey?.length) {
         columns = [primaryKey].flat();
       }
