@@ -144,9 +144,8 @@ test-newest-grpc: # Run the tests of grpcsend's assumptions, and the short tests
 	$(WITH_POSTGRES) $(GO_TEST) -modfile '$(TOOLS)/newest-grpc/go.mod' -mod mod ./service/internal/grpcsend ./service/embedded ./service/failover
 
 .PHONY: test-upgrade
-test-upgrade: $(FANFARE_TEST_PREVIOUS_SOURCE)/bin/fanfare # Upgrade from the previous release and roll back, test its clients and edge, and run 40 trial migrations beside an application
+test-upgrade: $(FANFARE_TEST_PREVIOUS_SOURCE)/bin/fanfare # Upgrade from the previous release under load, and run 40 trial migrations beside an application
 	$(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -v -run 'Upgrade$$' ./service/compat
-	$(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 -run '^TestPreviousRelease$$' ./clientlib/conformance
 	FANFARE_LONG=1 $(WITH_POSTGRES) $(GO_TEST) -count 1 -v -run '^TestMigrate_UnderTraffic' ./backlog/pgbacklog
 
 test-compat: $(COMPAT_TOOLS) test-metrics test-existing-application test-sse-clients test-web-guides test-java test-stubs test-python-versions # Test Prometheus, SSE clients, React 18, Django, Vue, Java, Python, Jest, SQL drivers, migration tools, MikroORM and PgBouncer

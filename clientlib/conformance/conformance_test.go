@@ -10,7 +10,6 @@ import (
 	"embed"
 	"encoding/json"
 	"fmt"
-	"io/fs"
 	"log"
 	"maps"
 	"os"
@@ -50,30 +49,13 @@ func TestMain(m *testing.M) {
 // lastChannelID gives each case a unique channel.
 var lastChannelID atomic.Int64
 
+// TestConformance runs every case with every agent.
 func TestConformance(t *testing.T) {
-	runSuite(t, agentCommands(t), cases)
-}
-
-// A client must refuse a URL at once, instead of retrying its DNS lookup.
-func TestInvalidAddress(t *testing.T) {
-	for name, command := range agentCommands(t) {
-		for _, target := range []string{"http://localhost:7420", "grpc://localhost:7420"} {
-			agent := exec.CommandContext(t.Context(), command[0], command[1:]...)
-			agent.Stdin = strings.NewReader(fmt.Sprintf(`{"op":"connect","targets":[%q]}`+"\n", target))
-			output, _ := agent.CombinedOutput() // an agent may exit with the constructor's error
-			assert.Contains(t, string(output), "HOST:PORT", "%s with %s", name, target)
-			assert.NotContains(t, string(output), `"connected"`, "%s with %s", name, target)
-		}
-	}
-}
-
-// runSuite runs every case in the "cases" directory of files with every agent.
-func runSuite(t *testing.T, commands map[string][]string, files fs.FS) {
-	testCases, err := loadCases(files)
+	testCases, err := loadCases()
 	require.NoError(t, err)
 	// Authentication cases do not stop replicas, so all agents share one cluster for them.
 	authCluster := newCluster(t, authFlags(t)...)
-	for name, command := range commands {
+	for name, command := range agentCommands(t) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			modes := []string{"subscribe"}
@@ -87,6 +69,19 @@ func runSuite(t *testing.T, commands map[string][]string, files fs.FS) {
 				})
 			}
 		})
+	}
+}
+
+// A client must refuse a URL at once, instead of retrying its DNS lookup.
+func TestInvalidAddress(t *testing.T) {
+	for name, command := range agentCommands(t) {
+		for _, target := range []string{"http://localhost:7420", "grpc://localhost:7420"} {
+			agent := exec.CommandContext(t.Context(), command[0], command[1:]...)
+			agent.Stdin = strings.NewReader(fmt.Sprintf(`{"op":"connect","targets":[%q]}`+"\n", target))
+			output, _ := agent.CombinedOutput() // an agent may exit with the constructor's error
+			assert.Contains(t, string(output), "HOST:PORT", "%s with %s", name, target)
+			assert.NotContains(t, string(output), `"connected"`, "%s with %s", name, target)
+		}
 	}
 }
 
@@ -135,18 +130,13 @@ func agentCommands(t *testing.T) map[string][]string {
 	if command := os.Getenv(agentEnvVar); command != "" {
 		return map[string][]string{"custom": strings.Fields(command)}
 	}
-	return installAgents(t, testenv.Root(t), testenv.Build(t, "clientlib/conformance/goagent"))
-}
-
-// installAgents installs the agents of the source tree at root, and returns their commands.
-func installAgents(t *testing.T, root, goAgent string) map[string][]string {
-	installDir := installAgent(t, root, "python")
+	installDir := installAgent(t, "python")
 	python, script := filepath.Join(installDir, "bin", "python"), filepath.Join(installDir, "conformance_agent.py")
 	return map[string][]string{
-		"go":             {goAgent},
+		"go":             {testenv.Build(t, "clientlib/conformance/goagent")},
 		"python":         {python, script},
 		"python asyncio": {python, script, "asyncio"},
-		"typescript":     {"node", filepath.Join(installAgent(t, root, "typescript"), "agent.mjs")},
+		"typescript":     {"node", filepath.Join(installAgent(t, "typescript"), "agent.mjs")},
 	}
 }
 
@@ -154,8 +144,8 @@ func installAgents(t *testing.T, root, goAgent string) map[string][]string {
 var installations sync.Map
 
 // installAgent installs a client's built package and its agent, and returns their directory.
-func installAgent(t *testing.T, root, language string) string {
-	script := filepath.Join(root, "clientlib", language, "install-agent.sh")
+func installAgent(t *testing.T, language string) string {
+	script := filepath.Join(testenv.Root(t), "clientlib", language, "install-agent.sh")
 	install, _ := installations.LoadOrStore(script, sync.OnceValues(func() (string, error) {
 		dir, err := os.MkdirTemp(agentsDir, language)
 		if err != nil {
@@ -362,14 +352,14 @@ func decodeStrict(raw []byte, v any) error {
 }
 
 // loadCases returns the cases by name.
-func loadCases(files fs.FS) (map[string]testCase, error) {
-	entries, err := fs.ReadDir(files, "cases")
+func loadCases() (map[string]testCase, error) {
+	entries, err := cases.ReadDir("cases")
 	if err != nil {
 		return nil, err
 	}
 	testCases := make(map[string]testCase)
 	for _, e := range entries {
-		raw, err := fs.ReadFile(files, path.Join("cases", e.Name()))
+		raw, err := cases.ReadFile(path.Join("cases", e.Name()))
 		if err != nil {
 			return nil, err
 		}

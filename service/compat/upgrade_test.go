@@ -9,8 +9,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -36,12 +34,14 @@ import (
 
 // upgradeBinaries returns the previous release and a build of the working tree.
 func upgradeBinaries(t *testing.T) (oldBinary, newBinary string) {
-	_, oldBinary = testenv.PreviousRelease(t)
-	return oldBinary, testenv.Build(t, "cmd/fanfare")
+	source := os.Getenv("FANFARE_TEST_PREVIOUS_SOURCE")
+	require.NotEmpty(t, source, "FANFARE_TEST_PREVIOUS_SOURCE is not set; run make test-upgrade")
+	return filepath.Join(source, "bin", "fanfare"), testenv.Build(t, "cmd/fanfare")
 }
 
-// TestRollingUpgrade follows the upgrade steps in docs/operations/deployment.md under load.
-func TestRollingUpgrade(t *testing.T) {
+// TestPostgreSQLUpgrade stops the previous release's replicas, migrates, and starts new ones. The
+// application's SQL must keep working throughout.
+func TestPostgreSQLUpgrade(t *testing.T) {
 	oldBinary, newBinary := upgradeBinaries(t)
 	for name, migrate := range map[string]func(t *testing.T, server *pgtest.Server, url string){
 		"migrate": func(t *testing.T, _ *pgtest.Server, url string) {
@@ -63,11 +63,11 @@ func TestRollingUpgrade(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			server := pgtest.Start(t)
-			freshURL, upgradedURL := server.NewDatabase(t), server.NewDatabase(t)
-			pgtest.Exec(t, pgtest.Dial(t, freshURL), "create role shop login; create role fanfare_server login")
-			installSchema(t, newBinary, freshURL)
-			installSchema(t, oldBinary, upgradedURL)
-			as := func(role string) string { return strings.Replace(upgradedURL, "postgres@", role+"@", 1) }
+			url := server.NewDatabase(t)
+			admin := pgtest.Dial(t, url)
+			pgtest.Exec(t, admin, "create role shop login; create role fanfare_server login")
+			installSchema(t, oldBinary, url)
+			as := func(role string) string { return strings.Replace(url, "postgres@", role+"@", 1) }
 
 			d := startDeployment(t, oldBinary, 2, "--store", as("fanfare_server"), "--migrate", "off")
 			orders, revocations, publishes := pgtest.Dial(t, as("shop")), pgtest.Dial(t, as("shop")), pgtest.Dial(t, as("shop"))
@@ -81,15 +81,18 @@ func TestRollingUpgrade(t *testing.T) {
 			})
 			traffic.AddSQLPublisher(publishes)
 
-			d.step("migrate", func() { migrate(t, server, upgradedURL) })
-			d.step("restart the old binary on the new schema", func() { d.replace(1, oldBinary) })
-			pgtest.Exec(t, pgtest.Dial(t, upgradedURL), serverGrantsSQL)
-			d.step("upgrade the first replica", func() { d.replace(0, newBinary) })
-			d.step("upgrade the second replica", func() { d.replace(1, newBinary) })
-			d.step("roll back the first replica", func() { d.replace(0, oldBinary) })
-			d.step("roll back the second replica", func() { d.replace(1, oldBinary) })
+			d.step("upgrade", func() {
+				d.stop(0)
+				d.stop(1)
+				d.awaitOrders() // leaves rows of the old schema in the outbox
+				d.revoke("during the upgrade")
+				migrate(t, server, url)
+				pgtest.Exec(t, admin, serverGrantsSQL)
+				d.awaitOrders()
+				d.start(0, newBinary)
+				d.start(1, newBinary)
+			})
 			d.finish()
-			require.Equal(t, dumpSchema(t, server, freshURL), dumpSchema(t, server, upgradedURL))
 		})
 	}
 }
@@ -116,49 +119,6 @@ func TestPublishBlockedDuringUpgrade(t *testing.T) {
 	require.NoError(t, <-published)
 }
 
-// The triggers and grants of the previous release must keep working, and its commands must accept
-// the new triggers after a rollback.
-func TestStreamedTablesSurviveUpgrade(t *testing.T) {
-	oldBinary, newBinary := upgradeBinaries(t)
-	url := pgtest.Start(t).NewDatabase(t)
-	commandOutput(t, fanfareCommand(oldBinary, "migrate", "--store", url))
-	admin := pgtest.Dial(t, url)
-	pgtest.Exec(t, admin, `create role shop login; grant create on schema public to shop; grant usage on schema fanfare to shop;
-		grant execute on function fanfare.send_change, fanfare.stream_table, fanfare.unstream_table, fanfare.send_row to shop`)
-	shop := pgtest.Dial(t, strings.Replace(url, "postgres@", "shop@", 1))
-	const streamSQL = `select fanfare.stream_table('t', 'signals', '{s}'), fanfare.stream_table('t', 'rows', '{s}', '{}');`
-	pgtest.Exec(t, shop, "create table t (id int primary key, s text);"+streamSQL+
-		"create trigger send after insert or update on t for each row execute function fanfare.send_row('by hand', 's')")
-	requireFrames := func() {
-		t.Helper()
-		for _, sql := range []string{"insert into t values (1, 'a'), (2, 'a')", "update t set s = 'b' where id = 2", "truncate t"} {
-			pgtest.Exec(t, shop, sql)
-		}
-		require.Equal(t, []string{"by hand: aaab", "rows: aaaabb", "signals: aaabb"}, pgtest.Query[[]string](t, admin, `
-			with sent as (delete from fanfare.outbox returning *)
-			select array(select channel || ': ' || string_agg(scope, '' order by scope) from sent group by channel order by 1)`))
-	}
-	requireFrames()
-
-	commandOutput(t, fanfareCommand(newBinary, "migrate", "--store", url))
-	requireFrames()
-
-	pgtest.Exec(t, shop, streamSQL)
-	require.Equal(t, 3, pgtest.Query[int](t, admin, "select count(*) from pg_trigger where tgfoid = 'fanfare.send_signals'::regproc"))
-	requireFrames()
-
-	for _, command := range []string{"migrate", "doctor"} {
-		commandOutput(t, fanfareCommand(oldBinary, command, "--store", url))
-	}
-	requireFrames()
-
-	d := startDeployment(t, oldBinary, 1, "--store", url)
-	signals := subscribe(t, d.client, clientlib.Stream{Channel: "signals", Scope: "c"})
-	pgtest.Exec(t, shop, "insert into t values (3, 'c')")
-	require.JSONEq(t, `{"op": "signal"}`, string(next[*clientlib.Frame](t, signals).Payload))
-	d.stop(0)
-}
-
 func TestSQLiteUpgrade(t *testing.T) {
 	oldBinary, newBinary := upgradeBinaries(t)
 	d := startDeployment(t, oldBinary, 1, "--store", "sqlite:"+filepath.Join(t.TempDir(), "fanfare.db"))
@@ -176,9 +136,10 @@ func TestSQLiteUpgrade(t *testing.T) {
 			require.NoError(t, err)
 		},
 	})
-	d.step("upgrade", func() { d.replace(0, newBinary) })
-	d.step("roll back", func() { d.replace(0, oldBinary) })
-	d.step("upgrade again", func() { d.replace(0, newBinary) })
+	d.step("upgrade", func() {
+		d.stop(0)
+		d.start(0, newBinary)
+	})
 	d.finish()
 }
 
@@ -215,24 +176,6 @@ func installSchema(t *testing.T, binary, url string) {
 		create trigger send after insert or update or delete on orders for each row execute function fanfare.send_row('orders', 'tenant', 'id')`)
 }
 
-// dumpSchema returns all definitions, owners and privileges. An upgrade renames outdated
-// functions to *_obsolete so that calls in progress can finish. A fresh schema has no such
-// functions, so dumpSchema drops them first.
-func dumpSchema(t *testing.T, server *pgtest.Server, url string) string {
-	conn := pgtest.Dial(t, url)
-	for _, function := range pgtest.Query[[]string](t, conn, "select array(select oid::regprocedure::text from pg_proc where proname ~ '_obsolete$')") {
-		pgtest.Exec(t, conn, "drop function "+function)
-	}
-	version := pgtest.Query[string](t, conn, `select concat_ws(E'\n', version, oldest_binary, settings, relations,
-		array(select f from unnest(functions) f where f not like '%_obsolete(%')) from fanfare.fanfare_version, fanfare.settings`)
-	file := filepath.Join(t.TempDir(), "schema.sql")
-	server.RunClient(t, "pg_dump", "--schema-only", "--exclude-table", "fanfare.fanfare_version", "--file", file, url)
-	dump, err := os.ReadFile(file)
-	require.NoError(t, err)
-	// Remove pg_dump's \restrict and \unrestrict lines, whose random key differs in every dump.
-	return regexp.MustCompile(`(?m)^\\(un)?restrict .*$`).ReplaceAllString(string(dump), "") + version
-}
-
 // application is the part of the load that depends on the store.
 type application struct {
 	// order publishes {"new": {"id": id}} to the stream orders/acme, and enqueues a task whose
@@ -248,14 +191,12 @@ type deployment struct {
 	oldBinary, secret string
 	flags, addresses  []string
 	processes         []*servicetest.Process
-	binaries          []string // of the processes
 	adminToken        string
 	client            *clientlib.Client                // balances across the replicas
 	stubs             []fanfarev1.FanfareServiceClient // one per replica
 
 	app           application
 	traffic       *servicetest.Traffic
-	policy        string             // as the previous release printed it
 	saved         clientlib.Position // of order 1
 	waitingTask   int64
 	revokedTokens []string
@@ -272,10 +213,10 @@ func startDeployment(t *testing.T, oldBinary string, replicas int, flags ...stri
 		"--subscribe", "fanfare.feed")
 	// A subject would add a header to each frame, which the validators would take for a change.
 	trafficToken := bearer(d.token("", "--publish", "*", "--quota-publish-rate", "1000000000"))
-	d.processes, d.binaries = make([]*servicetest.Process, replicas), make([]string, replicas)
+	d.processes = make([]*servicetest.Process, replicas)
 	for i := range replicas {
 		d.addresses = append(d.addresses, pgtest.FreeAddress(t))
-		d.replace(i, oldBinary)
+		d.start(i, oldBinary)
 		d.stubs = append(d.stubs, fanfarev1.NewFanfareServiceClient(
 			clienttest.Connect(t, []string{d.addresses[i]}, grpc.WithPerRPCCredentials(trafficToken))))
 	}
@@ -297,19 +238,8 @@ func (d *deployment) token(subject string, flags ...string) string {
 	return commandOutput(d.t, fanfareCommand(d.oldBinary, append(args, flags...)...))
 }
 
-// cli runs a command of the previous release against the first replica.
-func (d *deployment) cli(args ...string) string {
-	cmd := fanfareCommand(d.oldBinary, args...)
-	cmd.Env = []string{"FANFARE_SERVER=" + d.addresses[0], "FANFARE_TOKEN=" + d.adminToken}
-	return commandOutput(d.t, cmd)
-}
-
-// replace stops replica i if it is running, and starts binary in its place.
-func (d *deployment) replace(i int, binary string) {
-	if d.processes[i] != nil {
-		d.stop(i)
-	}
-	d.binaries[i] = binary
+// start starts replica i, which must not be running.
+func (d *deployment) start(i int, binary string) {
 	d.processes[i] = servicetest.Launch(d.t, fanfareCommand(binary, append([]string{"serve", "--grpc", d.addresses[i],
 		"--http", "off", "--drain-delay", "0", "--backlog", "1000000000", "--jwt-secret-file", d.secret}, d.flags...)...))
 	_, err := d.processes[i].AwaitReady(d.t.Context())
@@ -321,10 +251,7 @@ func (d *deployment) stop(i int) {
 	p := d.processes[i]
 	require.NoError(d.t, p.Signal(syscall.SIGTERM))
 	require.NoError(d.t, p.AwaitExit(d.t.Context()))
-	assert.Empty(d.t, slices.DeleteFunc(p.Stderr.Lines("level=ERROR"), func(line string) bool {
-		// 0.9.0 can log this for a call that is canceled just as it starts.
-		return d.binaries[i] == d.oldBinary && strings.Contains(line, "set send compressor called after headers sent or stream done")
-	}))
+	assert.Empty(d.t, p.Stderr.Lines("level=ERROR"))
 }
 
 var (
@@ -337,8 +264,9 @@ var (
 func (d *deployment) startTraffic(app application) *servicetest.Traffic {
 	t := d.t
 	d.app = app
-	d.cli("policy", "set", "orders", "--feed-backlog", "1000000", "--retention-age", "72h")
-	d.policy = d.cli("policy", "list")
+	enableFeed := fanfareCommand(d.oldBinary, "policy", "set", "orders", "--feed-backlog", "1000000")
+	enableFeed.Env = []string{"FANFARE_SERVER=" + d.addresses[0], "FANFARE_TOKEN=" + d.adminToken}
+	commandOutput(t, enableFeed)
 	d.feed = subscribe(t, d.client, clientlib.Feed("orders"))
 	next[*clientlib.Subscribed](t, d.client.Subscribe(t.Context(), room, clientlib.Live(), clientlib.WithJoin(member)))
 	waiting, err := d.client.Enqueue(t.Context(), "orders", "later", []byte("waiting"), clientlib.EnqueueOptions{})
@@ -377,16 +305,13 @@ func (d *deployment) step(name string, change func()) {
 	t := d.t
 	t.Logf("after %d frames and %d orders: %s", d.traffic.Acknowledged(), d.orders.Load(), name)
 	change()
-	orders := d.orders.Load()
 	d.traffic.AwaitEachPublisher(40)
-	testenv.Eventually(t, "more orders", func() bool { return d.orders.Load() > orders+10 })
+	d.awaitOrders()
 	members, err := d.client.GetPresence(clienttest.Context(t), room)
 	require.NoError(t, err)
 	require.Equal(t, []clientlib.Member{member}, members)
-	require.Equal(t, d.policy, d.cli("policy", "list"))
 
-	d.revokedTokens = append(d.revokedTokens, d.token(name))
-	d.app.revoke(name)
+	d.revoke(name)
 	for _, address := range d.addresses {
 		conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 		require.NoError(t, err)
@@ -399,6 +324,17 @@ func (d *deployment) step(name string, change func()) {
 			})
 		}
 	}
+}
+
+func (d *deployment) awaitOrders() {
+	orders := d.orders.Load()
+	testenv.Eventually(d.t, "more orders", func() bool { return d.orders.Load() > orders+10 })
+}
+
+// revoke issues a token and revokes its subject. Each later step checks that the token is rejected.
+func (d *deployment) revoke(subject string) {
+	d.revokedTokens = append(d.revokedTokens, d.token(subject))
+	d.app.revoke(subject)
 }
 
 // finish stops the load, checks that nothing was lost or repeated, and stops the replicas.

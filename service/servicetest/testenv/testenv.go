@@ -129,15 +129,6 @@ func Root(t testing.TB) string {
 	return filepath.Dir(strings.TrimSpace(string(file)))
 }
 
-// PreviousRelease returns the source directory and the binary of the previous release. It fails
-// the test unless "make test-upgrade" has provided them.
-func PreviousRelease(t testing.TB) (source, binary string) {
-	t.Helper()
-	source = os.Getenv("FANFARE_TEST_PREVIOUS_SOURCE")
-	require.NotEmpty(t, source, "FANFARE_TEST_PREVIOUS_SOURCE is not set; run make test-upgrade")
-	return source, filepath.Join(source, "bin", "fanfare")
-}
-
 // StreamName is a row of backlog/testdata/stream_names.json, which the Go, SQL and JavaScript
 // validators must all agree with. Write and Read name the field that makes the stream invalid
 // for publishers and for subscribers. They are empty if the stream is valid.
