@@ -453,7 +453,7 @@ func TestListener_RefreshOriginReconnects(t *testing.T) {
 	url := pgtest.NewDatabase(t)
 	db := pgtest.Dial(t, url)
 	pgtest.Exec(t, db, "create table origin as select 1::bigint as id")
-	l, _ := startListener(t, Config{URL: url, OriginSQL: "select id from origin", PingInterval: time.Hour})
+	l, _ := startListener(t, Config{URL: url, OriginSQL: "select id from public.origin", PingInterval: time.Hour})
 	first := ensureListening(t, l)
 	pgtest.Exec(t, db, "update origin set id = 2")
 

@@ -15,6 +15,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgurl"
+	"github.com/fanfare-io/fanfare/backlog/searchpath"
 )
 
 // DefaultSchema is the schema used when none is configured.
@@ -217,7 +218,8 @@ func (c Config) setsConnLifetime() bool {
 	return err == nil && config.RuntimeParams["pool_max_conn_lifetime"] != ""
 }
 
-// poolConfig configures one pool. purpose becomes part of application_name.
+// poolConfig configures one pool. purpose becomes part of application_name. Every connection of the
+// package must come from here, because queries rely on searchpath.Pin.
 func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 	if err := pgurl.CheckEscaping(c.URL); err != nil {
 		return nil, err
@@ -249,6 +251,7 @@ func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 	p.ConnConfig.AfterConnect = c.setServerKeepalives
 	p.ConnConfig.OnNotice = recordCanceledWait
 	pinEncoding(p.ConnConfig)
+	searchpath.Pin(&p.ConnConfig.Config)
 	return p, nil
 }
 

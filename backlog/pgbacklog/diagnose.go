@@ -16,6 +16,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgurl"
+	"github.com/fanfare-io/fanfare/backlog/searchpath"
 )
 
 // Verdict is the outcome of a check.
@@ -260,6 +261,7 @@ func (d *diagnosis) checkConnectivity(ctx context.Context) (Finding, error) {
 	if errors.Is(err, errStandby) || errors.Is(err, errReadOnly) || errors.Is(err, pgconn.ErrReadOnlyConnection) || errors.Is(err, pgconn.ErrStandbyConnection) {
 		// No host is writable. Accept any host, so that checkPrimary can give the reason.
 		config.ConnConfig.ValidateConnect = nil
+		searchpath.Pin(&config.ConnConfig.Config)
 		pool, err := pgxpool.NewWithConfig(ctx, config)
 		if err != nil {
 			return Finding{}, err

@@ -27,9 +27,7 @@ func warnAboutPublications(ctx context.Context, q querier, logger *slog.Logger) 
 // fails, because change data capture and PostgreSQL upgrades use such publications legitimately.
 func publicationsFinding(ctx context.Context, q querier) Finding {
 	var names *string
-	// The names are qualified because Migrate runs this query without beginMigrationSQL.
-	err := q.QueryRow(ctx, `select pg_catalog.string_agg(pg_catalog.quote_ident(pubname), ', ' order by pubname)
-		from pg_catalog.pg_publication where puballtables`).Scan(&names)
+	err := q.QueryRow(ctx, `select string_agg(quote_ident(pubname), ', ' order by pubname) from pg_publication where puballtables`).Scan(&names)
 	switch {
 	case err != nil:
 		return skippedFinding(fmt.Sprintf("the publications could not be read: %v", err))

@@ -23,6 +23,11 @@
 // Frames are read only by (stream_id, sequence). No column orders the frames of different
 // streams by commit time, so a scan across streams could skip frames that commit late.
 //
+// # Names
+//
+// Every connection has the search_path pg_catalog, also behind a pooler; see package searchpath.
+// Queries therefore qualify Fanfare's objects, and leave built-in names unqualified.
+//
 // # Retention
 //
 // Each read uses the retention policies to decide which frames can be replayed. Older frames

@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"os"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -281,7 +282,7 @@ func query[T any](t *testing.T, url string, sql string, args ...any) T {
 // execute runs SQL in which "fanfare." stands for the store's schema.
 func (s *testStore) execute(t *testing.T, sql string, args ...any) {
 	t.Helper()
-	execute(t, s.url, qualify(s.cfg.Schema, sql), args...)
+	execute(t, strings.TrimSuffix(s.url, "&search_path="+pgtest.TrapPath), qualify(s.cfg.Schema, sql), args...)
 }
 
 // sweepWithoutGrace runs the janitor's cleanup once, without the grace period that normally

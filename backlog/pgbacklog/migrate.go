@@ -39,11 +39,7 @@ var (
 // migration treats lock_timeout as the limit for all its attempts together. The idle timeout
 // frees the tables if this process stops before COMMIT. It also covers the upload of the script.
 // transaction_timeout was added in PostgreSQL 17, so it is set only if it exists.
-//
-// It also replaces the role's search_path, on which another role's function could be chosen over
-// a built-in one. The setting is local, because a pooler may share the connection.
 const beginMigrationSQL = `begin isolation level read committed;
-	set local search_path = pg_catalog, pg_temp;
 	set local statement_timeout = 0;
 	set local idle_in_transaction_session_timeout = '15s';
 	set local lock_timeout = '2min';

@@ -128,13 +128,13 @@ func TestSignal_RoleWithoutGrantsCannotClaimAChannel(t *testing.T) {
 	require.NoError(t, err)
 	require.NotEmpty(t, problems)
 	for _, p := range problems {
-		require.Equal(t, "a", p.Table, p.Problem)
+		require.Equal(t, "public.a", p.Table, p.Problem)
 	}
 
 	s.execute(t, "alter table orders disable trigger user")
 	problems, err = s.readTableProblems(t.Context())
 	require.NoError(t, err)
-	require.Equal(t, "orders", problems[0].Table, "the problems of authorized tables come first")
+	require.Equal(t, "public.orders", problems[0].Table, "the problems of authorized tables come first")
 }
 
 func TestStreamTable_UpdatesTruncateTriggersOfPartitions(t *testing.T) {

@@ -367,7 +367,7 @@ func TestTableCheck_HandWrittenTriggers(t *testing.T) {
 	pgtest.Exec(t, conn, "commit")
 	problems, err = store.readTableProblems(t.Context())
 	require.NoError(t, err)
-	require.Equal(t, []tableProblem{{"t", "c", "column s does not exist", "call stream_table with this channel and the current columns", true}}, problems)
+	require.Equal(t, []tableProblem{{"public.t", "c", "column s does not exist", "call stream_table with this channel and the current columns", true}}, problems)
 }
 
 func TestTableCheck_Run(t *testing.T) {

@@ -16,11 +16,10 @@ import (
 //
 // They are session settings, so they cover reads too, at no cost per transaction. The condition
 // keeps them off the server connections of a pooler, which applications share; see detectPooler.
-// The names are qualified because Migrate runs this query without beginMigrationSQL.
 const serverKeepalivesSQL = `
-select pg_catalog.set_config('tcp_user_timeout', '10000', false), pg_catalog.set_config('tcp_keepalives_idle', '10', false),
-       pg_catalog.set_config('tcp_keepalives_interval', '5', false), pg_catalog.set_config('tcp_keepalives_count', '3', false)
- where pg_catalog.pg_backend_pid() operator(pg_catalog.=) %d`
+select set_config('tcp_user_timeout', '10000', false), set_config('tcp_keepalives_idle', '10', false),
+       set_config('tcp_keepalives_interval', '5', false), set_config('tcp_keepalives_count', '3', false)
+ where pg_backend_pid() = %d`
 
 // setServerKeepalives is a pgconn.AfterConnectFunc, to which pgx applies no timeout.
 func (c Config) setServerKeepalives(ctx context.Context, conn *pgconn.PgConn) error {

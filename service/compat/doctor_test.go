@@ -27,6 +27,14 @@ func TestDoctor_Poolers(t *testing.T) {
 			results = servicetest.RunDoctor(t, poolerURL+"&default_query_exec_mode=cache_statement", "--listen-store", directURL)
 			require.Regexp(t, "^warn", results["pooler"])
 			require.NotContains(t, fmt.Sprint(results), "fail:")
+
+			directURL = servicetest.MigrateDatabase(t, pgtest.NewDatabase(t))
+			setTraps(t, directURL)
+			results = servicetest.RunDoctor(t, startPgBouncer(t, pgBouncerVersion, "transaction", directURL))
+			require.Regexp(t, "^fail.*transaction mode", results["notify"])
+			delete(results, "notify")
+			require.NotRegexp(t, "fail:|skip:", fmt.Sprint(results))
+			pgtest.RequireNoTrapCalled(t, directURL)
 		})
 	}
 }

@@ -43,6 +43,13 @@ func setUnusualDefaults(t *testing.T, url string) {
 	}
 }
 
+// setTraps puts a namesake of each built-in function, operator and type on the database's search_path.
+func setTraps(t *testing.T, url string) {
+	require.NoError(t, pgtest.SetTraps(url))
+	admin := pgtest.Dial(t, url)
+	pgtest.Exec(t, admin, "alter database "+admin.Config().Database+" set search_path = "+pgtest.TrapPath)
+}
+
 func TestPgBouncer_DocumentedSetups(t *testing.T) {
 	t.Parallel()
 	// In flags, POOLER and DIRECT are placeholders for the URLs of PgBouncer and
@@ -60,16 +67,22 @@ func TestPgBouncer_DocumentedSetups(t *testing.T) {
 			if tt.needsNewVersion && version == "OLD" {
 				continue
 			}
-			for _, name := range []string{"standard", "unusual"} {
+			for _, name := range []string{"standard", "unusual", "hostile"} {
 				t.Run(fmt.Sprintf("%s/%s/%s defaults", tt.name, version, name), func(t *testing.T) {
 					t.Parallel()
 					directURL := pgtest.NewDatabase(t)
-					if name == "unusual" {
+					switch name {
+					case "unusual":
 						setUnusualDefaults(t, directURL)
+					case "hostile":
+						setTraps(t, directURL)
 					}
 					urlReplacer := strings.NewReplacer("DIRECT", directURL, "POOLER", startPgBouncer(t, version, tt.mode, directURL))
 					requireDeliveryAndReplay(t, strings.Fields(urlReplacer.Replace(tt.flags+" --backlog 1000000")), tt.name != "poll")
 					requireTaskRoundTrip(t, urlReplacer.Replace(strings.Fields(tt.flags)[1]))
+					if name == "hostile" {
+						pgtest.RequireNoTrapCalled(t, directURL)
+					}
 				})
 			}
 		}
@@ -167,6 +180,7 @@ func TestPgBouncer_LeavesNoSessionSettings(t *testing.T) {
 			directURL := pgtest.NewDatabase(t)
 			url := startPgBouncer(t, version, "transaction", directURL)
 			requireDeliveryAndReplay(t, []string{"--store", url, "--listen-store", directURL, "--backlog", "100"}, false)
+			servicetest.RunDoctor(t, url) // its listener goes through the pooler too
 			// With an explicit query mode, the store does not look for a pooler at startup.
 			url += "&default_query_exec_mode=exec"
 			requireTaskRoundTrip(t, url)
@@ -175,7 +189,7 @@ func TestPgBouncer_LeavesNoSessionSettings(t *testing.T) {
 			for range pgtest.Query[int](t, pgtest.Dial(t, directURL), `select numbackends from pg_stat_database where datname = current_database()`) {
 				application := pgtest.Dial(t, url)
 				pgtest.Exec(t, application, "begin")
-				require.Empty(t, pgtest.Query[[]string](t, application, `select array_agg(name) from pg_settings where source = 'session' and name ~ '^tcp_|_timeout$'`))
+				require.Empty(t, pgtest.Query[[]string](t, application, `select array_agg(name) from pg_settings where source = 'session' and name ~ '^tcp_|_timeout$|search_path'`))
 			}
 		})
 	}

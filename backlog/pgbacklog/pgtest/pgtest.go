@@ -250,14 +250,14 @@ func Query[T any](t testing.TB, conn *pgx.Conn, sql string, args ...any) T {
 	return v
 }
 
-// ShiftStatementStart adds d to statement_timestamp in a database's later sessions. The store's reads
+// ShiftStatementStart adds d to statement_timestamp in a database, as a superuser. The store's reads
 // measure their duration from that time, so an hour makes them never late, and minus an hour always.
 func ShiftStatementStart(t testing.TB, url string, d time.Duration) {
 	t.Helper()
 	require.NoError(t, execute(url, fmt.Sprintf(`
-		create function public.statement_timestamp() returns timestamptz stable
-		  return pg_catalog.statement_timestamp() + interval '%d ms';
-		do $$ begin execute format('alter database %%I set search_path = public, pg_catalog', current_database()); end $$`, d.Milliseconds())))
+		alter function pg_catalog.statement_timestamp rename to real_statement_timestamp;
+		create function pg_catalog.statement_timestamp() returns timestamptz stable
+		  return real_statement_timestamp() + interval '%d ms'`, d.Milliseconds())))
 }
 
 // AllowsNonstandardStrings reports whether standard_conforming_strings can be turned off, which

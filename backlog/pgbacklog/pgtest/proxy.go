@@ -33,6 +33,7 @@ type ProxyServer struct {
 	idleTimeout   atomic.Int64 // a time.Duration
 	bytesToClient atomic.Int64
 	accepted      atomic.Int64
+	hidesPID      atomic.Bool
 
 	// mu guards the fields below.
 	mu     sync.Mutex
@@ -171,6 +172,13 @@ func (p *ProxyServer) Restore() {
 // load balancer. Call it before clients connect.
 func (p *ProxyServer) SetIdleTimeout(d time.Duration) { p.idleTimeout.Store(int64(d)) }
 
+// HidePID makes later connections look as if they went through a pooler, by changing the process ID
+// in their handshakes. They must not use TLS, and cannot cancel queries.
+func (p *ProxyServer) HidePID() { p.hidesPID.Store(true) }
+
+// backendKeyData is the header of the message that has the process ID.
+var backendKeyData = []byte("K\x00\x00\x00\x0c")
+
 // BytesToClient returns the total number of bytes forwarded to clients.
 func (p *ProxyServer) BytesToClient() int64 { return p.bytesToClient.Load() }
 
@@ -268,6 +276,7 @@ func (p *ProxyServer) remove(pair *connPair) {
 func (p *ProxyServer) copy(pair *connPair, to, from net.Conn, direction Direction) {
 	defer pair.close(false)
 	buffer := make([]byte, 32<<10)
+	hidePID := direction == ToClient && p.hidesPID.Load()
 	for {
 		if idle := time.Duration(p.idleTimeout.Load()); idle > 0 && direction == ToClient {
 			_ = from.SetReadDeadline(time.Now().Add(idle))
@@ -275,6 +284,11 @@ func (p *ProxyServer) copy(pair *connPair, to, from net.Conn, direction Directio
 		n, err := from.Read(buffer)
 		if !p.awaitUnblocked(pair, direction) {
 			return
+		}
+		if hidePID {
+			if _, pid, found := bytes.Cut(buffer[:n], backendKeyData); found && len(pid) > 0 {
+				pid[0], hidePID = pid[0]^0x40, false
+			}
 		}
 		if n > 0 {
 			if direction == ToServer {

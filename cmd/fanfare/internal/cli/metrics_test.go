@@ -73,7 +73,7 @@ func TestMetrics_BrokenStreamedTable(t *testing.T) {
 	newShell(t).mustRun("migrate --store " + database)
 	pgtest.Exec(t, pgtest.Dial(t, database), "create table private (s text); select fanfare.stream_table('private', scope => '{s}'); alter table private drop s cascade")
 	s := startServer(t, "--store", database)
-	s.await(`"streamed table has a problem" table=private .* remedy="call stream_table`)
+	s.await(`"streamed table has a problem" table=public.private .* remedy="call stream_table`)
 	metrics := awaitMetrics(t, s.url(), "fanfare_ready 1", "fanfare_streamed_table_problems 1")
 	require.Contains(t, metrics, `fanfare_loop_stalled_seconds{loop="table_check"}`)
 
