@@ -34,6 +34,8 @@ type Client struct {
 	// cancels holds the cancel function of each running goroutine that spawn started.
 	cancels      map[uint64]context.CancelCauseFunc
 	lastCancelID uint64
+	// flushErrors holds the unread failures of the publishers that Close has stopped.
+	flushErrors []error
 }
 
 // New returns a client that uses an existing connection, such as a failover.Conn or one
@@ -62,20 +64,31 @@ func newClient(conn grpc.ClientConnInterface, cfg config) *Client {
 	return c
 }
 
-// Close stops the client's subscriptions, publishers, workers and session, and waits for their
-// goroutines. Close each publisher before the client. Otherwise, frames that have not been
-// acknowledged may or may not have been stored.
+// Close stops the client's subscriptions, workers and session, and waits until its publishers have
+// stored their queued frames. It gives up on a publisher that gets no result for a whole
+// [WithAttemptTimeout]. To give up sooner, cancel the context passed to [Client.NewPublisher].
+//
+// Close fails if a frame of a running publisher has failed and [Pending.Wait] has not been called
+// for that error, as [Publisher.Close] does. It is idempotent.
 //
 // Later calls to [Client.Publish] and [Client.PublishBatch] return [ErrClosed]. Calls in
 // progress stop retrying, but Close does not wait for them. Close closes the connection
-// if [Dial] created it, which interrupts those calls. Close is idempotent and always returns nil.
+// if [Dial] created it, which interrupts those calls.
 func (c *Client) Close() error {
 	c.cancelAll()
 	c.goroutines.Wait()
 	if c.ownedConn != nil {
 		_ = c.ownedConn.Close() // fails only if it is already closed
 	}
-	return nil
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return errors.Join(c.flushErrors...)
+}
+
+func (c *Client) recordFlushError(err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.flushErrors = append(c.flushErrors, err)
 }
 
 func (c *Client) cancelAll() {

@@ -814,8 +814,21 @@ func TestPublisher_ReportsUnreadFailures(t *testing.T) {
 	})
 	run("only the client is closed", func(t *testing.T, _ *fakeServer, client *clientlib.Client, p *clientlib.Publisher, logs *testenv.Logs) {
 		enqueue(t, p, "s", "1", "2", "3")
-		require.NoError(t, client.Close())
+		require.ErrorIs(t, client.Close(), clientlib.ErrClosed)
 		require.Len(t, logs.Lines(message, "3 of the publisher's frames", "closed"), 1)
+	})
+	run("the client waits while frames get results", func(t *testing.T, server *fakeServer, client *clientlib.Client, p *clientlib.Publisher, _ *testenv.Logs) {
+		enqueue(t, p, "s", "1", "2")
+		closed := make(chan error)
+		go func() { closed <- client.Close() }()
+		call := server.acceptPublishPipeline()
+		for _, payload := range []string{"1", "2"} {
+			time.Sleep(20 * time.Second)
+			call.expectAndAck(payload)
+		}
+		acknowledgedAt := time.Now()
+		require.NoError(t, <-closed)
+		require.Zero(t, time.Since(acknowledgedAt), "Close waited for the server to end the call")
 	})
 }
 

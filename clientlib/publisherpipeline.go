@@ -83,6 +83,8 @@ type pipeline struct {
 	closed  bool
 	// wake signals the sending goroutine.
 	wake chan struct{}
+	// drained, if not nil, is closed when the last frame of a closed publisher is resolved.
+	drained chan struct{}
 
 	// failureCtx is canceled when an error stops the publisher. Its cause is that error.
 	failureCtx context.Context
@@ -273,10 +275,10 @@ func (p *Publisher) failIfKeyExpiredLocked(f *Pending) bool {
 	return true
 }
 
-func (p *Publisher) idle() bool {
+func (p *Publisher) countUnresolved() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.unresolved == 0
+	return p.unresolved
 }
 
 func (p *Publisher) finished() bool {
@@ -560,6 +562,12 @@ func (p *Publisher) failure() error {
 	return cmp.Or(context.Cause(p.failureCtx), p.refusal, p.unread.err())
 }
 
+func (p *Publisher) unreadError() error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.unread.err()
+}
+
 func (p *Publisher) resolveLocked(f *Pending, result Published, err error) {
 	f.result, f.err = result, err
 	if err != nil {
@@ -575,5 +583,8 @@ func (p *Publisher) resolveLocked(f *Pending, result Published, err error) {
 	p.unresolved--
 	if p.unresolved == 0 {
 		signal(p.wake)
+		if p.drained != nil {
+			close(p.drained)
+		}
 	}
 }

@@ -94,7 +94,7 @@ func (m *orderModel) round(faulty bool) {
 		p.handleAcks(responses[i:i+1])
 		responses = slices.Delete(responses, i, i+1)
 	}
-	if !p.idle() {
+	if p.countUnresolved() > 0 {
 		time.Sleep(time.Minute) // the backoff after a rejection
 	}
 }
@@ -152,7 +152,7 @@ func TestPublisher_KeepsOrderOrFailsInEveryShortHistory(t *testing.T) {
 					for round := range test.faultyRounds + 2 {
 						m.round(round < test.faultyRounds)
 					}
-					require.True(t, p.idle())
+					require.True(t, p.countUnresolved() == 0)
 					require.Empty(t, p.streams)
 					require.NoError(t, m.check(frames), "choices %v, published %v", c.path, m.published)
 				}

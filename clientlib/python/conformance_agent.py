@@ -111,6 +111,8 @@ def client_options(command: Message, token: Callable[[bool], object]) -> dict[st
         options["token"] = token
     if "idle_timeout_ms" in command:
         options["idle_timeout"] = command["idle_timeout_ms"] / 1000
+    if "timeout_ms" in command:
+        options["timeout"] = command["timeout_ms"] / 1000
     return options
 
 
@@ -148,7 +150,8 @@ class Agent:
             self.executor.submit(copy_context().run, emit_outcome, command, lambda: call_client(self.client, command))
         elif op == "publish_pipelined":
             future = self.publisher.publish(parse_frame(command))
-            future.add_done_callback(lambda _: emit_outcome(command, future.result))
+            if not command.get("ignore_result"):
+                future.add_done_callback(lambda _: emit_outcome(command, future.result))
         elif op in ("subscribe", "watch_presence"):
             subscription = start_subscription(self.client, command)
             reader = threading.Thread(target=emit_events, args=(id, subscription))
@@ -157,6 +160,8 @@ class Agent:
         elif op == "work":
             worker = self.client.work(command["channel"], command["group"], lambda task: handle_task(command, task))
             threading.Thread(target=emit_worker_error, args=(id, worker)).start()
+        elif op == "close":
+            emit_outcome(command, self.client.close)
         elif op == "unsubscribe":
             self.subscriptions[id].close()  # the reader thread emits "ended"
         else:
@@ -232,7 +237,8 @@ class AioAgent:
             self.tasks.append(asyncio.create_task(self.run_command(command)))
         elif op == "publish_pipelined":
             future = await self.publisher.publish(parse_frame(command))
-            future.add_done_callback(lambda _: emit_outcome(command, future.result))
+            if not command.get("ignore_result"):
+                future.add_done_callback(lambda _: emit_outcome(command, future.result))
         elif op in ("subscribe", "watch_presence"):
             subscription = start_subscription(self.client, command)
             self.subscriptions[id] = subscription
@@ -240,6 +246,10 @@ class AioAgent:
         elif op == "work":
             worker = self.client.work(command["channel"], command["group"], partial(self.handle_task, command))
             self.tasks.append(asyncio.create_task(self.emit_worker_error(id, worker)))
+        elif op == "close":
+            closed = asyncio.create_task(self.client.close())
+            await asyncio.wait((closed,))
+            emit_outcome(command, closed.result)
         elif op == "unsubscribe":
             self.subscriptions[id].close()
         else:
@@ -344,9 +354,13 @@ def call_client(client: Union[Client, aio.Client], command: Message) -> Any:
     return getattr(client, command["op"])(**arguments)
 
 
-def emit_result(command: Message, result: Union[Published, list[Any], Position, StreamState, Page, datetime]) -> None:
+def emit_result(
+    command: Message, result: Union[Published, list[Any], Position, StreamState, Page, datetime, None]
+) -> None:
     id = command["id"]
-    if isinstance(result, Published):
+    if result is None:
+        emit("result", id=id)
+    elif isinstance(result, Published):
         emit("published", id=id, **encode_published(result))
     elif isinstance(result, list) and command["op"] == "get_presence":
         emit("result", id=id, members=[dataclasses.asdict(member) for member in result])

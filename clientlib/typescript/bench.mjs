@@ -37,4 +37,4 @@ for (let n = 0; n < bulkFrames; n++) {
 await publisher.flush();
 const rate = 1000 * bulkFrames / (performance.now() - start);
 console.log(`TypeScript: p50 ${plain.toFixed(1)} ms plain, ${ordered.toFixed(1)} ms ordered (${(ordered / plain).toFixed(2)}x); one stream ${rate.toFixed(0)} frames/s`);
-client.close();
+await client.close();

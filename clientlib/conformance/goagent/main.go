@@ -124,6 +124,8 @@ func (a *agent) execute(ctx context.Context, c command) error {
 		a.goroutines.Go(func() { a.watchPresence(ctx, c) })
 	case "work":
 		a.goroutines.Go(func() { a.work(ctx, c) })
+	case "close":
+		a.respond(c.ID, notice{ID: c.ID, Event: "result"}, a.client.Close())
 	case "unsubscribe":
 		if end := a.subscriptions[c.ID]; end != nil {
 			delete(a.subscriptions, c.ID)
@@ -142,6 +144,7 @@ func (a *agent) connect(ctx context.Context, c command) (err error) {
 	options := []clientlib.Option{
 		clientlib.WithLogger(slog.Default()),
 		clientlib.WithIdleTimeout(time.Duration(c.IdleMillis) * time.Millisecond),
+		clientlib.WithAttemptTimeout(time.Duration(c.TimeoutMillis) * time.Millisecond),
 	}
 	if file := os.Getenv("FANFARE_CONFORMANCE_CA_FILE"); file != "" {
 		ca, err := os.ReadFile(file)
@@ -235,6 +238,9 @@ func (a *agent) publishPipelined(ctx context.Context, c command) {
 	pending, err := a.publisher.Publish(ctx, c.frameInput())
 	if err != nil {
 		a.emit(encodeError(c.ID, err))
+		return
+	}
+	if c.IgnoreResult {
 		return
 	}
 	a.goroutines.Go(func() {
@@ -339,6 +345,7 @@ type command struct {
 	Subject       string      `json:"subject"`
 	Group         string      `json:"group"`
 	HandlerMillis int         `json:"handler_ms"`
+	IgnoreResult  bool        `json:"ignore_result"`
 	Start         start       `json:"start"`
 	Frames        []command   `json:"frames"`
 

@@ -36,6 +36,7 @@ interface Command extends FrameCommand {
   token_url?: string;
   idle_timeout_ms?: number;
   timeout_ms?: number;
+  ignore_result?: boolean;
   frames: FrameCommand[];
   after?: string;
   limit?: number;
@@ -61,7 +62,7 @@ for await (const line of createInterface({ input: process.stdin })) {
   // Commands run concurrently, so a blocked command does not delay the others.
   callerToken.run(command.token, run, command).catch((error: unknown) => emit('error', command.id, encodeError(error)));
 }
-client?.close();
+await client?.close();
 process.exit(0);
 
 async function run(command: Command): Promise<void> {
@@ -75,6 +76,7 @@ async function run(command: Command): Promise<void> {
         ...(command.tokens && { token: (refresh: boolean) => callerToken.getStore() ?? currentToken(refresh) }),
         ...(command.token_url && { token: () => fetchToken(command.token_url!) }),
         idleTimeout: command.idle_timeout_ms,
+        timeout: command.timeout_ms,
       });
       emit('connected', undefined, { language: 'typescript', features: [] });
       break;
@@ -89,9 +91,17 @@ async function run(command: Command): Promise<void> {
       emit('published_batch', command.id, { results: results.map(encodeResult) });
       break;
     }
-    case 'publish_pipelined':
+    case 'publish_pipelined': {
       publisher ??= requireClient().publisher();
-      emit('published', command.id, encodeResult(await publisher.publish(parseFrame(command))));
+      const result = publisher.publish(parseFrame(command));
+      if (!command.ignore_result) {
+        emit('published', command.id, encodeResult(await result));
+      }
+      break;
+    }
+    case 'close':
+      await requireClient().close();
+      emit('result', command.id, {});
       break;
     case 'seal_stream':
       emit('result', command.id, { last: await requireClient().sealStream(stream) });

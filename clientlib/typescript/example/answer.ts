@@ -14,4 +14,4 @@ await publisher.flush();
 
 const { frames } = await client.readFrames(stream);
 console.log(Buffer.concat(frames.map(({ payload }) => payload)).toString());
-client.close();
+await client.close();

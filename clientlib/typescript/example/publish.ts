@@ -25,4 +25,4 @@ for await (const line of createInterface({ input: process.stdin })) {
     process.exitCode = 1;
   }
 }
-client.close();
+await client.close();

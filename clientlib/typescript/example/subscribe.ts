@@ -35,4 +35,4 @@ for await (const event of subscription) {
       break;
   }
 }
-client.close();
+await client.close();

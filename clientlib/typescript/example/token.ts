@@ -14,4 +14,4 @@ async function token(refresh: boolean): Promise<string> {
 }
 const client = new Client({ targets: '127.0.0.1:7420', token });
 await client.publish({ channel: 'chat/messages', scope: 'lobby', payload: 'hello' });
-client.close();
+await client.close();

@@ -13,4 +13,4 @@ await client.work('mail', 'senders', async (task) => {
   if (!address.includes('@')) throw new PermanentFailure('invalid address');
   console.log('sending to', address);
 }, { concurrency: 8, signal: shutdown.signal });
-client.close();
+await client.close();

@@ -23,6 +23,64 @@ interface QueuedFrame {
   reject: (error: FanfareError) => void;
 }
 
+// Limits the errors that a client keeps for a caller who never looks at them. Further ones are logged.
+const maxUnreportedErrors = 100;
+
+/** A client's publishers that have unacknowledged frames, or an error that the application has not seen. */
+export class Publishers {
+  /** Maps each publisher that is sending to a promise that resolves when its queue is empty. */
+  readonly active = new Map<Publisher, Promise<void>>();
+  readonly unreported = new Map<Publisher, FanfareError>();
+  /** Set when the client starts to close. Publishers then take no more frames. */
+  closed = false;
+
+  get #pending(): number {
+    return [...this.active.keys()].reduce((sum, { pending }) => sum + pending, 0);
+  }
+
+  /**
+   * Waits for the queued frames, and rejects with an error that the application has not seen. Calls
+   * `cancel` once the frames have results, or if none gets one within `timeout` milliseconds.
+   */
+  async close(timeout: number, cancel: () => void): Promise<void> {
+    this.closed = true;
+    if (this.active.size > 0) {
+      let before = this.#pending;
+      const timer = setInterval(() => (this.#pending === before ? cancel() : (before = this.#pending)), timeout);
+      const warn = () => console.warn('fanfare: exiting with %d unacknowledged frames, which may be lost; await client.close()', this.#pending);
+      process.once('exit', warn);
+      await Promise.all(this.active.values());
+      process.off('exit', warn);
+      clearInterval(timer);
+    }
+    cancel();
+    await Promise.resolve(); // lets a flush that is waiting report its error first
+    const [error] = this.unreported.values();
+    this.unreported.clear();
+    if (error) {
+      throw error;
+    }
+  }
+}
+
+/** A frame's promise, which tells its publisher when the application waits for an error from it. */
+class Result extends Promise<Published> {
+  /** Derived promises need no tracking. */
+  static override readonly [Symbol.species] = Promise;
+  onRejectionHandled = () => {};
+
+  // Both `await` and `catch` call this method.
+  override then<A = Published, B = never>(
+    onFulfilled?: ((value: Published) => A | PromiseLike<A>) | null,
+    onRejected?: ((reason: unknown) => B | PromiseLike<B>) | null,
+  ): Promise<A | B> {
+    return super.then<A, B>(onFulfilled, (error: unknown) => {
+      this.onRejectionHandled();
+      return onRejected ? onRejected(error) : Promise.reject(error);
+    });
+  }
+}
+
 /**
  * Publishes frames in call order, without making the caller wait for each one. Only one
  * request is in flight at a time, so retries cannot reorder batches. Frames that are queued
@@ -39,8 +97,9 @@ interface QueuedFrame {
  */
 export class Publisher {
   readonly #retry: Retry;
-  /** The client's publishers that are sending. */
-  readonly #active: Set<Publisher>;
+  readonly #publishers: Publishers;
+  /** Records that the application has seen the error, so that closing the client does not report it. */
+  readonly #markReported = () => void this.#publishers.unreported.delete(this);
   /** The unacknowledged frames, starting with the batch in flight. */
   readonly #queue: QueuedFrame[] = [];
   /** Resolves when the newest queued frame has succeeded or failed. */
@@ -48,8 +107,8 @@ export class Publisher {
   #failure: FanfareError | undefined;
 
   /** Use {@link Client.publisher}. @internal */
-  constructor(active: Set<Publisher>, retry: Retry) {
-    this.#active = active;
+  constructor(publishers: Publishers, retry: Retry) {
+    this.#publishers = publishers;
     this.#retry = retry;
   }
 
@@ -61,18 +120,19 @@ export class Publisher {
   /**
    * Queues a copy of a frame. Results, retries and errors are as for {@link Client.publish},
    * plus `ABORTED` if an earlier frame failed.
-   * The promise may be ignored, because {@link flush} also reports the failure. A frame that
-   * fails client-side validation is also logged with `console.warn`.
+   * The promise may be ignored, because {@link flush} and {@link Client.close} also report the
+   * failure. A frame that fails client-side validation is also logged with `console.warn`.
    */
   publish(frame: FrameInput): Promise<Published> {
     const lengthBefore = this.#queue.length;
-    const result = new Promise<Published>((resolve, reject) => this.#queue.push({ ...this.#prepare(frame, arguments), resolve, reject }));
-    const settled = result.catch(() => {});
+    const result = new Result((resolve, reject) => this.#queue.push({ ...this.#prepare(frame, arguments), resolve, reject }));
+    result.onRejectionHandled = this.#markReported;
+    const settled = Promise.prototype.then.call(result, undefined, () => {});
     // If #prepare threw, the frame was not queued and result is already rejected.
     if (this.#queue.length > lengthBefore) {
       this.#lastFrameSettled = settled;
       if (lengthBefore === 0) {
-        void this.#drain();
+        this.#publishers.active.set(this, this.#drain());
       }
     }
     return result;
@@ -82,6 +142,7 @@ export class Publisher {
   async flush(): Promise<void> {
     await this.#lastFrameSettled;
     if (this.#failure) {
+      this.#markReported();
       throw this.#failure;
     }
   }
@@ -89,6 +150,10 @@ export class Publisher {
   #prepare(frame: FrameInput, args: IArguments): Pick<QueuedFrame, 'wire' | 'bytes'> {
     if (this.#failure) {
       throw stoppedError(this.#failure);
+    }
+    if (this.#publishers.closed) {
+      this.#fail(new FanfareError('CANCELLED', 'the client is closed'));
+      throw this.#failure;
     }
     try {
       checkOneArgument(args, 'publish takes one object with the stream, the payload and the other fields of the frame');
@@ -98,15 +163,15 @@ export class Publisher {
       }
       return { wire, bytes: encode(FrameInputSchema, wire).length };
     } catch (thrown) {
-      this.#failure = toFanfareError(thrown);
+      const error = toFanfareError(thrown);
+      this.#fail(error);
       // The caller may ignore the promise and not flush for a long time, and all later frames fail too.
-      console.warn('fanfare: publisher stopped by an invalid frame: %s', this.#failure.message);
-      throw this.#failure;
+      console.warn('fanfare: publisher stopped by an invalid frame: %s', error.message);
+      throw error;
     }
   }
 
   async #drain(): Promise<void> {
-    this.#active.add(this);
     while (this.#queue.length > 0) {
       const batch = this.#nextBatch();
       const error = await this.#retry(batch.map(({ wire }) => wire), (send) => attemptBatch(batch, send)).catch(toFanfareError);
@@ -116,7 +181,9 @@ export class Publisher {
         errors.set(first, first.maybeStored ? afterAmbiguousAttempt(error) : error);
       }
       const failure = batch.map((frame) => errors.get(frame)).find(Boolean);
-      this.#failure = failure ?? this.#failure;
+      if (failure) {
+        this.#fail(failure);
+      }
       for (const frame of this.#queue.splice(0, failure ? Infinity : batch.length)) {
         if (errors.has(frame)) {
           frame.reject(errors.get(frame)!);
@@ -127,7 +194,16 @@ export class Publisher {
         }
       }
     }
-    this.#active.delete(this);
+    this.#publishers.active.delete(this);
+  }
+
+  #fail(error: FanfareError): void {
+    this.#failure = error;
+    if (this.#publishers.unreported.size < maxUnreportedErrors) {
+      this.#publishers.unreported.set(this, error);
+    } else {
+      console.warn('fanfare: publisher failed: %s', error.message);
+    }
   }
 
   /**

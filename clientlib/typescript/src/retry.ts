@@ -100,7 +100,7 @@ export function sleep(milliseconds: number, signal: AbortSignal): Promise<void> 
 
 // The server keeps a generated idempotency key for 15 minutes, after which a retry could
 // store the frame again. Retries stop after 10 minutes to leave a safety margin.
-const generatedKeyRetryMs = 600_000;
+export const generatedKeyRetryMs = 600_000;
 
 /** Returns a function that throws once generatedKeyRetryMs has elapsed since its creation. */
 function createKeyExpiryCheck(): () => void {

@@ -64,14 +64,16 @@ test('rejects what it would ignore or garble, and names the field', async (t) =>
   await assert.rejects(publisher.flush(), /takes one object/);
 });
 
-test('logs an invalid frame once, because a publisher may never be flushed', (t) => {
+test('logs an invalid frame once, because a publisher may never be flushed', async (t) => {
   const warn = t.mock.method(console, 'warn', () => {});
-  const publisher: any = newClient(t, '127.0.0.1:1').publisher();
+  const client = newClient(t, '127.0.0.1:1');
+  const publisher: any = client.publisher();
   for (const id of [1, 2, 3]) {
     publisher.publish({ ...stream, payload: 'p', id });
   }
   assert.equal(warn.mock.callCount(), 1);
   assert.match(warn.mock.calls[0]!.arguments.join(), /frame\.id is unknown/);
+  await assert.rejects(client.close(), { field: 'frame.id' });
 });
 
 test('accepts numeric names, undefined values, larger stream names, and received frames and tasks', async (t) => {

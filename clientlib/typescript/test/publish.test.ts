@@ -1,8 +1,9 @@
 import assert from 'node:assert/strict';
+import { spawnSync } from 'node:child_process';
 import { test, type TestContext } from 'node:test';
 
 import { create } from '@bufbuild/protobuf';
-import { Client, FanfareError, OutOfOrderError, Position } from '@fanfare/client';
+import { Client, FanfareError, OutOfOrderError, Position, type Publisher } from '@fanfare/client';
 import { ErrorReason, GetStreamRequestSchema, PublishPipelineResponseSchema, type GetStreamResponse, type PublishPipelineRequest } from '@fanfare/client/protocol';
 import { status } from '@grpc/grpc-js';
 
@@ -306,21 +307,39 @@ test('publishers share calls', async (t) => {
   assert.ok(seen.calls < 10, `${seen.calls} calls`);
 });
 
-for (const flush of [false, true]) {
-  test(`close ${flush ? 'is silent after a flush' : 'warns once about unacknowledged frames'}`, async (t) => {
-    const warn = t.mock.method(console, 'warn', () => {});
-    const { client } = await servePipeline(t, '');
-    const [a, b] = [client.publisher(), client.publisher()];
-    await a.publish({ channel: 'c' });
-    [a, a, b].forEach((publisher) => publisher.publish({ channel: 'c' }));
-    if (flush) {
-      await Promise.all([a.flush(), b.flush()]);
-    }
-    client.close();
-    client.close();
-    assert.deepEqual(warn.mock.calls.map((warning) => warning.arguments[1]), flush ? [] : [3]);
+for (const [name, handle] of Object.entries({
+  nothing: () => {},
+  flush: (_: Promise<unknown>, publisher: Publisher) => publisher.flush().catch(() => {}),
+  catch: (result: Promise<unknown>) => result.catch(() => {}),
+  await: async (result: Promise<unknown>) => assert.rejects(async () => await result),
+})) {
+  test(`close rejects only if the application does not get the error, which it handles with ${name}`, async (t) => {
+    const { client } = await servePipeline(t, 'conflict');
+    const publisher = client.publisher();
+    const handled = handle(publisher.publish({ channel: 'c' }), publisher);
+    const outcomes = await Promise.allSettled([client.close(), client.close(), handled]);
+    assert.deepEqual(outcomes.map(({ status }) => status), [name === 'nothing' ? 'rejected' : 'fulfilled', 'fulfilled', 'fulfilled']);
   });
 }
+
+test('close gives up on a publisher that has no timeout, and refuses later frames', async (t) => {
+  const target = await serve(t, { publishPipeline() {} });
+  const client = newClient(t, target, { timeout: 200 });
+  client.publisher({ timeout: Infinity }).publish({ channel: 'c', idempotencyKey: 'k' });
+  const closed = client.close();
+  await assert.rejects(client.publisher().publish({ channel: 'c' }), { code: 'CANCELLED' });
+  await assert.rejects(closed, FanfareError);
+});
+
+test('an exit during close warns about unacknowledged frames', () => {
+  const { stderr } = spawnSync(process.execPath, ['-e', `
+    const client = new (require('@fanfare/client').Client)({ targets: 'unix:///nonexistent' });
+    client.publisher().publish({ channel: 'c' });
+    client.close();
+    process.exit();
+  `], { encoding: 'utf8' });
+  assert.match(stderr, /1 unacknowledged frames/);
+});
 
 test('a payload and headers may be reused while their call is queued', async (t) => {
   const client = newClient(t, (await Server.start(t)).address);
