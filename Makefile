@@ -26,7 +26,7 @@ build: ## Build the static binary bin/fanfare
 	$(BUILD) -o '$(BIN)/fanfare' ./cmd/fanfare
 
 run: build ## Run a server with the SQLite store; pass server flags in FLAGS
-	@'$(BIN)/fanfare' serve --drain-delay 0 $(FLAGS)
+	@FANFARE_DRAIN_DELAY=0 '$(BIN)/fanfare' serve $(FLAGS)
 
 chat: build $(filter $(TOOLS)/%,$(FANFARE_TEST_NGINX)) ## Run examples/chat on three replicas behind nginx; pass flags in CHAT
 	$(BUILD) -o '$(BIN)/chat' ./examples/chat

@@ -1,6 +1,6 @@
 package backlog
 
-import "fmt"
+import "strings"
 
 // The headers that a feed adds to each frame. They do not count towards the header limits.
 const (
@@ -25,5 +25,9 @@ func (l *Loaded) CheckFeedEnabled() error {
 	if !l.FeedDisabled {
 		return nil
 	}
-	return &LimitError{"scope", fmt.Sprintf("names a channel whose feed is disabled; enable it with: fanfare policy set %q --feed-backlog 100000", l.State.Stream.Scope)}
+	channel := ShellQuote(l.State.Stream.Scope)
+	if strings.HasPrefix(l.State.Stream.Scope, "-") {
+		channel = "-- " + channel // it would be taken for a flag
+	}
+	return &LimitError{"scope", "names a channel whose feed is disabled; enable it with: fanfare policy set --feed-backlog 100000 " + channel}
 }

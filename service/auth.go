@@ -221,7 +221,7 @@ func authorizePublish(caller *auth.Identity, p *backlog.Publication) error {
 }
 
 // toAuthError converts a verification error to an RPC error. The client learns only whether
-// the token is missing, invalid, expired or revoked; the details go to the log.
+// the token is missing, too long, invalid, expired or revoked; the details go to the log.
 func toAuthError(err error) *rpcError {
 	if revoked, ok := errors.AsType[*auth.RevokedError](err); ok {
 		rpcErr := tokenExpiredError()
@@ -242,7 +242,7 @@ func toAuthError(err error) *rpcError {
 		rpcErr := &rpcError{
 			code:    codes.Unauthenticated,
 			reason:  fanfarev1.ErrorReason_ERROR_REASON_UNAUTHENTICATED,
-			message: "invalid token; see the server log for details",
+			message: auth.InvalidTokenMessage(err),
 			cause:   err,
 		}
 		if errors.Is(err, errNoToken) {

@@ -273,7 +273,7 @@ func (s *Store) wrapOpenError(ctx context.Context, err error) error {
 }
 
 func (s *Store) corruptError(err error) error {
-	return fmt.Errorf("%q is corrupt (%w); restore it from a backup, or salvage its data with: sqlite3 %q .recover", s.Path(), err, s.Path())
+	return fmt.Errorf("%q is corrupt (%w); restore it from a backup, or salvage its data with: sqlite3 %s .recover", s.Path(), err, backlog.ShellQuote(s.Path()))
 }
 
 // magic starts every SQLite database (https://sqlite.org/fileformat.html).

@@ -75,7 +75,7 @@ func TestConformance(t *testing.T) {
 // A client must refuse a URL at once, instead of retrying its DNS lookup.
 func TestInvalidAddress(t *testing.T) {
 	for name, command := range agentCommands(t) {
-		for _, target := range []string{"http://localhost:7420", "grpc://localhost:7420"} {
+		for _, target := range []string{"http://localhost:7420", "grpc://localhost:7420", "localhost:7420/", "dns:///localhost:7420/"} {
 			agent := exec.CommandContext(t.Context(), command[0], command[1:]...)
 			agent.Stdin = strings.NewReader(fmt.Sprintf(`{"op":"connect","targets":[%q]}`+"\n", target))
 			output, _ := agent.CombinedOutput() // an agent may exit with the constructor's error

@@ -8,7 +8,6 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -20,6 +19,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/logsample"
 	"github.com/fanfare-io/fanfare/backlog/turns"
+	"github.com/fanfare-io/fanfare/backlog/weborigin"
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
@@ -514,8 +514,12 @@ func withCORS(allowedOrigins []string, next http.Handler) http.Handler {
 	if len(allowedOrigins) == 0 { // rs/cors would treat an empty list as "allow all"
 		return next
 	}
+	origins := make([]string, len(allowedOrigins))
+	for i, origin := range allowedOrigins {
+		origins[i], _ = weborigin.Normalize(origin)
+	}
 	return cors.New(cors.Options{
-		AllowedOrigins: allowedOrigins,
+		AllowedOrigins: origins,
 		AllowedMethods: []string{http.MethodGet, http.MethodHead},
 		// Tracing libraries and frameworks such as htmx add their own headers to a page's requests.
 		// Access depends on the origin and the credential, so any header is allowed.
@@ -525,17 +529,11 @@ func withCORS(allowedOrigins []string, next http.Handler) http.Handler {
 	}).Handler(next)
 }
 
-// originPattern matches scheme://host[:port]. The host may start with "*." if at least two
-// DNS labels follow. The last label must then start with a letter, so that a wildcard
-// cannot match IP addresses.
-var originPattern = regexp.MustCompile(`^[A-Za-z][A-Za-z0-9+.-]*://` +
-	`([^*/?#@\s]+|\*\.[^*/?#@:.\s]+(\.[^*/?#@:.\s]+)*\.[A-Za-z][^*/?#@:.\s]*(:[0-9]+)?)$`)
-
 // CheckOrigins validates a value for [Config.AllowedOrigins]. In particular it rejects
 // overly broad wildcards such as "https://*.com".
 func CheckOrigins(origins []string) error {
 	for _, o := range origins {
-		if o != "*" && !originPattern.MatchString(o) {
+		if _, valid := weborigin.Normalize(o); !valid {
 			return fmt.Errorf("sse: invalid allowed origin %.300q: use the form https://app.example.com, https://*.example.com or *", o)
 		}
 	}

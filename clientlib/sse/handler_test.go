@@ -331,10 +331,11 @@ func TestCheckOrigins(t *testing.T) {
 		"https://*", "https://*.com", "https://*.", "*://app.example.com", "https*", "*.example.com", "https://*example.com", "https://app.*", "https://app.*.com",
 		"https://*.*.example.com", "https://*.example.*", "https://*.example.com:*", "https://app*.example.com", "https://*.0.1", "https://*..com", "https://*.example.",
 		"**", "", "app.example.com", "https://app.example.com/", "https://user@app.example.com", "https://*.example.com/x",
+		"https://app.example.com:65536", "https://a.example,b.example", "https://app%2Eexample",
 	} {
 		require.ErrorContains(t, sse.CheckOrigins([]string{appOrigin, origin}), strconv.Quote(origin))
 	}
-	for _, origin := range []string{"*", "https://app.example.com", "https://*.example.com", "https://*.app.example.com:8443", "http://localhost:3000", "http://127.0.0.1:8080", "http://[::1]:8080", "capacitor://localhost"} {
+	for _, origin := range []string{"*", "https://app.example.com", "https://*.example.com", "https://*.app.example.com:8443", "http://localhost:3000", "http://127.0.0.1:8080", "http://[::1]:8080", "capacitor://localhost", "http://my_app", "https://*.пример.рф"} {
 		assert.NoError(t, sse.CheckOrigins([]string{origin}))
 	}
 	require.Panics(t, func() { sse.New(nil, sse.Config{AllowedOrigins: []string{"https://*"}}) })

@@ -15,6 +15,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -133,7 +134,10 @@ func startFanfare(b *testing.B, path string) replica {
 
 func startReplica(b *testing.B, path string, db *pgtest.Server, flags ...string) replica {
 	grpcAddr, httpAddr := pgtest.FreeAddress(b), pgtest.FreeAddress(b)
-	args := []string{"serve", "--store", db.URL("postgres"), "--grpc", grpcAddr, "--http", httpAddr, "--drain-delay", "0"}
+	args := []string{"serve", "--grpc", grpcAddr, "--http", httpAddr, "--drain-delay", "0"}
+	if !slices.Contains(flags, "--store") {
+		args = append(args, "--store", db.URL("postgres"))
+	}
 	process := launch(b, httpAddr, path, append(args, flags...)...)
 	_, err := process.AwaitReady(b.Context())
 	require.NoError(b, err)

@@ -35,6 +35,7 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -704,4 +705,22 @@ func publish(t *testing.T, stream grpc.BidiStreamingClient[fanfarev1.PublishPipe
 	require.NoError(t, err)
 	require.NotNil(t, ack.GetPublished())
 	require.Equal(t, requestID, ack.GetRequestId())
+}
+
+func TestProxy_PassesLargestToken(t *testing.T) {
+	t.Parallel()
+	httpAddress, grpcAddress := serveWithoutKeys(t)
+	nginx := startNginx(t, upstreams{http: []string{httpAddress}, grpc: []string{grpcAddress}})
+	token := strings.Repeat("x", auth.MaxTokenBytes)
+	request, err := http.NewRequestWithContext(testContext(t), http.MethodGet, "http://"+nginx.http+"/v1/streams", nil)
+	require.NoError(t, err)
+	request.Header.Set("Authorization", "Bearer "+token)
+	response, err := httpClient.Do(request)
+	require.NoError(t, err)
+	response.Body.Close()
+	require.Equal(t, http.StatusOK, response.StatusCode)
+	client := clientlib.New(dial(t, nginx.grpc), clientlib.WithToken(token))
+	defer client.Close()
+	_, err = client.Publish(testContext(t), clientlib.FrameInput{Stream: clientlib.Stream{Channel: "orders"}})
+	require.NoError(t, err)
 }

@@ -50,7 +50,7 @@ func serveCommand() *cobra.Command {
 				return fmt.Errorf("--jwt-secret-file: %w", err)
 			}
 			// Fanfare also ignores the file's trailing newline.
-			return serve(command, databaseURL, listenAddr, &appServer{name: name, demo: demo, jwtSecret: bytes.TrimSuffix(secret, []byte("\n"))})
+			return serve(command, databaseURL, listenAddr, &appServer{name: name, demo: demo, jwtSecret: bytes.TrimSuffix(bytes.TrimSuffix(secret, []byte("\n")), []byte("\r"))})
 		},
 	}
 	addDatabaseFlag(command, &databaseURL)

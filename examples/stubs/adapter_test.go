@@ -38,7 +38,10 @@ type adapterFixture struct {
 }
 
 func startAdapter(p project, serverFlags ...string) *adapterFixture {
-	server, address := servicetest.Serve(p.t, slices.Concat(p.authFlags(), []string{"--store", "sqlite::memory:"}, serverFlags)...)
+	if !slices.Contains(serverFlags, "--store") {
+		serverFlags = append(serverFlags, "--store", "sqlite::memory:")
+	}
+	server, address := servicetest.Serve(p.t, slices.Concat(p.authFlags(), serverFlags)...)
 	p.setToken(p.issueToken("--subscribe", "orders", "--subscribe", "fanfare.feed"))
 	fx := &adapterFixture{t: p.t, server: server, adapter: p.start(address, "adapter.py", "--port", "0")}
 	fx.token = p.issueToken("--publish", "*", "--subscribe", "*", "--seal", "*", "--quota-publish-rate", "1000000000")

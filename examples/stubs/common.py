@@ -35,7 +35,7 @@ def connect():
 def credentials():
     """Returns the metadata for a call. Tokens expire, so each call reads FANFARE_TOKEN_FILE again."""
     path = os.environ.get("FANFARE_TOKEN_FILE")
-    return [("authorization", "Bearer " + pathlib.Path(path).read_text().strip())] if path else []
+    return [("authorization", "Bearer " + pathlib.Path(path).read_text("utf-8-sig").strip())] if path else []
 
 
 class CallError(Exception):

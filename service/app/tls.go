@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/credentials"
 
 	"github.com/fanfare-io/fanfare/backlog/logsample"
+	"github.com/fanfare-io/fanfare/backlog/textfile"
 )
 
 // TLSFiles names the PEM files of one side of a TLS connection. Empty names are skipped.
@@ -73,16 +74,16 @@ func (f TLSFiles) load() (tlsMaterial, error) {
 	// Stat first, so that a write during the reads causes another reload.
 	m := tlsMaterial{fileInfos: f.stat()}
 	if f.Cert != "" {
-		pair, err := tls.LoadX509KeyPair(f.Cert, f.Key)
+		pair, err := f.loadKeyPair()
 		if err != nil {
 			return m, fmt.Errorf("cannot load TLS certificate %s with key %s: %w", f.Cert, f.Key, err)
 		}
 		m.certificates = []tls.Certificate{pair}
 	}
 	if f.CA != "" {
-		text, err := os.ReadFile(f.CA)
+		text, err := textfile.ReadPEM(f.CA)
 		if err != nil {
-			return m, fmt.Errorf("cannot load TLS CA file: %w", err)
+			return m, fmt.Errorf("cannot load TLS CA file %s: %w", f.CA, err)
 		}
 		m.authorities = x509.NewCertPool()
 		if !m.authorities.AppendCertsFromPEM(text) {
@@ -90,6 +91,18 @@ func (f TLSFiles) load() (tlsMaterial, error) {
 		}
 	}
 	return m, nil
+}
+
+func (f TLSFiles) loadKeyPair() (tls.Certificate, error) {
+	chain, err := textfile.ReadPEM(f.Cert)
+	if err != nil {
+		return tls.Certificate{}, fmt.Errorf("certificate: %w", err)
+	}
+	key, err := textfile.ReadPEM(f.Key)
+	if err != nil {
+		return tls.Certificate{}, fmt.Errorf("key: %w", err)
+	}
+	return tls.X509KeyPair(chain, key)
 }
 
 func (c *Certificates) current() tlsMaterial {

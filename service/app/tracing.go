@@ -24,6 +24,7 @@ import (
 const (
 	TraceProtocolGRPC = "grpc"
 	TraceProtocolHTTP = "http/protobuf"
+	TraceProtocolJSON = "http/json"
 )
 
 // traceFlushTimeout limits the final export of spans. The whole shutdown must finish within
@@ -65,7 +66,11 @@ func newTraceExporter(ctx context.Context, protocol string) (*otlptrace.Exporter
 	if protocol == TraceProtocolGRPC {
 		return otlptracegrpc.New(ctx)
 	}
-	return otlptracehttp.New(ctx)
+	encoding := otlptracehttp.EncodingProtobuf
+	if protocol == TraceProtocolJSON {
+		encoding = otlptracehttp.EncodingJSON
+	}
+	return otlptracehttp.New(ctx, otlptracehttp.WithEncoding(encoding))
 }
 
 // logTracingErrors sends the OpenTelemetry SDK's messages to logger. By default the SDK

@@ -24,7 +24,7 @@
 //   - shared secret: HS256, HS384 and HS512
 //   - RSA: the RS and PS families, such as RS256 and PS256
 //   - ECDSA: ES256, ES384 or ES512, depending on the key's curve
-//   - Ed25519: EdDSA
+//   - Ed25519: EdDSA and Ed25519
 //
 // A token cannot supply its own key: the "jwk", "jku" and "x5u" headers are ignored.
 //

@@ -2,6 +2,7 @@ package auth
 
 import (
 	"context"
+	"crypto/ed25519"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -15,6 +16,8 @@ import (
 
 	"github.com/MicahParks/jwkset"
 	"golang.org/x/time/rate"
+
+	"github.com/fanfare-io/fanfare/backlog/textfile"
 )
 
 const (
@@ -29,6 +32,8 @@ const (
 	jwksMinInterval = 10 * time.Second
 	// maxJWKSBytes limits the response size. It fits hundreds of keys with certificates.
 	maxJWKSBytes = 1 << 20
+	// maxSkipReasons limits the log message about unusable keys.
+	maxSkipReasons = 10
 )
 
 // jwks caches an issuer's JSON Web Key Set, which one goroutine refreshes. If fetching
@@ -203,7 +208,7 @@ func (j *jwks) fetch(ctx context.Context) {
 }
 
 // logFetch logs the result of a fetch, except for repeated successes.
-func (j *jwks) logFetch(ctx context.Context, keys, skipped int, err error) {
+func (j *jwks) logFetch(ctx context.Context, keys int, skipped []string, err error) {
 	j.mu.Lock()
 	lastSuccess := j.fetchedAt
 	j.mu.Unlock()
@@ -221,27 +226,27 @@ func (j *jwks) logFetch(ctx context.Context, keys, skipped int, err error) {
 }
 
 // download retrieves and parses the key set.
-func (j *jwks) download(ctx context.Context) (keys []Key, skipped int, err error) {
+func (j *jwks) download(ctx context.Context) (keys []Key, skipped []string, err error) {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, j.url, http.NoBody)
 	if err != nil {
-		return nil, 0, redactURL(err)
+		return nil, nil, redactURL(err)
 	}
 	response, err := j.client.Do(request)
 	if err != nil {
-		return nil, 0, redactURL(err)
+		return nil, nil, redactURL(err)
 	}
 	defer response.Body.Close()
 	if response.StatusCode != http.StatusOK {
-		return nil, 0, fmt.Errorf("unexpected HTTP status %d", response.StatusCode)
+		return nil, nil, fmt.Errorf("unexpected HTTP status %d", response.StatusCode)
 	}
 	text, err := io.ReadAll(io.LimitReader(response.Body, maxJWKSBytes+1))
 	switch {
 	case err != nil:
-		return nil, 0, err
+		return nil, nil, err
 	case len(text) > maxJWKSBytes:
-		return nil, 0, fmt.Errorf("response exceeds %d bytes", maxJWKSBytes)
+		return nil, nil, fmt.Errorf("response exceeds %d bytes", maxJWKSBytes)
 	}
-	return parseKeySet(text)
+	return parseKeySet(textfile.Decode(text))
 }
 
 // redactURL strips the user info and query, which may contain credentials, from the URL
@@ -280,49 +285,55 @@ func (s *keySet) UnmarshalJSON(text []byte) error {
 	return nil
 }
 
-// parseKeySet returns the usable keys and the number skipped. RFC 7517, section 5, says
+// parseKeySet returns the usable keys, and why it skipped the others. RFC 7517, section 5, says
 // to ignore unsupported, incomplete and out-of-range keys.
-func parseKeySet(text []byte) (keys []Key, skipped int, err error) {
+func parseKeySet(text []byte) (keys []Key, skipped []string, err error) {
 	var set keySet
 	if err := json.Unmarshal(text, &set); err != nil {
-		return nil, 0, fmt.Errorf("invalid JWKS: %w", err)
+		return nil, nil, fmt.Errorf("invalid JWKS: %w", err)
 	}
-	for _, raw := range set {
-		if key, ok := parseKey(raw); ok {
+	for i, raw := range set {
+		if key, err := parseKey(raw); err == nil {
 			keys = append(keys, key)
-		} else {
-			skipped++
+		} else if len(skipped) < maxSkipReasons {
+			skipped = append(skipped, fmt.Sprintf("key %d: %.200v", i+1, err))
 		}
 	}
 	return keys, skipped, nil
 }
 
 // parseKey accepts only public signature keys.
-func parseKey(raw json.RawMessage) (Key, bool) {
+func parseKey(raw json.RawMessage) (Key, error) {
 	var jwk jwkset.JWKMarshal
-	if json.Unmarshal(raw, &jwk) != nil || checkKeyID(jwk.KID) != nil {
-		return Key{}, false
+	if err := json.Unmarshal(raw, &jwk); err != nil {
+		return Key{}, describeTypeError(err)
+	}
+	if err := checkKeyID(jwk.KID); err != nil {
+		return Key{}, err
 	}
 	// A key is trusted because it came from the JWKS URL, so its certificate fields are
 	// not needed. Clear those fields, because some issuers encode them in nonstandard
 	// ways that would fail validation.
 	jwk.X5C, jwk.X5T, jwk.X5TS256, jwk.X5U = nil, "", "", ""
+	if jwk.ALG == algorithmEd25519 {
+		jwk.ALG = jwkset.AlgEdDSA // jwkset knows only this name
+	}
 	parsed, err := jwkset.NewJWKFromMarshal(jwk, jwkset.JWKMarshalOptions{}, jwkset.JWKValidateOptions{})
 	if err != nil {
-		return Key{}, false
+		return Key{}, err
 	}
-	if jwk.USE != "" && jwk.USE != jwkset.UseSig {
-		return Key{}, false
-	}
-	if len(jwk.KEYOPS) > 0 && !slices.Contains(jwk.KEYOPS, jwkset.KeyOpsVerify) {
-		return Key{}, false
+	if jwk.USE != "" && jwk.USE != jwkset.UseSig || len(jwk.KEYOPS) > 0 && !slices.Contains(jwk.KEYOPS, jwkset.KeyOpsVerify) {
+		return Key{}, errors.New("not for verifying signatures")
 	}
 	key, err := newPublicKey(jwk.KID, parsed.Key())
 	if err != nil {
-		return Key{}, false
+		return Key{}, err
 	}
-	if jwk.ALG != "" {
+	if _, isEd25519 := key.material.(ed25519.PublicKey); jwk.ALG != "" && (jwk.ALG != jwkset.AlgEdDSA || !isEd25519) { // either name allows both
 		key.algorithms = slices.DeleteFunc(key.algorithms, func(a string) bool { return a != jwk.ALG.String() })
 	}
-	return key, len(key.algorithms) > 0
+	if len(key.algorithms) == 0 {
+		return Key{}, fmt.Errorf("alg %q does not suit the key", jwk.ALG)
+	}
+	return key, nil
 }

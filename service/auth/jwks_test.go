@@ -621,7 +621,7 @@ func TestJWKS_LogsFetchResults(t *testing.T) {
 	server.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusServiceUnavailable) })
 	check("3", "503")
 	server.serve(jwkSet(jwk(p256Signer(), "ec")))
-	check("4", "skipped=0")
+	check("4", "skipped=[]")
 	server.serve(jwkSet(map[string]any{"kty": "FUTURE"}))
 	check("5", "level=WARN")
 }
@@ -639,8 +639,8 @@ func FuzzKeySet(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, text []byte) {
 		keys, skipped, err := parseKeySet(text)
-		if err != nil && (len(keys) > 0 || skipped > 0) {
-			t.Fatalf("got %d keys and %d skipped along with error %v, want none", len(keys), skipped, err)
+		if err != nil && (len(keys) > 0 || len(skipped) > 0) {
+			t.Fatalf("got %d keys and %d skipped along with error %v, want none", len(keys), len(skipped), err)
 		}
 		for _, k := range keys {
 			allowed, err := algorithmsOf(k.material)
@@ -653,4 +653,11 @@ func FuzzKeySet(f *testing.F) {
 			}
 		}
 	})
+}
+
+func TestParseKeySet_ExplainsSkippedKeys(t *testing.T) {
+	t.Parallel()
+	_, skipped, err := parseKeySet([]byte(`{"keys": [{"kty": "OKP", "crv": "Ed25519", "use": "enc", "x": "` + strings.Repeat("A", 43) + `"}]}`))
+	require.NoError(t, err)
+	require.Equal(t, []string{"key 1: not for verifying signatures"}, skipped)
 }

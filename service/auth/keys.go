@@ -12,6 +12,10 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+
+	"github.com/golang-jwt/jwt/v5"
+
+	"github.com/fanfare-io/fanfare/backlog/textfile"
 )
 
 const (
@@ -35,49 +39,48 @@ type Key struct {
 	material any
 }
 
-// ParseSecret returns an HMAC key. The secret must be 32 to 4,096 bytes after one
-// trailing line break is removed. A non-empty id (up to 256 bytes) restricts the key to
-// tokens with that "kid" header.
-func ParseSecret(id string, text []byte) (Key, error) {
-	text = []byte(strings.TrimSuffix(strings.TrimSuffix(string(text), "\n"), "\r"))
-	switch block, _ := pem.Decode(text); {
-	case block != nil:
+// ParseSecret returns the HMAC key in a file. After one trailing line break is removed, the secret
+// must be 32 to 4,096 bytes and pass [textfile.CheckSecret]. A non-empty id (up to 256 bytes)
+// restricts the key to tokens with that "kid" header.
+func ParseSecret(id string, file []byte) (Key, error) {
+	text := []byte(strings.TrimSuffix(strings.TrimSuffix(string(file), "\n"), "\r"))
+	if blocks, err := textfile.DecodePEM(file); err == nil {
 		// A public key used as an HMAC secret would let anyone sign tokens.
-		return Key{}, fmt.Errorf("expected an HMAC secret, got a PEM file with a %s", block.Type)
+		return Key{}, fmt.Errorf("expected an HMAC secret, got a PEM file with a %s", blocks[0].Type)
+	}
+	switch err := textfile.CheckSecret(text); {
+	case strings.Contains(string(text), "-----BEGIN "):
+		return Key{}, errors.New("expected an HMAC secret, got PEM data")
+	case err != nil:
+		return Key{}, err
 	case len(text) < minSecretBytes:
-		return Key{}, fmt.Errorf("secret too short: has %d bytes; use at least %d random bytes", len(text), minSecretBytes)
+		return Key{}, fmt.Errorf("secret too short: has %d bytes, not counting a final line break; use at least %d random bytes", len(text), minSecretBytes)
 	case len(text) > maxSecretBytes:
 		return Key{}, fmt.Errorf("secret too long: has %d bytes, the limit is %d", len(text), maxSecretBytes)
 	}
 	return Key{id: id, algorithms: []string{"HS256", "HS384", "HS512"}, material: text}, checkKeyID(id)
 }
 
-// ParsePublicKeys parses all public keys in PEM data. It supports RSA (2,048 to 8,192
+// ParsePublicKeys parses all public keys in a PEM file. It supports RSA (2,048 to 8,192
 // bits), EC (P-256, P-384, P-521) and Ed25519. A non-empty id restricts the keys to tokens
 // with that "kid" header.
-func ParsePublicKeys(id string, text []byte) ([]Key, error) {
+func ParsePublicKeys(id string, file []byte) ([]Key, error) {
 	if err := checkKeyID(id); err != nil {
 		return nil, err
 	}
-	var keys []Key
-	for rest := text; ; {
-		var block *pem.Block
-		block, rest = pem.Decode(rest)
-		if block == nil {
-			break
-		}
-		publicKey, err := parseBlock(block)
-		if err != nil {
-			return nil, err
-		}
-		key, err := newPublicKey(id, publicKey)
-		if err != nil {
-			return nil, err
-		}
-		keys = append(keys, key)
+	blocks, err := textfile.DecodePEM(file)
+	if err != nil {
+		return nil, err
 	}
-	if len(keys) == 0 {
-		return nil, errors.New("no PEM block found; expected -----BEGIN PUBLIC KEY-----")
+	keys := make([]Key, len(blocks))
+	for i, block := range blocks {
+		publicKey, err := parseBlock(block)
+		if err == nil {
+			keys[i], err = newPublicKey(id, publicKey)
+		}
+		if err != nil {
+			return nil, fmt.Errorf("key %d: %w", i+1, err)
+		}
 	}
 	return keys, nil
 }
@@ -93,7 +96,21 @@ func parseBlock(block *pem.Block) (crypto.PublicKey, error) {
 	}
 }
 
-var publicKeyAlgorithms = []string{"RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"}
+var publicKeyAlgorithms = []string{"RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA", algorithmEd25519}
+
+// algorithmEd25519 is the name that RFC 9864 gives to EdDSA with an Ed25519 key.
+const algorithmEd25519 = "Ed25519"
+
+type ed25519Method struct{ *jwt.SigningMethodEd25519 }
+
+func (ed25519Method) Alg() string { return algorithmEd25519 }
+
+// golang-jwt finds an algorithm only in its global registry.
+func init() {
+	if jwt.GetSigningMethod(algorithmEd25519) == nil {
+		jwt.RegisterSigningMethod(algorithmEd25519, func() jwt.SigningMethod { return ed25519Method{jwt.SigningMethodEdDSA} })
+	}
+}
 
 // newPublicKey returns a Key that accepts only the signature algorithms that suit the type
 // of publicKey.
@@ -120,7 +137,7 @@ func algorithmsOf(publicKey crypto.PublicKey) ([]string, error) {
 		}
 		return nil, fmt.Errorf("unsupported EC curve %s; use P-256, P-384 or P-521", k.Curve.Params().Name)
 	case ed25519.PublicKey:
-		return []string{"EdDSA"}, nil
+		return []string{"EdDSA", algorithmEd25519}, nil
 	default:
 		return nil, fmt.Errorf("unsupported key type %T; use RSA, EC or Ed25519", publicKey)
 	}

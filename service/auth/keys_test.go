@@ -29,6 +29,7 @@ func TestParseSecret_Validation(t *testing.T) {
 		{"with a line break", "", append(bytes.Clone(secret), '\n'), ""},
 		{"too long", "", bytes.Repeat([]byte{'x'}, 4097), "the limit is 4096"},
 		{"public key", "", p256Signer().publicKeyPEM(), "PEM file with a PUBLIC KEY"},
+		{"public key on one line", "", bytes.ReplaceAll(p256Signer().publicKeyPEM(), []byte("\n"), []byte(`\n`)), "PEM data"},
 		{"oversized key ID", strings.Repeat("k", 257), secret, "key ID too long"},
 	} {
 		_, err := ParseSecret(c.id, c.text)

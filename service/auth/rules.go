@@ -1,6 +1,7 @@
 package auth
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -42,6 +43,9 @@ type Rule struct {
 func ParseRules(text []byte) ([]Rule, error) {
 	var elements []json.RawMessage
 	if err := json.Unmarshal(text, &elements); err != nil {
+		if syntax, ok := errors.AsType[*json.SyntaxError](err); ok {
+			return nil, fmt.Errorf("expected a JSON array of rules: line %d: %w", 1+bytes.Count(text[:syntax.Offset], []byte("\n")), err)
+		}
 		return nil, fmt.Errorf("expected a JSON array of rules: %w", describeTypeError(err))
 	}
 	rules := make([]Rule, len(elements))
@@ -94,9 +98,12 @@ func (r *Rule) templates() []Permission {
 
 var (
 	// placeholderPattern captures a placeholder's claim and the separator after it, if any.
-	placeholderPattern   = regexp.MustCompile(`\{([^{}]+)\}([^{}*]|$)`)
-	jsonPointerEscaper   = strings.NewReplacer("/", "~1", "~", "~0")
-	jsonPointerUnescaper = strings.NewReplacer("~1", "/", "~0", "~")
+	placeholderPattern = regexp.MustCompile(`\{([^{}]+)\}([^{}*]|$)`)
+	// foreignPlaceholderPattern matches the syntax of shells and template languages, which would
+	// name a claim or a stream that nobody has.
+	foreignPlaceholderPattern = regexp.MustCompile(`\$\{|\{[\s\pZ]|[\s\pZ]\}`)
+	jsonPointerEscaper        = strings.NewReplacer("/", "~1", "~", "~0")
+	jsonPointerUnescaper      = strings.NewReplacer("~1", "/", "~0", "~")
 )
 
 func (r *Rule) parse(text []byte) error {
@@ -114,6 +121,9 @@ func (r *Rule) parse(text []byte) error {
 			if strings.ContainsAny(placeholderPattern.ReplaceAllString(template, ""), "{}") {
 				return fmt.Errorf(`invalid placeholder in %q: {CLAIM} must come last or be followed by a separator such as "/"`, template)
 			}
+			if foreignPlaceholderPattern.MatchString(template) {
+				return fmt.Errorf(`invalid placeholder in %q: write {CLAIM} without "$" or spaces, such as {sub}`, template)
+			}
 		}
 	}
 	return r.parseConditions(when)
@@ -126,6 +136,9 @@ func (r *Rule) parseConditions(text []byte) error {
 	}
 	r.when = make(map[string]string)
 	for _, name := range names {
+		if name != strings.TrimSpace(name) || strings.ContainsAny(name, "{}") {
+			return fmt.Errorf(`"when": invalid claim name %q: write it without braces or surrounding spaces`, name)
+		}
 		value, _ := objectField(text, name) // the object was validated above
 		r.when[name] = scalarText(value)
 		if r.when[name] == "" {

@@ -17,8 +17,18 @@ import (
 	"github.com/golang-jwt/jwt/v5"
 )
 
-// MaxTokenBytes is the size of the largest accepted token.
-const MaxTokenBytes = 8 << 10
+// MaxTokenBytes is the size of the largest accepted token. It fits a token of Microsoft Entra ID
+// with its maximum of 200 groups, and leaves 2 KiB of a request's 16 KiB for other headers.
+const MaxTokenBytes = 14 << 10
+
+// TooLongError is the [ErrInvalid] of a token that exceeds [MaxTokenBytes]. Clients may see its text.
+type TooLongError struct{ Bytes int }
+
+func (e *TooLongError) Error() string {
+	return fmt.Sprintf("token too long: has %d bytes, the limit is %d; issue it with fewer claims", e.Bytes, MaxTokenBytes)
+}
+
+func (e *TooLongError) Unwrap() error { return ErrInvalid }
 
 // maxKeysToTry limits the signature checks that one forged token can cause.
 const maxKeysToTry = 16
@@ -137,6 +147,14 @@ func (v *Verifier) LacksKeys() bool { return v != nil && len(v.keys) == 0 && v.j
 // itself. It must not leave the process.
 func (v *Verifier) InternalToken() string { return v.internalToken }
 
+// InvalidTokenMessage returns what a client may learn about an [ErrInvalid].
+func InvalidTokenMessage(err error) string {
+	if tooLong, ok := errors.AsType[*TooLongError](err); ok {
+		return tooLong.Error()
+	}
+	return "invalid token; see the server log for details"
+}
+
 // Verify authenticates a token, given without the "Bearer " prefix. If its key is
 // unknown, Verify may wait up to 10 seconds for the JWKS. Successes are cached for a
 // minute. The error is ErrExpired, ErrInvalid, ErrUnknownKey, ErrNoKeys or ctx's error.
@@ -145,7 +163,7 @@ func (v *Verifier) Verify(ctx context.Context, token string) (*Identity, error) 
 		return v.internalIdentity, nil
 	}
 	if len(token) > MaxTokenBytes {
-		return nil, fmt.Errorf("%w: too long (%d bytes, the limit is %d)", ErrInvalid, len(token), MaxTokenBytes)
+		return nil, &TooLongError{len(token)}
 	}
 	if strings.ContainsAny(token, "\r\n") {
 		// encoding/base64 skips line breaks, so a token that was altered by inserting a

@@ -157,7 +157,7 @@ func TestVerifier_TokenSizeLimit(t *testing.T) {
 	assert.NoError(t, tryVerify(t, v, paddedToken((MaxTokenBytes-unpaddedSize)*3/4-3)))
 	err := tryVerify(t, v, paddedToken((MaxTokenBytes-unpaddedSize)*3/4+6))
 	assert.ErrorIs(t, err, ErrInvalid)
-	assert.ErrorContains(t, err, "8192")
+	assert.ErrorContains(t, err, "14336")
 }
 
 func TestVerifier_InternalToken(t *testing.T) {
@@ -284,7 +284,7 @@ func TestVerifier_AlgorithmMustMatchKey(t *testing.T) {
 		{p256Signer(), []string{"ES256"}},
 		{p384Signer(), []string{"ES384"}},
 		{p521Signer(), []string{"ES512"}},
-		{ed25519Signer(), []string{"EdDSA"}},
+		{ed25519Signer(), []string{"EdDSA", "Ed25519"}},
 	} {
 		v := newVerifier(t, Config{Keys: c.signer.keys(t, "")})
 		for _, alg := range append(append([]string{}, publicKeyAlgorithms...), "HS256", "HS384", "HS512", "none") {

@@ -46,7 +46,9 @@ func Command(t testing.TB, args ...string) *exec.Cmd {
 // The server uses free loopback ports unless flags set --grpc or --http.
 func Serve(t testing.TB, flags ...string) (p *Process, grpcAddr string) {
 	t.Helper()
-	p = Launch(t, Command(t, append([]string{"serve", "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0"}, flags...)...))
+	cmd := Command(t, append([]string{"serve"}, flags...)...)
+	cmd.Env = append(cmd.Env, "FANFARE_GRPC=127.0.0.1:0", "FANFARE_HTTP=127.0.0.1:0")
+	p = Launch(t, cmd)
 	grpcAddr, err := p.AwaitReady(t.Context())
 	require.NoError(t, err)
 	return p, grpcAddr

@@ -41,6 +41,8 @@ def check_target(target: str) -> None:
             f"invalid target {target!r}: want HOST:PORT without a scheme, such as '127.0.0.1:7420';"
             " for TLS, pass credentials"
         )
+    if re.match(r"(?!unix(-abstract)?:)(dns:///)?[^/,]+:\d+[/\s]", target):
+        raise ValueError(f"invalid target {target!r}: want HOST:PORT with nothing after the port")
     # Socket paths and the targets of other resolvers may contain commas.
     if "," in target and not re.match(r"(ipv[46]|unix|unix-abstract):|(?!dns:)[\w+.-]+:/", target):
         raise ValueError(

@@ -15,6 +15,9 @@ export function checkTarget(target: string): void {
   if (/^(https?|grpcs?|tcp):\/\//i.test(target)) {
     throw new TypeError(`invalid target '${target}': want HOST:PORT without a scheme, such as '127.0.0.1:7420'; for TLS, pass credentials`);
   }
+  if (/^(?!unix(-abstract)?:)(dns:\/\/\/)?[^/,]+:\d+[/\s]/.test(target)) {
+    throw new TypeError(`invalid target '${target}': want HOST:PORT with nothing after the port`);
+  }
   // Socket paths and the targets of other resolvers may contain commas.
   if (target.includes(',') && !/^((ipv[46]|unix):|(?!dns:)[\w+.-]+:\/)/.test(target)) {
     throw new TypeError(`invalid target '${target}': pass several addresses as an array of HOST:PORT, such as ['a.example:7420', 'b.example:7420']`);

@@ -26,7 +26,7 @@ func TestPublishLines_LargeRoundTrip(t *testing.T) {
 	t.Parallel()
 	count := testenv.Scale(20_000, 100_000)
 	var input strings.Builder
-	edgeCaseLines := []string{"", "carriage return\r", "\x00\x1b\xff", strings.Repeat("long ", 1000)}
+	edgeCaseLines := []string{"", "carriage\rreturn", "\x00\x1b\xff", strings.Repeat("long ", 1000)}
 	for i := range count {
 		if i%100 < len(edgeCaseLines) {
 			fmt.Fprintln(&input, edgeCaseLines[i%100])

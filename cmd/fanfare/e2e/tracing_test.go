@@ -4,12 +4,14 @@ package e2e
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"io"
 	"maps"
 	"net/http"
 	"net/http/httptest"
 	"os/exec"
+	"strings"
 	"sync"
 	"testing"
 
@@ -34,7 +36,8 @@ import (
 // otlpReceiver accepts spans over gRPC and HTTP on one port.
 type otlpReceiver struct {
 	collectorv1.UnimplementedTraceServiceServer
-	url string
+	url  string
+	json testenv.Logs // the bodies of exports in JSON
 
 	mu    sync.Mutex
 	spans map[string]receivedSpan // by traceparent
@@ -51,7 +54,9 @@ func startOTLPReceiver(t *testing.T) *otlpReceiver {
 	mux.Handle("/", grpcServer)
 	mux.HandleFunc("POST /v1/traces", func(_ http.ResponseWriter, req *http.Request) {
 		var export collectorv1.ExportTraceServiceRequest
-		if body, err := io.ReadAll(req.Body); err == nil && assert.NoError(t, proto.Unmarshal(body, &export)) {
+		if body, err := io.ReadAll(req.Body); err == nil && json.Valid(body) {
+			_, _ = r.json.Write(body)
+		} else if err == nil && assert.NoError(t, proto.Unmarshal(body, &export)) {
 			r.record("http/protobuf", &export)
 		}
 	})
@@ -108,9 +113,10 @@ func (r *otlpReceiver) awaitDescendant(t *testing.T, parent string, names ...str
 	return parent
 }
 
-func serveWithTracing(t *testing.T, store, endpoint, protocol string) (p *servicetest.Process, address string) {
+func serveWithTracing(t *testing.T, store, endpoint, protocol string, env ...string) (p *servicetest.Process, address string) {
 	cmd := command(t, "serve --grpc 127.0.0.1:0 --http 127.0.0.1:0 --store", store)
 	cmd.Env = append(cmd.Env, "OTEL_EXPORTER_OTLP_ENDPOINT="+endpoint, "OTEL_EXPORTER_OTLP_PROTOCOL="+protocol, "OTEL_BSP_SCHEDULE_DELAY=20")
+	cmd.Env = append(cmd.Env, env...)
 	p = servicetest.Launch(t, cmd)
 	return p, awaitReady(t, p)
 }
@@ -198,4 +204,26 @@ func TestTracing_LogsExportFailure(t *testing.T) {
 	server, address := serveWithTracing(t, "sqlite::memory:", startOTLPReceiver(t).url+"/wrong", "http/protobuf")
 	output(t, command(t, "publish c s --data x --server", address))
 	awaitOutput(t, server, `level=WARN msg="tracing error"`)
+}
+
+func TestTracing_PlatformSettings(t *testing.T) {
+	t.Parallel()
+	receiver := startOTLPReceiver(t)
+	address := strings.TrimPrefix(receiver.url, "http://")
+	for i, c := range []struct{ endpoint, protocol, exportedAs string }{
+		{address, "grpc", "grpc"},
+		{strings.Replace(address, "127.0.0.1", "localhost", 1), "grpc", "grpc"},
+		{receiver.url, "thrift", "http/protobuf"},
+		{receiver.url, "http/json", ""},
+	} {
+		server, address := serveWithTracing(t, "sqlite::memory:", c.endpoint, c.protocol, "OTEL_TRACES_EXPORTER=otlp,console", "OTEL_EXPORTER_OTLP_INSECURE=true")
+		awaitOutput(t, server, "level=WARN.*OTEL_TRACES_EXPORTER value=console")
+		output(t, command(t, "publish c s --data x --server", address, "--header", "traceparent="+traceparent(i+1)))
+		if c.exportedAs != "" {
+			receiver.awaitDescendant(t, traceparent(i+1), c.exportedAs+" store frame")
+		} else {
+			testenv.Eventually(t, "a span to be exported in JSON", func() bool { return strings.Contains(receiver.json.String(), "store frame") })
+		}
+		require.NotContains(t, server.Log(), "level=ERROR")
+	}
 }

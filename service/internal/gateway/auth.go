@@ -181,7 +181,7 @@ func toRejection(err error) error {
 	case errors.Is(err, auth.ErrExpired):
 		return &sse.Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "token expired", Cause: err, Subject: subject}
 	case errors.Is(err, auth.ErrInvalid):
-		return &sse.Rejection{Status: http.StatusUnauthorized, Message: "invalid token; see the server log for details", Cause: err}
+		return &sse.Rejection{Status: http.StatusUnauthorized, Message: auth.InvalidTokenMessage(err), Cause: err}
 	default:
 		return err
 	}

@@ -79,8 +79,8 @@ type Config struct {
 	// MaxConnections caps concurrent event streams and streaming RPCs. Zero means
 	// DefaultMaxConnections.
 	MaxConnections int
-	// AllowedOrigins lists the origins that may make cross-origin requests. See
-	// [sse.CheckOrigins] for the syntax.
+	// AllowedOrigins lists the origins that may make cross-origin requests, in the form
+	// that weborigin.Normalize returns.
 	AllowedOrigins []string
 	// LoopbackOnly rejects requests whose Host or Origin is not a loopback name, which
 	// protects an unauthenticated server from DNS rebinding. It has no effect unless

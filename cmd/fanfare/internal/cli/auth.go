@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"net/netip"
 	"net/url"
@@ -21,13 +20,10 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/status"
 
+	"github.com/fanfare-io/fanfare/backlog/textfile"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/service/auth"
 )
-
-// maxSmallFileBytes limits the size of key, rules and token files, in case a flag points to a
-// large file by mistake.
-const maxSmallFileBytes = 1 << 20
 
 // authOptions are the JWT verification flags of the serve and edge commands.
 type authOptions struct {
@@ -139,7 +135,7 @@ func parseEnvSecret(secret string) (auth.Key, error) {
 	switch {
 	case refersToKey(secret):
 		return auth.Key{}, usagef("%s takes the secret itself, but holds a path, a URL or an unexpanded expression; use %s for a path, or generate a secret with openssl rand -hex 32", secretVariable, envVarName("jwt-secret-file"))
-	case strings.Contains(secret, "-----BEGIN "): // ParseSecret recognizes PEM only with its line breaks
+	case strings.Contains(secret, "-----BEGIN "):
 		return auth.Key{}, usagef("%s takes an HMAC secret, but holds PEM data; use --jwt-public-key-file for a public key", secretVariable)
 	}
 	key, err := auth.ParseSecret("", []byte(secret))
@@ -179,7 +175,7 @@ func (o *authOptions) loadRules() error {
 	if o.rulesFile == "" {
 		return nil
 	}
-	text, err := readSmallFile(o.rulesFile)
+	text, err := textfile.Read(o.rulesFile)
 	if err == nil {
 		o.rules, err = auth.ParseRules(text)
 	}
@@ -211,13 +207,13 @@ func splitKeyFile(value string) (id, path string) {
 	return "", value
 }
 
-// readKeyFile reads the file named by a [KID=]PATH flag value and passes it to parse.
+// readKeyFile reads the file named by a [KID=]PATH flag value and passes it to parse, undecoded.
 func readKeyFile(flag, value string, parse func(id string, text []byte) error) error {
 	id, path := splitKeyFile(value)
 	if err := checkSecretPath(flag, value, path); err != nil {
 		return usagef("%v", err)
 	}
-	text, err := readSmallFile(path)
+	text, err := textfile.ReadBytes(path)
 	if err == nil {
 		err = parse(id, text)
 	}
@@ -225,20 +221,6 @@ func readKeyFile(flag, value string, parse func(id string, text []byte) error) e
 		return usagef("--%s %s: %v", flag, path, err)
 	}
 	return nil
-}
-
-// readSmallFile reads a file of at most maxSmallFileBytes.
-func readSmallFile(path string) ([]byte, error) {
-	file, err := os.Open(path)
-	if err != nil {
-		return nil, errors.Unwrap(err) // callers add the path
-	}
-	defer file.Close()
-	text, err := io.ReadAll(io.LimitReader(file, maxSmallFileBytes+1))
-	if err == nil && len(text) > maxSmallFileBytes {
-		err = fmt.Errorf("file exceeds %d bytes", maxSmallFileBytes)
-	}
-	return text, err
 }
 
 // newVerifier returns nil if authentication is disabled. The verifier refreshes its keys
@@ -342,7 +324,7 @@ func (t *clientToken) current() (string, error) {
 	if t.cached != "" && state == t.cachedState {
 		return t.cached, nil
 	}
-	text, err := readSmallFile(t.file)
+	text, err := textfile.Read(t.file)
 	if err != nil {
 		return "", fmt.Errorf("--%s %s: %w", tokenFileFlag, t.file, err)
 	}
@@ -362,7 +344,10 @@ func checkToken(source, token string) (string, error) {
 		return "", fmt.Errorf("%s is empty", source)
 	}
 	if strings.ContainsFunc(token, isInvalidRune) {
-		return "", fmt.Errorf("invalid token in %s: must be printable ASCII without spaces", source)
+		return "", fmt.Errorf("invalid token in %s: must be one line of printable ASCII without spaces", source)
+	}
+	if len(token) > auth.MaxTokenBytes { // the server could not even read a much longer header
+		return "", fmt.Errorf("%s: %w", source, &auth.TooLongError{Bytes: len(token)})
 	}
 	return token, nil
 }

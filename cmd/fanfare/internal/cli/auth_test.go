@@ -12,6 +12,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/textfile"
 )
 
 const testSecret = "0123456789abcdefghijklmnopqrstuvwxyz"
@@ -28,7 +30,7 @@ func TestKeyFiles_Invalid(t *testing.T) {
 	t.Parallel()
 	sh := newShell(t).withEnv("FANFARE_STORE=sqlite::memory:")
 	validKeyFile, shortKeyFile := tempFile(t, testSecret), tempFile(t, "hunter2 hunter2")
-	for _, path := range []string{shortKeyFile, "/nowhere", t.TempDir(), tempFile(t, strings.Repeat("x", maxSmallFileBytes+1))} {
+	for _, path := range []string{shortKeyFile, "/nowhere", t.TempDir(), tempFile(t, strings.Repeat("x", textfile.MaxBytes+1))} {
 		for _, command := range []string{
 			"serve --jwt-secret-file", "serve --jwt-public-key-file", "edge --signed-url-key-file", "token --jwt-secret-file", "streams --token-file",
 		} {

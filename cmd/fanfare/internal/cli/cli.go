@@ -11,6 +11,7 @@ import (
 	"log/slog"
 	"os"
 	"os/signal"
+	"regexp"
 	"runtime/debug"
 	"strings"
 	"sync/atomic"
@@ -93,6 +94,7 @@ func awaitSecondSignal(signals <-chan os.Signal, first os.Signal) {
 func (p *program) run(ctx context.Context, args []string) int {
 	root := p.rootCommand()
 	root.SetArgs(args)
+	p.args = args
 	cmd, err := root.ExecuteContextC(ctx)
 	if err == nil {
 		return exitOK
@@ -110,6 +112,7 @@ func (p *program) run(ctx context.Context, args []string) int {
 
 // program holds the environment and standard streams of one invocation.
 type program struct {
+	args    []string
 	env     map[string]string
 	stdin   io.Reader
 	stdout  io.Writer
@@ -171,7 +174,7 @@ Servers and workers stop gracefully on Ctrl-C, with code 0.`,
 		DisableSuggestions: true, // cobra's suggestions span several lines, so program.run prints a one-line hint instead
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
 			p.daemon.Store(cmd.Annotations[daemonAnnotation] != "")
-			return p.applyEnvironment(cmd)
+			return cmp.Or(p.applyEnvironment(cmd), checkRepeatedFlags(cmd, p.args))
 		},
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if showVersion {
@@ -275,5 +278,8 @@ func usagef(format string, args ...any) error {
 	return &usageError{message: fmt.Sprintf(format, args...)}
 }
 
-// oneLine collapses all whitespace, including newlines, to single spaces.
-func oneLine(s string) string { return strings.Join(strings.Fields(s), " ") }
+var lineBreakPattern = regexp.MustCompile(`\s*[\r\n]\s*`)
+
+// oneLine replaces each line break and its indentation with a space. Other spaces stay, because
+// they may be part of a name.
+func oneLine(s string) string { return lineBreakPattern.ReplaceAllString(strings.TrimSpace(s), " ") }

@@ -18,7 +18,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/resolver"
 	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
 
@@ -35,36 +34,20 @@ const (
 
 // connection holds the flags and RPC state that all client commands share.
 type connection struct {
-	server string
-	// serverFlagCount is the number of times that --server was given.
-	serverFlagCount int
-	token           clientToken
-	timeout         time.Duration
-	progress        callProgress
-	tls             clientTLS
+	server   string
+	token    clientToken
+	timeout  time.Duration
+	progress callProgress
+	tls      clientTLS
 	// transport holds the TLS credentials, which dialWithoutToken loads. It is nil for plaintext.
 	transport credentials.TransportCredentials
 }
 
 func (c *connection) addFlags(cmd *cobra.Command) {
-	c.server = defaultAddress
-	cmd.Flags().Var(serverFlag{c}, "server", "server `ADDRESS`: HOST:PORT or unix:///PATH")
+	cmd.Flags().StringVar(&c.server, "server", defaultAddress, "server `ADDRESS`: HOST:PORT or unix:///PATH")
 	c.token.addFlags(cmd)
 	c.tls.addFlags(cmd.Flags())
 }
-
-// serverFlag is the pflag.Value of --server. It counts how often the flag is given,
-// because pflag would silently keep only the last value.
-type serverFlag struct{ c *connection }
-
-func (f serverFlag) Set(value string) error {
-	f.c.server = value
-	f.c.serverFlagCount++
-	return nil
-}
-
-func (f serverFlag) String() string { return f.c.server }
-func (f serverFlag) Type() string   { return "string" }
 
 func (c *connection) addTimeoutFlag(cmd *cobra.Command, timeout time.Duration, usage string) {
 	cmd.Flags().DurationVar(&c.timeout, "timeout", timeout, usage+"; 0 disables it")
@@ -83,9 +66,6 @@ func (c *connection) dial() (*grpc.ClientConn, error) {
 func (c *connection) dialWithoutToken(options ...grpc.DialOption) (*grpc.ClientConn, error) {
 	if c.timeout < 0 {
 		return nil, usagef("--timeout must not be negative")
-	}
-	if c.serverFlagCount > 1 {
-		return nil, usagef("--server can be given only once")
 	}
 	if err := checkServer(c.server); err != nil {
 		return nil, err
@@ -328,24 +308,6 @@ const probeTimeout = time.Second
 // section 3.4).
 const http2Preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00"
 
-// checkServer rejects a URL to which gRPC would try to connect forever, such as the tcp:// URL
-// that Kubernetes puts in FANFARE_PORT.
-func checkServer(server string) error {
-	scheme, rest, isURL := strings.Cut(server, "://")
-	if !isURL {
-		return nil
-	}
-	// gRPC takes a target with an unknown scheme for a host name. In dns://HOST:PORT, it takes
-	// the address for that of a DNS server, and has no name to look up.
-	unknownScheme := resolver.Get(strings.ToLower(scheme)) == nil
-	if unknownScheme || scheme == "dns" && !strings.Contains(strings.TrimRight(rest, "/"), "/") {
-		scheme = scheme[strings.LastIndex(scheme, ",")+1:] // the URL may follow other addresses in a list
-		address := strings.Trim(strings.ReplaceAll(server, scheme+"://", ""), "/")
-		return usagef("invalid --server %q: use %s, without %s://", server, address, scheme)
-	}
-	return nil
-}
-
 // diagnoseProtocol probes an address after a failed gRPC connection. It describes the
 // protocol mismatch and its remedy, or returns "" if it finds none.
 func diagnoseProtocol(ctx context.Context, server string) string {
@@ -414,23 +376,4 @@ func speaksTLS(ctx context.Context, network, address string) bool {
 		return errors.As(err, &opErr) && opErr.Op == "remote error"
 	}
 	return conn.Close() == nil
-}
-
-// portHint suggests a correction for an address that lacks a host or a port, or returns
-// "".
-func portHint(server string) string {
-	if strings.Contains(server, "/") || strings.HasPrefix(server, "unix:") {
-		return ""
-	}
-	if strings.Contains(server, ",") {
-		return "pass one address; only fanfare edge accepts a list"
-	}
-	if _, _, err := net.SplitHostPort(server); err == nil {
-		return ""
-	}
-	host, port, _ := net.SplitHostPort(defaultAddress)
-	if server != "" && strings.Trim(server, "0123456789") == "" {
-		return "did you mean " + net.JoinHostPort(host, server) + "?"
-	}
-	return "the address has no port; did you mean " + net.JoinHostPort(strings.Trim(server, "[]"), port) + "?"
 }

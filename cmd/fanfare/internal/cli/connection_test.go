@@ -64,7 +64,6 @@ func TestPortHint(t *testing.T) {
 		require.Contains(t, portHint(address), "did you mean "+want)
 	}
 	require.Empty(t, portHint("dns:///fanfare"))
-	require.NotContains(t, portHint("a:1,b:2"), "did you mean")
 }
 
 func TestConnection_DoesNotRetryRejections(t *testing.T) {

@@ -95,15 +95,26 @@ edge exits immediately.`,
 }
 
 func (o *edgeOptions) check(ctx context.Context, env map[string]string, flags *pflag.FlagSet) error {
-	if list := strings.Join(o.servers, ","); !strings.Contains(list, "/") { // a path may contain commas
-		o.servers = strings.Split(strings.ReplaceAll(list, " ", ""), ",")
+	var servers []string
+	for _, list := range o.servers {
+		if strings.Contains(list, "://") || strings.HasPrefix(list, "unix:") { // a path may contain commas
+			servers = append(servers, list)
+			continue
+		}
+		for server := range strings.SplitSeq(list, ",") {
+			servers = append(servers, strings.TrimSpace(server))
+		}
 	}
-	for _, server := range o.servers {
+	o.servers = servers
+	for _, server := range servers {
 		if server == "" {
 			return usagef("--server must not be empty")
 		}
 		if err := checkServer(server); err != nil {
 			return err
+		}
+		if len(servers) > 1 && !hostPortPattern.MatchString(server) && !strings.HasPrefix(server, "unix:") {
+			return usagef("--server %q cannot be combined with other addresses; list each server as HOST:PORT", server)
 		}
 		if hint := portHint(server); hint != "" {
 			return &usageError{fmt.Sprintf("invalid --server %q", server), hint}

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"bufio"
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -19,6 +20,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/textfile"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -168,7 +170,7 @@ func (r *linePublisher) send(ctx context.Context, publisher *clientlib.Publisher
 		Headers:     template.GetHeaders(),
 		Ephemeral:   template.GetEphemeral(),
 	}
-	reader := bufio.NewReaderSize(input, 64<<10)
+	reader := bufio.NewReaderSize(textfile.NewReader(input), 64<<10)
 	lines := receiveAsync(func() ([]byte, error) { return readLine(reader) }, ctx.Done())
 	for {
 		var line readResult[[]byte]
@@ -197,18 +199,17 @@ func (r *linePublisher) send(ctx context.Context, publisher *clientlib.Publisher
 	}
 }
 
-// readLine returns the next line without its line feed, or io.EOF. An empty line is
-// non-nil. The final line feed is optional.
+// readLine returns the next line without its line ending, or io.EOF. The final line ending is
+// optional.
 func readLine(r *bufio.Reader) ([]byte, error) {
 	line := []byte{}
 	for {
 		part, err := r.ReadSlice('\n')
 		line = append(line, part...)
 		switch {
-		case err == nil:
-			return line[:len(line)-1], nil
-		case errors.Is(err, io.EOF) && len(line) > 0:
-			return line, nil
+		case err == nil, errors.Is(err, io.EOF) && len(line) > 0:
+			line = bytes.TrimSuffix(bytes.TrimSuffix(line, []byte("\n")), []byte("\r"))
+			return bytes.TrimPrefix(line, []byte("\ufeff")), nil // concatenated files keep their marks
 		case !errors.Is(err, bufio.ErrBufferFull):
 			return nil, err
 		case len(line) > app.MaxMessageBytes:
@@ -404,7 +405,7 @@ func (o *lineOutcomes) resumeHint(sent sendResult) []string {
 	if sent.reachedEOF && stored[0].last == sent.count {
 		return nil
 	}
-	return []string{fmt.Sprintf("to resume: tail -n +%d FILE | fanfare publish ...", stored[0].last+1)}
+	return []string{fmt.Sprintf("to resume: tail -n +%d FILE | fanfare publish ... (if FILE is not UTF-16)", stored[0].last+1)}
 }
 
 // lineSet stores line numbers as ranges. They must be added in ascending order.

@@ -27,7 +27,7 @@ func TestPublishLines_RoundTrip(t *testing.T) {
 	s := startServer(t)
 	require.Empty(t, s.mustRun("publish c s --lines"))
 	const count = maxLinesInFlight + 100
-	input := "\na\r\n\x00\xff\n" + strings.Repeat("x", 1<<20) + "\n" + numberedLines("%d", 5, count)
+	input := "\na\rb\n\x00\xff\n" + strings.Repeat("x", 1<<20) + "\n" + numberedLines("%d", 5, count)
 	positions := s.withInput(strings.TrimSuffix(input, "\n")).mustRun("publish c s --lines")
 	epoch, _, _ := strings.Cut(positions, "-")
 	require.Equal(t, numberedLines(epoch+"-%d", 1, count), positions)
@@ -100,7 +100,7 @@ func TestPublishLines_ReportsEveryOutcome(t *testing.T) {
 		},
 		"last two rejected": {
 			responses: responses{storedResponse(1), storedResponse(2), rejectedResponse(3), rejectedResponse(4)}, wantPositions: "7-1 7-2",
-			wantError: "line 3 was not stored: failure (InvalidArgument); line 4 was not stored either; lines 1-2 were stored; to resume: tail -n +3 FILE | fanfare publish ...",
+			wantError: "line 3 was not stored: failure (InvalidArgument); line 4 was not stored either; lines 1-2 were stored; to resume: tail -n +3 FILE | fanfare publish ... (if FILE is not UTF-16)",
 		},
 		"all rejected, ephemeral": {
 			flags: "--ephemeral", responses: responses{rejectedResponse(1), rejectedResponse(2), rejectedResponse(3), rejectedResponse(4)},
@@ -237,7 +237,8 @@ func FuzzReadLine(f *testing.F) {
 		for want := range bytes.Lines(input) {
 			line, err := readLine(r)
 			require.NoError(t, err)
-			require.Equal(t, bytes.TrimSuffix(want, []byte("\n")), line)
+			_, want, _ = bufio.ScanLines(want, true)
+			require.Equal(t, bytes.TrimPrefix(want, []byte("\ufeff")), line)
 		}
 		_, err := readLine(r)
 		require.ErrorIs(t, err, io.EOF)

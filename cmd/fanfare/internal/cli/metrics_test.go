@@ -118,7 +118,7 @@ func TestMetrics_DatabaseOutage(t *testing.T) {
 	database := pgtest.NewDatabase(t)
 	proxy := pgtest.Proxy(t, database)
 	proxy.Refuse()
-	url := newShell(t).start(serveOnFreePorts, "--store", proxy.URL(database), "--http", "off", "--metrics-addr", "127.0.0.1:0").metricsURL()
+	url := newShell(t).withFreePorts().start("serve", "--store", proxy.URL(database), "--http", "off", "--metrics-addr", "127.0.0.1:0").metricsURL()
 	outageSamples := []string{"fanfare_ready 0", "fanfare_store_up 0", "fanfare_listener_up 0"}
 	awaitMetrics(t, url, outageSamples...)
 	require.Equal(t, http.StatusServiceUnavailable, httpStatus(t, url+"/healthz"))

@@ -58,7 +58,8 @@ stream, starting at 1. EPOCH distinguishes frames that reuse a sequence number,
 for example after the stream is closed and reopened.
 
 With --lines, each line of standard input becomes a frame, including empty lines.
-Only the trailing line feed is removed. Positions are printed in input order.
+The line ending (LF or CRLF) and a byte order mark are removed, and UTF-16 with
+such a mark becomes UTF-8. Positions are printed in input order.
 Temporary errors, such as a server restart, are retried without storing a line
 twice. Sending stops at the first failure, but lines already in flight may still
 be stored. The error lists which lines were stored, which were not, and which

@@ -254,21 +254,14 @@ func (o *serveOptions) checkAddresses(ctx context.Context) error {
 }
 
 func (p *program) serve(ctx context.Context, o *serveOptions) error {
-	protocol, err := traceProtocol(p.env)
-	if err != nil {
-		return err
-	}
 	return p.runServer(ctx, &o.serverOptions, func(logger *slog.Logger, verifier *auth.Verifier) error {
 		if err := o.createDataDir(); err != nil {
 			return err
 		}
-		if names := unsupportedPropagators(p.env); protocol != "" && len(names) > 0 {
-			logger.Warn("unsupported OTEL_PROPAGATORS values are ignored; the server always uses W3C Trace Context", "values", names)
-		}
 		cfg := o.config(logger, verifier)
 		cfg.Service.Version = p.version
 		cfg.Service.Database = o.location()
-		cfg.TraceProtocol = protocol
+		cfg.TraceProtocol = configureTracing(p.env, logger)
 		cfg.OnReady = func(addresses app.Addresses) { fmt.Fprint(p.stdout, o.banner(addresses)) }
 		err := app.Serve(ctx, cfg)
 		if errors.Is(err, app.ErrOpenSQLite) {
@@ -351,7 +344,7 @@ func (o *serveOptions) banner(addresses app.Addresses) string {
 	}
 	clientFlags := ""
 	if addresses.GRPC != defaultAddress {
-		clientFlags = " --server " + addresses.GRPC
+		clientFlags = " --server " + backlog.ShellQuote(addresses.GRPC)
 	}
 	if o.tls.config != nil {
 		clientFlags += " --tls"

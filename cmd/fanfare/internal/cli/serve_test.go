@@ -132,7 +132,7 @@ func TestServe_ListenErrors(t *testing.T) {
 		"unix://" + tempFile(t, ""):                        "file exists and is not a socket",
 	} {
 		for _, flag := range []string{"--grpc", "--http"} {
-			sh.run(serveOnFreePorts, flag, address).expectError(exitFailed, address+": "+want, "use "+flag)
+			sh.withFreePorts().run("serve", flag, address).expectError(exitFailed, address+": "+want, "use "+flag)
 			require.NoError(t, testenv.AwaitUnlocked(filepath.Join(dir, dataFile)))
 		}
 	}
@@ -172,15 +172,22 @@ func TestServeOptions_RemoteAccess(t *testing.T) {
 
 func TestCheckOrigin(t *testing.T) {
 	t.Parallel()
+	check := func(origin string) error {
+		var o serverOptions
+		cmd := &cobra.Command{}
+		o.addFlags(cmd)
+		o.allowedOrigins = []string{origin}
+		return o.check(t.Context(), nil, cmd.Flags())
+	}
 	for _, origin := range []string{"*", "https://app.example.com", "http://localhost:3000", "https://*.example.com", "https://*.example.com:8443", "capacitor://localhost"} {
-		require.NoError(t, checkOrigin(origin))
+		require.NoError(t, check(origin))
 	}
 	for _, origin := range []string{
 		"app.example.com", "https://*", "https://app*.example.com", "https://*example.com", "https://app.example.com:*",
 		"https://app.example.*", "*://app.example.com", "https://*.*.example.com",
 		"//localhost", "localhost:3000", "null", "file://", "capacitor://localhost/", "https://app.example.com?", "http://localhost:port",
 	} {
-		require.Error(t, checkOrigin(origin), origin)
+		require.Error(t, check(origin), origin)
 	}
 }
 
@@ -318,7 +325,7 @@ func TestServe_WaitsForDatabase(t *testing.T) {
 		return body
 	}
 	sh := newShell(t).withServer(grpcAddress)
-	j := sh.start(serveOnFreePorts, "--store", proxy.URL(database), "--grpc", grpcAddress, "--http", httpAddress)
+	j := sh.withFreePorts().start("serve", "--store", proxy.URL(database), "--grpc", grpcAddress, "--http", httpAddress)
 	j.await("waiting for the database")
 
 	sh.mustRun("health liveness")

@@ -9,7 +9,6 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"net/url"
 	"os/signal"
 	"slices"
 	"strings"
@@ -19,6 +18,8 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/fanfare-io/fanfare/backlog/textfile"
+	"github.com/fanfare-io/fanfare/backlog/weborigin"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/service/app"
 	"github.com/fanfare-io/fanfare/service/auth"
@@ -113,9 +114,10 @@ func (o *serverOptions) check(ctx context.Context, env map[string]string, flags 
 			return err
 		}
 	}
-	for _, origin := range o.allowedOrigins {
-		if err := checkOrigin(origin); err != nil {
-			return err
+	for i, origin := range o.allowedOrigins {
+		var valid bool
+		if o.allowedOrigins[i], valid = weborigin.Normalize(origin); !valid {
+			return invalidOriginError(origin)
 		}
 	}
 	if err := o.auth.check(); err != nil {
@@ -179,19 +181,11 @@ func (p *program) runServer(ctx context.Context, o *serverOptions, run func(*slo
 	return withListenHint(run(logger, verifier))
 }
 
-func checkOrigin(origin string) error {
-	if origin == "*" {
-		return nil
-	}
-	valid := sse.CheckOrigins([]string{origin}) == nil
-	if !valid && strings.Contains(origin, "*") {
+func invalidOriginError(origin string) error {
+	if strings.Contains(origin, "*") {
 		return usagef("invalid wildcard in --http-allowed-origin %q: use \"*\" for any origin, or https://*.example.com for subdomains", origin)
 	}
-	// Replace the wildcard with an arbitrary host label, and validate the result as a URL.
-	if _, err := url.Parse(strings.Replace(origin, "*", "any", 1)); err != nil || !valid {
-		return usagef("invalid --http-allowed-origin %q: use an origin such as https://app.example.com", origin)
-	}
-	return nil
+	return usagef("invalid --http-allowed-origin %q: use an origin such as https://app.example.com", origin)
 }
 
 func (o *serverOptions) loadSigner() error {
@@ -203,11 +197,14 @@ func (o *serverOptions) loadSigner() error {
 		if err := checkSecretPath("signed-url-key-file", path, path); err != nil {
 			return usagef("%v", err)
 		}
-		key, err := readSmallFile(path)
+		key, err := textfile.ReadBytes(path)
+		if err == nil && !textfile.IsBinary(key) {
+			key = bytes.TrimSpace(key)
+			err = textfile.CheckSecret(key)
+		}
 		if err != nil {
 			return usagef("--signed-url-key-file %s: %v", path, err)
 		}
-		key = bytes.TrimSpace(key)
 		if len(key) < sse.MinKeyBytes {
 			return usagef("--signed-url-key-file %s is too short (%d bytes, minimum %d); generate a key with head -c 32 /dev/urandom | base64", path, len(key), sse.MinKeyBytes)
 		}
@@ -234,7 +231,7 @@ func checkAddress(ctx context.Context, flag, address string, allowRemote bool) e
 	if err != nil {
 		return usagef("invalid --%s %q: use HOST:PORT or unix:///PATH", flag, address)
 	}
-	if _, err := net.DefaultResolver.LookupPort(ctx, "tcp", port); err != nil {
+	if _, err := net.DefaultResolver.LookupPort(ctx, "tcp", port); err != nil || port == "" {
 		return usagef("invalid --%s %q: port must be between 0 and 65535", flag, address)
 	}
 	if allowRemote {

@@ -108,7 +108,7 @@ When its token expires, it rereads --token-file.`,
 				return p.subscribe(cmd.Context(), &o, clientlib.Feed(o.feed), start)
 			}
 			if args[1] == "*" {
-				fmt.Fprintf(p.stderr, "warning: the scope \"*\" is not a wildcard; to follow all scopes, use: fanfare subscribe --feed %q\n", args[0])
+				fmt.Fprintf(p.stderr, "warning: the scope \"*\" is not a wildcard; to follow all scopes, use: fanfare subscribe --feed %s\n", backlog.ShellQuote(args[0]))
 			}
 			return p.subscribe(cmd.Context(), &o, clientlib.Stream{Channel: args[0], Scope: args[1]}, start)
 		}),

@@ -2,37 +2,72 @@ package cli
 
 import (
 	"cmp"
+	"log/slog"
 	"net/url"
+	"os"
 	"slices"
 	"strings"
 
+	"github.com/fanfare-io/fanfare/backlog/textfile"
 	"github.com/fanfare-io/fanfare/service/app"
 )
 
-// traceProtocol returns the OTLP protocol that the environment selects, or "" if tracing
-// is off. It reads the standard OTEL_* variables that choose an exporter, because the
-// OpenTelemetry SDK does not make that choice itself.
-func traceProtocol(env map[string]string) (string, error) {
-	exporter := strings.ToLower(env["OTEL_TRACES_EXPORTER"])
+// configureTracing returns the OTLP protocol that the environment selects, or "" if tracing is off.
+// The OpenTelemetry SDK reads the other OTEL_* variables, but does not choose an exporter.
+//
+// Platforms set these variables for all of their programs, so an unsupported value causes only a
+// warning, as OpenTelemetry's specification of environment variables requires.
+func configureTracing(env map[string]string, logger *slog.Logger) string {
+	ignore := func(variable string, value any, supported string) {
+		logger.Warn("ignoring unsupported tracing setting", "variable", variable, "value", value, "supported", supported)
+	}
+	switch disabled := strings.ToLower(strings.TrimSpace(env["OTEL_SDK_DISABLED"])); disabled {
+	case "true":
+		return ""
+	case "", "false":
+	default:
+		ignore("OTEL_SDK_DISABLED", disabled, "true, false")
+	}
+	exporters := otelList(env["OTEL_TRACES_EXPORTER"])
+	for _, exporter := range exporters {
+		if exporter != "otlp" && exporter != "none" {
+			ignore("OTEL_TRACES_EXPORTER", exporter, "otlp, none")
+		}
+	}
 	endpointVar, endpoint := otlpSetting(env, "ENDPOINT")
+	if slices.Contains(exporters, "none") || !slices.Contains(exporters, "otlp") && endpoint == "" {
+		return ""
+	}
 	protocolVar, protocol := otlpSetting(env, "PROTOCOL")
 	protocol = cmp.Or(strings.ToLower(protocol), app.TraceProtocolHTTP)
-	switch {
-	case strings.EqualFold(env["OTEL_SDK_DISABLED"], "true"), exporter == "none", exporter == "" && endpoint == "":
-		return "", nil
-	case exporter != "" && exporter != "otlp":
-		return "", usagef(`OTEL_TRACES_EXPORTER must be "otlp" or "none", got %q`, exporter)
-	case protocol != app.TraceProtocolHTTP && protocol != app.TraceProtocolGRPC:
-		return "", usagef("%s must be %q or %q, got %q", protocolVar, app.TraceProtocolHTTP, app.TraceProtocolGRPC, protocol)
-	case endpoint == "":
-		return protocol, nil
+	if protocols := []string{app.TraceProtocolHTTP, app.TraceProtocolJSON, app.TraceProtocolGRPC}; !slices.Contains(protocols, protocol) {
+		ignore(protocolVar, protocol, strings.Join(protocols, ", "))
+		protocol = app.TraceProtocolHTTP
 	}
-	// The SDK would accept an endpoint without a scheme, such as HOST:PORT, and then fail to
-	// export. The error omits the endpoint, which may contain a password.
-	if u, err := url.Parse(endpoint); err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" {
-		return "", usagef("%s must be an http or https URL, such as http://localhost:4318", endpointVar)
+	switch u, err := url.Parse(endpoint); {
+	case endpoint == "", err == nil && u.Host != "" && (u.Scheme == "http" || u.Scheme == "https"):
+	case protocol == app.TraceProtocolGRPC && hostPortPattern.MatchString(endpoint):
+		// The SDK parses the variable as a URL, and would replace IP:PORT with its default endpoint.
+		_ = os.Setenv(endpointVar, "//"+endpoint) // fails only for a NUL
+	case protocol == app.TraceProtocolGRPC && err == nil && (u.Scheme == "dns" || u.Scheme == "unix"):
+	default: // omit the endpoint, which may contain a password
+		logger.Warn("ignoring invalid tracing endpoint, so tracing is off; use a URL such as http://localhost:4318, or HOST:PORT with OTEL_EXPORTER_OTLP_PROTOCOL=grpc", "variable", endpointVar)
+		return ""
 	}
-	return protocol, nil
+	for _, suffix := range []string{"CERTIFICATE", "CLIENT_CERTIFICATE", "CLIENT_KEY"} {
+		variable, path := otlpSetting(env, suffix)
+		if err := textfile.CheckPlainPEM(path); err != nil {
+			logger.Warn("cannot read a TLS file for tracing", "variable", variable, "error", err)
+		}
+	}
+	if names := unsupportedPropagators(env); len(names) > 0 {
+		logger.Warn("unsupported OTEL_PROPAGATORS values are ignored; the server always uses W3C Trace Context", "values", names)
+	}
+	return protocol
+}
+
+func otelList(value string) []string {
+	return strings.Fields(strings.ReplaceAll(strings.ToLower(value), ",", " "))
 }
 
 // unsupportedPropagators returns the entries of OTEL_PROPAGATORS other than the
@@ -42,7 +77,7 @@ func traceProtocol(env map[string]string) (string, error) {
 // publish matches the original, it ignores only those headers. Trace headers in another
 // format would make the retry look like a different frame.
 func unsupportedPropagators(env map[string]string) []string {
-	names := strings.Fields(strings.ReplaceAll(strings.ToLower(env["OTEL_PROPAGATORS"]), ",", " "))
+	names := otelList(env["OTEL_PROPAGATORS"])
 	return slices.DeleteFunc(names, func(name string) bool { return name == "tracecontext" || name == "baggage" })
 }
 

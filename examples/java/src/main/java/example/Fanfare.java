@@ -124,7 +124,7 @@ class Fanfare {
       executor.execute(() -> {
         try {
           var headers = new Metadata();
-          headers.put(AUTHORIZATION, "Bearer " + Files.readString(path).strip());
+          headers.put(AUTHORIZATION, "Bearer " + Files.readString(path).replace("\uFEFF", "").strip());
           applier.apply(headers);
         } catch (IOException e) {
           applier.fail(Status.UNAUTHENTICATED.withDescription("cannot read the token: " + e));
