@@ -155,7 +155,7 @@ func TestMetrics_ArePrivate(t *testing.T) {
 			require.NotContains(t, readBody(t, response), metric, "%s over HTTP/2", target)
 		}
 	}
-	// Replicas before 0.3.0 serve metrics for any method, so these must not reach a replica at all.
+	// A replica finds a path in these targets and HAProxy does not, so they must not reach a replica at all.
 	for _, target := range []string{"x:1/metrics", "localhost:1/metrics", "localhost/metrics", "/metrics"} {
 		response, _ := send(t, proxy.HTTP, http.MethodConnect, target)
 		require.Empty(t, response.Header.Get("X-Content-Type-Options"), "a replica answered CONNECT %s", target)
