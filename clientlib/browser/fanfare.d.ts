@@ -299,7 +299,13 @@ export interface Watch<State = LiveState> extends Live<State> {
 }
 
 /** Made by {@link Client.liveQuery}. */
-export type LiveQuery<Data> = Watch<QueryState<Data>>;
+export interface LiveQuery<Data> extends Watch<QueryState<Data>> {
+  /**
+   * Drops the result and the error of the last fetch, and fetches now. Call it when an input of the
+   * fetch changes, such as an ID. With `refetch`, the old result would pass for that of the new input.
+   */
+  reset(): void;
+}
 
 /**
  * The state of {@link Client.liveRows}. `error` also reports a snapshot of another stream, a row

@@ -90,9 +90,9 @@ export function useStream(stream: StreamName | null | undefined, options?: UseSt
 /**
  * Returns the result of `fetch` and keeps it current. See {@link Client.liveQuery}.
  *
- * List the values that `fetch` uses in `dependencies`, as for `useEffect`. A change fetches at
- * once, and keeps the subscriptions and the old `data` until the result arrives. A change of the
- * streams or options clears `data` in the same render.
+ * List the values that `fetch` uses in `dependencies`, as for `useEffect`. A change clears `data`
+ * and `error` and sets `loading` in the same render, and fetches at once. Unlike a change of the
+ * streams or options, it keeps the subscriptions.
  */
 export function useLiveQuery<Data = any>(
   streams: Streams | null | undefined,
@@ -100,6 +100,11 @@ export function useLiveQuery<Data = any>(
   dependencies?: readonly unknown[],
   options?: Pick<WatchOptions, 'jitter' | 'interval'>,
 ): QueryState<Parsed<Data>> & {
+  /**
+   * While `loading` after a change of the dependencies, the result for the earlier ones. A search
+   * box can show `data ?? previousData`, so that its list does not flicker.
+   */
+  readonly previousData: Parsed<Data> | undefined;
   /**
    * Fetches now, and discards older results. The promise never rejects. It resolves once the hook
    * has the new result or error, or has stopped following these streams. The function's identity

@@ -17,6 +17,7 @@ import { createContext, createElement, useCallback, useContext, useEffect, useMe
  * @property {StreamName[]} streams
  * @property {Options} options the options of the latest committed render
  * @property {State} state
+ * @property {(state: State) => void} update
  * @property {() => State} getSnapshot
  * @property {() => State} getServerSnapshot
  * @property {(notify: () => void) => () => void} subscribe
@@ -24,7 +25,11 @@ import { createContext, createElement, useCallback, useContext, useEffect, useMe
  * @property {Presence} [presence]
  * @property {string} [info] the latest `join` that was passed to `presence`
  * @property {LiveQuery<any>} [query]
- * @property {readonly unknown[]} [dependencies] the dependencies for which `query` fetches
+ */
+
+/**
+ * The state of useLiveQuery, with the dependencies that its result belongs to.
+ * @typedef {QueryState<any> & { previousData: any, dependencies: readonly unknown[] }} KeyedState
  */
 
 const defaultLimit = 1000;
@@ -67,17 +72,35 @@ export function useStream(stream, options = {}) {
  * @param {WatchOptions} options
  */
 export function useLiveQuery(streams, fetch, dependencies = empty, { jitter, interval } = {}) {
-  const options = { fetch, dependencies, jitter, interval };
-  const { state, store } = useStore(streams, [jitter, interval], options, { data: undefined }, followQuery);
+  const initial = { data: undefined, previousData: undefined, dependencies };
+  const { state, store } = useStore(streams, [jitter, interval], { fetch, jitter, interval }, initial, followQuery);
+  // Unlike a new store, a reset keeps the subscriptions.
   useEffect(() => {
-    const previous = store.dependencies ?? dependencies;
-    store.dependencies = dependencies;
-    if (previous.length !== dependencies.length || previous.some((value, i) => !Object.is(value, dependencies[i]))) {
-      store.query?.refetch();
-    }
+    if (!store.query || areEqual(store.state.dependencies, dependencies)) return;
+    const previousData = lastData(store.state);
+    store.query.reset();
+    store.update({ ...store.query.state, previousData, dependencies });
   });
   const refetch = useCallback(async () => store.query?.refetch(), [store]);
-  return useMemo(() => ({ ...state, refetch }), [state, refetch]);
+  // The effect runs only after a render with the new dependencies.
+  const outdated = Boolean(streams) && !areEqual(state.dependencies, dependencies);
+  return useMemo(() => {
+    const { data, loading, status, error } = outdated ? { status: state.status, loading: true } : state;
+    return { data, loading, status, error, previousData: loading ? lastData(state) : undefined, refetch };
+  }, [state, outdated, refetch]);
+}
+
+/**
+ * @param {readonly unknown[]} a
+ * @param {readonly unknown[]} b
+ */
+function areEqual(a, b) {
+  return a.length === b.length && a.every((value, i) => Object.is(value, b[i]));
+}
+
+/** @param {KeyedState} state */
+function lastData({ data, previousData, loading }) {
+  return loading ? previousData : data;
 }
 
 /**
@@ -133,14 +156,16 @@ function useStore(stream, restartOn, options, initial, follow) {
       streams,
       options,
       state: first,
+      update: () => {},
       getSnapshot: () => store.state,
       getServerSnapshot: () => first,
       subscribe(notify) {
         if (!stream) return () => {};
-        return follow(store, (state) => {
+        store.update = (state) => {
           store.state = state;
           notify();
-        });
+        };
+        return follow(store, store.update);
       },
     };
     return store;
@@ -234,18 +259,19 @@ function followStream(store, update) {
 }
 
 /**
- * @param {Store<QueryState<any>, WatchOptions & { fetch: QueryFunction<any>, dependencies: readonly unknown[] }>} store
- * @param {(state: QueryState<any>) => void} update
+ * @param {Store<KeyedState, WatchOptions & { fetch: QueryFunction<any> }>} store
+ * @param {(state: KeyedState) => void} update
  */
 function followQuery(store, update) {
-  const { dependencies, jitter, interval } = store.options;
+  const { jitter, interval } = store.options;
   const query = store.client.liveQuery(store.streams, (request) => store.options.fetch(request), {
     jitter,
     interval,
     // After <Activity> has shown the component again, the old data stays until the first result.
-    onchange: (state) => update(state.loading ? { ...store.state, status: state.status, error: state.error } : state),
+    onchange: ({ data, loading, status, error }) =>
+      update({ ...store.state, ...(!loading && { data, loading }), status, error }),
   });
-  Object.assign(store, { query, dependencies });
+  store.query = query;
   return () => query.close();
 }
 

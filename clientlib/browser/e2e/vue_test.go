@@ -135,6 +135,16 @@ func testComposable(t *testing.T, s *vueSite) {
 	s.insert("acme", "Paper")
 	awaitTexts(t, s.page, "li", "Printer", "Paper")
 
+	s.page.Allow("status of 503")
+	s.failReads.Store(true)
+	s.page.Type("input", "r")
+	require.Contains(t, s.page.Text("[role=alert]"), "503")
+	awaitTexts(t, s.page, "li") // the rows of the earlier search must not stay
+	s.failReads.Store(false)
+	awaitTexts(t, s.page, "li", "Printer")
+	s.page.Type("input", "\b")
+	awaitTexts(t, s.page, "li", "Printer", "Paper")
+
 	s.page.Run(`document.cookie = 'session=ann@globex'`)
 	require.Empty(t, browsertest.Eval[string](s.page, `show({ tenant: 'globex' })`), "the old tenant's rows are cleared at once")
 	awaitTexts(t, s.page, "li", "Phone", "Payroll")

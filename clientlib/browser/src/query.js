@@ -76,6 +76,7 @@ export class Query {
         return query.#state;
       },
       refetch: () => this.#refetchAndWait(),
+      reset: () => this.#reset(),
       close: () => this.#controller.abort(),
     };
     const { signal } = this.#controller;
@@ -188,6 +189,16 @@ export class Query {
       this.#waiters.push(resolve);
       this.#refetch();
     });
+  }
+
+  #reset() {
+    if (this.#controller.signal.aborted) {
+      this.#state = Object.freeze({ ...this.#state, data: undefined });
+      return;
+    }
+    this.#result = this.#error = undefined;
+    this.#refetch();
+    this.#report();
   }
 
   #resolveWaiters() {

@@ -169,6 +169,17 @@ test('refetch skips the waits and discards older results', async () => {
   assert.deepEqual([api.starts, api.signals[1].aborted, query.state.data], [[0, 0, 10], true, 3]);
 });
 
+test('reset drops the result at once, so that it does not outlive a failed fetch', async () => {
+  const states = [];
+  const { env, api, query } = await startQuery({ onchange: ({ data, loading, error }) => states.push([data, loading, error?.status]) });
+  states.length = 0;
+  api.response = () => new Response('', { status: 404 });
+  query.reset();
+  assert.deepEqual(states, [[undefined, true, undefined]]);
+  await env.advance(10_000);
+  assert.deepEqual(states.slice(1), [[undefined, false, 404]]);
+});
+
 test('refetch resolves once a later fetch has put its result or error in the state', async () => {
   const { env, server, api, query } = await startQuery({ jitter: 0, interval: 0 });
   const seen = [];

@@ -1,6 +1,6 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { act, createElement, StrictMode } from 'react';
+import { act, Activity, createElement, StrictMode } from 'react';
 import { createRoot } from 'react-dom/client';
 import { renderToString } from 'react-dom/server';
 
@@ -31,7 +31,7 @@ function setupHook(useHook) {
   return { ...fixture, results, element, root, advance, render };
 }
 
-test('useLiveQuery keeps its data for new dependencies, and clears it for a new stream', async () => {
+test('useLiveQuery keeps its subscription for new dependencies, and clears its data for a new stream', async () => {
   const fetches = [];
   const { env, server, results, root, advance, render } = setupHook(({ scope, filter }) =>
     useLiveQuery(scope && { channel: 'a', scope }, () => new Promise((resolve) => fetches.push(() => resolve(scope + filter))), [filter]),
@@ -46,7 +46,7 @@ test('useLiveQuery keeps its data for new dependencies, and clears it for a new 
   await render({ scope: 'x', filter: 2 });
   await render({ scope: 'x', filter: 3 });
   await advance(0, fetches[1]);
-  assert.equal(results.at(-1).data, 'x1');
+  assert.deepEqual([results.at(-1).data, results.at(-1).previousData], [undefined, 'x1']);
   await advance(0, fetches[2]);
   assert.deepEqual([results.at(-1).data, server.connections.length], ['x3', 1]);
 
@@ -54,7 +54,7 @@ test('useLiveQuery keeps its data for new dependencies, and clears it for a new 
   results.length = 0;
   await render({ scope: 'y', filter: 4 });
   await advance(0, fetches[3]);
-  assert.ok(results.every(({ data, loading }) => data === undefined && loading));
+  assert.ok(results.every(({ data, previousData, loading }) => data === undefined && previousData === undefined && loading));
   await advance(0, fetches[4]);
   assert.deepEqual([results.at(-1).data, fetches.length], ['y4', 5]);
 
@@ -64,6 +64,58 @@ test('useLiveQuery keeps its data for new dependencies, and clears it for a new 
 });
 
 const stream = { channel: 'a' };
+
+test('useLiveQuery never returns the result or error of other dependencies', async () => {
+  const fetches = [];
+  const { client, results, advance, render } = setupHook(({ id }) =>
+    useLiveQuery(stream, () => new Promise((resolve) => fetches.push(() => resolve(id === 404 ? new Response('', { status: 404 }) : id))), [id]),
+  );
+  // Returns the distinct states of every render since the last call.
+  const seen = () => [...new Set(results.splice(0).map(({ data, previousData, loading, error }) =>
+    [data, loading && 'loading', previousData && `after ${previousData}`, error?.code].filter(Boolean).join(' ')))];
+  for (const [id, answer, states] of [
+    [1, true, ['loading', '1']],
+    [2, true, ['loading after 1', '2']],
+    [404, true, ['loading after 2', 'UNIMPLEMENTED']],
+    [3, false, ['loading']],
+    [404, true, ['loading', 'UNIMPLEMENTED']],
+    [1, true, ['loading', '1']],
+  ]) {
+    await render({ id });
+    if (answer) await advance(0, fetches.at(-1));
+    assert.deepEqual(seen(), states, `order ${id}`);
+  }
+  await advance(0, () => client.close());
+  seen();
+  await render({ id: 2 });
+  assert.deepEqual(seen(), ['loading after 1', 'CANCELLED']);
+});
+
+test('useLiveQuery drops its result if the dependencies change while it is hidden', async () => {
+  const fetches = [];
+  const { results, root, element, advance } = setupHook(({ id }) =>
+    useLiveQuery(stream, () => new Promise((resolve) => fetches.push(() => resolve(id))), [id]),
+  );
+  const show = async (mode, id) => {
+    await act(async () => root.render(createElement(Activity, { mode }, element({ id }))));
+    await advance(0);
+  };
+  await show('visible', 1);
+  await advance(0, fetches.at(-1));
+  results.length = 0;
+  await show('hidden', 2);
+  await show('visible', 2);
+  assert.ok(results.every(({ data, loading }) => data === undefined && loading));
+  await advance(0, fetches.at(-1));
+  assert.equal(results.at(-1).data, 2);
+});
+
+test('useLiveQuery stays idle without a stream if the dependencies change', async () => {
+  const { results, render } = setupHook(({ id }) => useLiveQuery(null, () => id, [id]));
+  await render({ id: 1 });
+  await render({ id: 2 });
+  assert.ok(results.every(({ loading, status }) => !loading && status === 'idle'));
+});
 
 test("useLiveQuery's refetch resolves with the new data, on unmount, and without a stream", async () => {
   const fetches = [];
