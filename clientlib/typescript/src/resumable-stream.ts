@@ -60,10 +60,10 @@ export interface CreateResumableStreamContextOptions {
 }
 
 /**
- * Creates the source of a stream. If the stream is stopped or fails, the source is canceled and the
- * signal is aborted.
+ * Creates the source of a stream. The stream already exists, so this is the place to save its ID for
+ * other readers. If the stream is stopped or fails, the source is canceled and the signal is aborted.
  */
-export type MakeStream = (signal: AbortSignal) => ReadableStream<string>;
+export type MakeStream = (signal: AbortSignal) => ReadableStream<string> | Promise<ReadableStream<string>>;
 
 /**
  * Creates and reads resumable streams. A stream ID has 1 to 255 bytes, without control characters.
@@ -236,10 +236,12 @@ class Producer {
 
   /** Reads the source. It waits while a full frame is being stored, which bounds memory. */
   async #copy(makeStream: MakeStream, signal: AbortSignal): Promise<void> {
-    const reader = makeStream(signal).getReader();
+    this.#waitingSince = performance.now();
+    const opening = Promise.resolve(makeStream(signal)).then((source) => source.getReader());
     // Canceling also ends a pending read.
-    onAbort(signal, () => void reader.cancel(signal.reason).catch(() => {}));
-    for (;;) {
+    onAbort(signal, () => void opening.then((reader) => reader.cancel(signal.reason)).catch(() => {}));
+    const reader = await Promise.race([opening, new Promise<void>((resolve) => onAbort(signal, resolve))]);
+    while (reader) {
       this.#waitingSince = performance.now();
       const { done, value: chunk } = await reader.read();
       this.#waitingSince = Infinity;

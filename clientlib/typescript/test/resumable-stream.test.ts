@@ -166,6 +166,21 @@ test('resumable streams', { concurrency: true }, async (t) => {
     assert.equal(await text, 'text');
   });
 
+  subtest('an asynchronous makeStream finds its stream, and may fail', async (t, id) => {
+    const a = newProcess(t, address);
+    assert.equal(await read(await a.resumableStream(id, async (signal) => sourceOf(String(await a.hasExistingStream(id)))(signal))), 'true');
+    assert.equal(await read(await a.resumableStream(`${id} 2`, () => Promise.reject(new Error('failed')))), '[PRODUCER_FAILED]');
+  });
+
+  subtest('a slow makeStream times out, and its source is canceled', async (t, id) => {
+    const [a, source] = [newProcess(t, address, { sourceTimeout: 100 }), new Source()];
+    let finish!: () => void;
+    const own = await a.resumableStream(id, (signal) => new Promise((resolve) => (finish = () => resolve(source.make(signal)))));
+    assert.equal(await read(own), '[PRODUCER_FAILED]');
+    finish();
+    await waitUntil('the source is canceled', () => source.canceled);
+  });
+
   subtest("a reader ends a dead producer's stream, using the producer's timeout", async (t, id) => {
     const [a, b, source] = [newProcess(t, address, { producerTimeout: 200 }), newProcess(t, address, { producerTimeout: 1e9 }), new Source()];
     const own = await a.resumableStream(id, source.make);
