@@ -91,7 +91,7 @@ func (m *orderModel) round(faulty bool) {
 		if m.anyOrder {
 			i = m.choose(len(responses))
 		}
-		p.handleAcks(responses[i:i+1])
+		p.handleAcks(responses[i : i+1])
 		responses = slices.Delete(responses, i, i+1)
 	}
 	if p.countUnresolved() > 0 {
