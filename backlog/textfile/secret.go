@@ -35,7 +35,8 @@ func CheckSecret(secret []byte) error {
 func IsBinary(secret []byte) bool {
 	const alphabetsEnd = 0x3000
 	isUTF8 := utf8.Valid(secret)
-	return bytes.ContainsFunc(Decode(secret), func(r rune) bool {
+	text := bytes.TrimSuffix(Decode(secret), []byte("\ufffd")) // removing a line break can halve a UTF-16 character
+	return bytes.ContainsFunc(text, func(r rune) bool {
 		return unicode.IsControl(r) && !unicode.IsSpace(r) && r != 0 || !isUTF8 && r >= alphabetsEnd
 	})
 }

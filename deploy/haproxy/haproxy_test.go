@@ -32,6 +32,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/browsertest"
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
@@ -132,6 +133,15 @@ func TestClientAddress_IsForwarded(t *testing.T) {
 		response, _ := send(t, proxy.HTTP, http.MethodGet, "/v1/streams", "Test-Client: "+client, "X-Forwarded-For: 127.0.0.1")
 		require.Equal(t, want, response.StatusCode, client)
 	}
+}
+
+func TestLargestToken_IsForwarded(t *testing.T) {
+	t.Parallel()
+	proxy, token := startProxy(t, haproxytest.Config(t), startReplica(t)), strings.Repeat("x", auth.MaxTokenBytes)
+	response, _ := send(t, proxy.HTTP, http.MethodGet, "/v1/streams", "Authorization: Bearer "+token)
+	require.Equal(t, http.StatusOK, response.StatusCode)
+	_, err := clienttest.New(t, proxy.GRPC, clientlib.WithToken(token)).Publish(clienttest.Context(t), clientlib.FrameInput{Stream: clientlib.Stream{Channel: "c"}})
+	require.NoError(t, err)
 }
 
 func TestMetrics_ArePrivate(t *testing.T) {

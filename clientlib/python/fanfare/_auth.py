@@ -82,13 +82,19 @@ class AuthState:
         self.ever_accepted = True
 
 
+# The server's limit. It closes the connection of a much longer token without saying why.
+_MAX_TOKEN_BYTES = 14 << 10
+
+
 def clean_token(token: object) -> str:
     """Trims a token, which often comes from a file. gRPC would quote an invalid one in its error."""
     if not isinstance(token, str):
         raise TypeError(f"token must be a str, not {type(token).__name__}")
-    token = token.strip()
+    token = token.removeprefix("\ufeff").strip()
     if not (token.isascii() and token.isprintable()):
         raise ValueError("token must have only printable ASCII characters")
+    if len(token) > _MAX_TOKEN_BYTES:
+        raise ValueError(f"token too long: has {len(token)} bytes, the limit is {_MAX_TOKEN_BYTES}")
     return token
 
 

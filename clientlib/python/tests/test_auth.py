@@ -243,6 +243,10 @@ class TokenTest(unittest.TestCase):
         with self.assertRaisesRegex(FanfareError, "get token: token must have only printable ASCII characters$"):
             self.new_client(TokenSource("secret\nsecret")).publish("c", "", b"")
 
+    def test_token_size_is_checked_without_byte_order_mark(self) -> None:
+        with self.assertRaisesRegex(ValueError, "has 14337 bytes, the limit is 14336$"):
+            Client(self.target, token="\ufeff" + "x" * 14337 + "\r\n")
+
     def test_token_is_refreshed_before_expiry(self) -> None:
         self.server.valid_token = make_jwt(time.time() + 3600)
         source = TokenSource(make_jwt(time.time() + 5), self.server.valid_token)

@@ -84,6 +84,9 @@ export class TokenCache {
   }
 }
 
+/** The server's limit. It closes the connection of a much longer token without saying why. */
+const MAX_TOKEN_BYTES = 14 << 10;
+
 /** Trims a token, which often comes from a file. gRPC would quote an invalid one in its error. */
 function cleanToken(token: unknown): string {
   if (typeof token !== 'string') {
@@ -91,6 +94,9 @@ function cleanToken(token: unknown): string {
   }
   if (/[^ -~]/.test(token.trim())) {
     throw new TypeError('token must have only printable ASCII characters');
+  }
+  if (token.trim().length > MAX_TOKEN_BYTES) {
+    throw new RangeError(`token too long: has ${token.trim().length} bytes, the limit is ${MAX_TOKEN_BYTES}`);
   }
   return token.trim();
 }

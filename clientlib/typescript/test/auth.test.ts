@@ -106,6 +106,7 @@ test('accepts text from a file as the token, and never quotes it', async (t) => 
   const address = await new AuthServer().start(t);
   await newClient(t, address, { token: 'token 1\n' }).publish(frame);
   await newClient(t, address, { token: () => 'token 1\r\n' }).publish(frame);
+  assert.throws(() => newClient(t, address, { token: `\ufeff${'x'.repeat(14337)}\r\n` }), /has 14337 bytes, the limit is 14336$/);
   const invalid = 'secret\nsecret';
   assert.throws(() => newClient(t, address, { token: invalid }), /^TypeError: token must have only printable ASCII characters$/);
   await assert.rejects(newClient(t, address, { token: () => invalid }).publish(frame), (error) => !inspect(error).includes('secret'));

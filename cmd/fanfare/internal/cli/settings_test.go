@@ -20,9 +20,12 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/text/encoding"
 	"golang.org/x/text/encoding/unicode"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/app"
 	"github.com/fanfare-io/fanfare/service/servicetest/tlstest"
 )
 
@@ -126,6 +129,19 @@ func TestWindowsFiles_Publish(t *testing.T) {
 	})
 }
 
+func TestWindowsFiles_Secret(t *testing.T) {
+	eachWindowsFormat(t, func(t *testing.T, save func(string) string) {
+		secret := save(testSecret + "\n")
+		for _, flag := range []string{"--jwt-secret-file", "--signed-url-key-file"} {
+			if r := newShell(t).run(edgeUnableToListen, flag, tempFile(t, secret)); strings.HasPrefix(secret, testSecret) {
+				r.expect(exitFailed, "cannot listen")
+			} else {
+				r.expectError(exitUsage, "byte order mark")
+			}
+		}
+	})
+}
+
 func TestSecretFiles_RefuseInvisibleCharacters(t *testing.T) {
 	t.Parallel()
 	for secret, want := range map[string]string{
@@ -136,7 +152,6 @@ func TestSecretFiles_RefuseInvisibleCharacters(t *testing.T) {
 			newShell(t).withEnv("FANFARE_JWT_SECRET="+secret).run(command).expectError(exitUsage, want)
 		}
 	}
-	newShell(t).run(edgeUnableToListen, "--signed-url-key-file", tempFile(t, "\ufeff"+testSecret)).expectError(exitUsage, "byte order mark")
 }
 
 func TestSecretFiles_KeepBinaryKeys(t *testing.T) {
@@ -223,8 +238,12 @@ func TestTokens_OfIdentityProviders(t *testing.T) {
 		require.NoError(t, err)
 		require.Contains(t, string(body), limit)
 	}
-	client, err := clientlib.Dial(s.address, clientlib.WithToken(tooLong))
+	conn, err := app.Dial([]string{s.address}, nil)
 	require.NoError(t, err)
+	defer conn.Close()
+	_, err = fanfarev1.NewFanfareServiceClient(conn).ListStreams(metadata.AppendToOutgoingContext(t.Context(), "authorization", "Bearer "+tooLong), &fanfarev1.ListStreamsRequest{})
+	require.ErrorContains(t, err, limit)
+	client := clientlib.New(conn, clientlib.WithToken("\ufeff"+issuers[0].sign(t, "EdDSA", 2000)))
 	defer client.Close()
 	_, err = client.Publish(t.Context(), clientlib.FrameInput{Stream: clientlib.Stream{Channel: "c"}})
 	require.ErrorContains(t, err, limit)
