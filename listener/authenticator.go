@@ -49,8 +49,8 @@ type Key struct {
 const maxWatermarks = 16384
 
 // Authenticator rejects forged and replayed envelopes (signed NOTIFY payloads). It is
-// needed because any role that can connect to the database can NOTIFY. It is not safe for
-// concurrent use.
+// needed because any role that learns a notify channel's name can NOTIFY on it. It is not safe
+// for concurrent use.
 //
 // Transaction IDs are never reused and increase within a backend. Each envelope must
 // therefore be newer than the previous one from its PID, even if the PID was reused.

@@ -16,7 +16,7 @@ import (
 const (
 	// resyncInterval rate-limits Sink.Resync and Sink.OnMissed. Each call causes a resync,
 	// in which the sink rereads the state of its streams from the database. The limit is
-	// needed because any database user can trigger a call with NOTIFY.
+	// needed because whoever knows the channel's name can trigger a call with NOTIFY.
 	resyncInterval = time.Second
 	// reloadInterval rate-limits reloads of the signing keys, which NOTIFY can also trigger.
 	reloadInterval = time.Second
@@ -216,6 +216,10 @@ func (b *Bus) dispatchEvent(ctx context.Context, sink backlog.Sink, i item) {
 		b.onMissedSchedule.pending = false // OnListen itself tells the sink that frames may have been missed
 		sink.OnListen(i.connected.Session)
 		b.setSession(i.connected.Session)
+		if i.connected.Moved { // a key may have been replaced, and must no longer be trusted
+			b.authenticator.SetKeys(nil)
+			b.lastReload = time.Time{}
+		}
 		if !b.authenticator.HasKeys() {
 			b.reloadKeys(ctx) // so that the first frame does not wait for the keys
 		}
@@ -272,10 +276,14 @@ func (b *Bus) verify(ctx context.Context, sink backlog.Sink, i item) []backlog.A
 	// Reload the keys if the key is unknown, and also if the signature is wrong: a schema
 	// that was dropped and recreated has new secrets under the old key IDs.
 	if errors.Is(err, ErrUnknownKey) || errors.Is(err, ErrForged) && !errors.Is(err, errPIDMismatch) {
-		if b.reloadKeys(ctx) {
+		reloaded := b.reloadKeys(ctx)
+		if reloaded {
 			envelope, err = b.authenticator.Open(n, sink.IsResident)
-		} else {
-			b.scheduleOnMissed() // the envelope may be signed with a key that is not loaded yet
+		}
+		// The envelope may be signed with a key that is not loaded yet, or that was deleted while
+		// the sender's transaction was open.
+		if !reloaded || n.Retired && err != nil {
+			b.scheduleOnMissed()
 		}
 	}
 	if err != nil {

@@ -592,3 +592,16 @@ func TestBus_SamplesOverflowLogs(t *testing.T) {
 		require.EqualValues(t, 6, bus.Stats().Overflows)
 	})
 }
+
+// After a rotation, the old key must verify nothing, although it was loaded a moment ago.
+func TestBus_DistrustsReplacedKey(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		o := newOfflineBus(t)
+		o.keys.set(Key{ID: testKey.ID + 1, Secret: []byte("new")})
+		o.bus.inbox.OnListen(Connected{Session: backlog.ListenSession{ID: 2, Origin: 5}, OldestTransaction: 100, Moved: true})
+		time.Sleep(2 * reloadInterval)
+		o.bus.inbox.OnNotify(Notification{PID: 1, Payload: o.nextPayloads(ephemeralAnnouncement(1, nil))[0], Retired: true})
+		synctest.Wait()
+		require.Equal(t, "listening missed", o.sink.takeTrace())
+	})
+}

@@ -24,21 +24,22 @@
 //  1. Connect. Each attempt resolves DNS again and tries every host in the URL. Servers
 //     in recovery are rejected because they deliver no notifications. Session settings
 //     override the role's defaults.
-//  2. LISTEN. PostgreSQL delivers notifications only for transactions that commit after
-//     LISTEN, so consumers must read earlier frames from the table. They do so once
-//     they are told that the session has started.
-//  3. Probe. On the first connection, a test NOTIFY is sent through the database URL that
+//  2. Probe. On the first connection, a test NOTIFY is sent through the database URL that
 //     publishers use. The notification must arrive before the session starts. If the
 //     NOTIFY commits but the notification does not arrive, Run returns a
 //     [ProbeError]. On later connections a failed probe is only logged.
-//  4. Serve. Periodic pings detect half-open connections, demoted servers and lost
-//     LISTEN registrations.
+//  3. LISTEN. PostgreSQL delivers notifications only for transactions that commit after
+//     LISTEN, so consumers must read earlier frames from the table. They do so once
+//     they are told that the session has started.
+//  4. Serve. Periodic pings detect half-open connections, demoted servers, lost
+//     LISTEN registrations and notify channels that have new names.
 //  5. Reconnect, at first within milliseconds and then with jittered exponential
 //     backoff.
 //
 // # Authentication
 //
-// Any role that can connect to a database can NOTIFY in it. The [Authenticator] accepts an
+// Any role can LISTEN and NOTIFY on a channel that it can name, so the names are secret
+// (see Config.ListenSQL). In case one leaks, the [Authenticator] accepts an
 // envelope (a signed NOTIFY payload) only if the signature is valid, the PID in the
 // envelope matches the PID of the PostgreSQL backend that sent it, and the envelope is not
 // a replay. Other notifications are counted as rejected and cause the streams to be reread
@@ -49,7 +50,7 @@
 // An ephemeral frame exists only in its announcement, so its loss must be reported. The
 // Bus calls OnMissed on its [backlog.Sink] whenever it drops data that could have
 // contained an ephemeral frame. That happens if the buffer overflows, an envelope has an
-// unknown version or an unknown kind of entry, a signing key cannot be loaded, or an
-// announcement that spans several notifications arrives incomplete. Notifications that are
-// known to be forged do not trigger OnMissed.
+// unknown version or an unknown kind of entry, a signing key cannot be loaded or has been
+// replaced, or an announcement that spans several notifications arrives incomplete.
+// Notifications that are known to be forged do not trigger OnMissed.
 package listener

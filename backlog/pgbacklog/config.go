@@ -21,8 +21,8 @@ import (
 // DefaultSchema is the schema used when none is configured.
 const DefaultSchema = "fanfare"
 
-// The LISTEN/NOTIFY channel for frames is named notifyChannelPrefix plus the schema
-// name. The channel for tasks has the same name followed by notifyChannelTasksSuffix.
+// The LISTEN/NOTIFY channel for frames is labeled notifyChannelPrefix plus the schema
+// name. The public channel for tasks has that label as its name, followed by notifyChannelTasksSuffix.
 const (
 	notifyChannelPrefix      = "fanfare_"
 	notifyChannelTasksSuffix = "_tasks"

@@ -64,10 +64,10 @@ type DiagnoseConfig struct {
 	// MaxSnapshotAge is the age at which an open transaction is reported; default 5 minutes.
 	MaxSnapshotAge time.Duration
 	// CheckListen tests that a notification sent with notify reaches a listener. The
-	// listener should use DiagnoseInstance as its instance name. originSQL is the result of
-	// [Store.OriginSQL], or empty if the schema is unusable. Leave CheckListen nil to skip
+	// listener should use DiagnoseInstance as its instance name. sql is the result of
+	// [Store.ListenerSQL], or empty if the schema is unusable. Leave CheckListen nil to skip
 	// the check if the replicas poll instead of using LISTEN.
-	CheckListen func(ctx context.Context, originSQL string, notify NotifyFunc) Finding
+	CheckListen func(ctx context.Context, sql ListenerSQL, notify NotifyFunc) Finding
 
 	// largeFramesBytes is the size of the streams and frames from which an age limit is advised. Tests lower it.
 	largeFramesBytes int64
@@ -163,7 +163,6 @@ func (d *diagnosis) run(ctx context.Context) []Finding {
 		{"retention", "privileges", d.checkRetention},
 		{"outbox", "privileges", d.checkOutbox},
 		{"dead-letters", "privileges", d.checkDeadLetters},
-		{"payload-visibility", "privileges", d.checkPayloadVisibility},
 		{"announcement-key", "privileges", d.checkAnnouncementKey},
 	} {
 		var f Finding
@@ -523,13 +522,12 @@ func (d *diagnosis) checkNotify(ctx context.Context) (Finding, error) {
 	if d.cfg.CheckListen == nil {
 		return skippedFinding("polling mode does not use LISTEN"), nil
 	}
-	store := &Store{cfg: d.cfg.Store} // OriginSQL needs only this field
-	originSQL := ""
+	var sql ListenerSQL
 	if d.schemaErr == nil {
-		originSQL = store.OriginSQL()
+		sql = listenerSQL(d.cfg.Store.Schema)
 	}
 	var notifyErr atomic.Pointer[pgconn.PgError]
-	f := d.cfg.CheckListen(ctx, originSQL, func(ctx context.Context, notifyChannel, payload string) error {
+	f := d.cfg.CheckListen(ctx, sql, func(ctx context.Context, notifyChannel, payload string) error {
 		_, err := d.pool.Exec(ctx, notifySQL, notifyChannel, payload)
 		if pgErr, ok := errors.AsType[*pgconn.PgError](err); ok {
 			notifyErr.Store(pgErr)
@@ -759,38 +757,6 @@ func (d *diagnosis) checkDeadLetters(ctx context.Context) (Finding, error) {
 		warn(qualify(schema, "fix the cause, then "+strings.Join(remedies, "; then "))), err
 }
 
-// listenOnlyRolesSQL lists the roles that can connect, and therefore LISTEN, but cannot
-// read stored frames. The query ignores pg_hba.conf, which only superusers can read, so
-// it may list roles that the file rejects.
-const listenOnlyRolesSQL = `
-select quote_ident(rolname) from pg_roles
- where rolcanlogin and has_database_privilege(oid, current_database(), 'connect')
-   and not (has_schema_privilege(oid, $1::text, 'usage') and has_table_privilege(oid, format('%I.channel_frames', $1::text), 'select'))
- order by 1`
-
-func (d *diagnosis) checkPayloadVisibility(ctx context.Context) (Finding, error) {
-	schema := d.cfg.Store.Schema
-	roles, err := d.queryCommaSeparated(ctx, listenOnlyRolesSQL, schema)
-	if err != nil || roles == "" {
-		return newFinding("only roles that can read stored frames can connect to the database"), err
-	}
-	var database string
-	var inlineBytes int
-	var ephemeral bool
-	err = d.pool.QueryRow(ctx, qualify(schema, `select quote_ident(current_database()), inline_bytes, exists (select from fanfare.streams where ephemeral) from fanfare.settings`)).
-		Scan(&database, &inlineBytes, &ephemeral)
-	revokeRemedy := "to exclude roles that you do not trust, the database's owner can grant CONNECT to every role that needs the database, including those of replicas, " +
-		"migrations and backups, and only then run REVOKE CONNECT ON DATABASE " + database + " FROM PUBLIC, which locks out every other role"
-	switch {
-	case inlineBytes > 0:
-		return newFinding("these roles can read ephemeral payloads, and durable ones of up to %d bytes, through LISTEN: %s", inlineBytes, roles).
-			warn(revokeRemedy + qualify(schema, "; alternatively, hide durable payloads with UPDATE fanfare.settings SET inline_bytes = 0 WHERE only_row")), err
-	case ephemeral:
-		return newFinding("these roles can read ephemeral payloads through LISTEN: %s", roles).warn(revokeRemedy + "; alternatively, publish only durable frames"), err
-	}
-	return newFinding("inline_bytes is 0 and no stream has ephemeral frames, so these roles see stream names but no payloads: %s", roles), err
-}
-
 // keyReadersSQL lists the login roles that can read the announcement key or its pads, themselves
 // or after SET ROLE. It omits the members of the owner and of the current role, which stands for
 // the replicas. A superuser is a member of every role.
@@ -811,8 +777,8 @@ func (d *diagnosis) checkAnnouncementKey(ctx context.Context) (Finding, error) {
 	if roles == "" {
 		return newFinding("only superusers, the schema's owner and this role can read the announcement key"), err
 	}
-	return newFinding("these roles can read the announcement key, and so forge frames with NOTIFY: %s", roles).
+	return newFinding("these roles can read the announcement key, and so read frames with LISTEN and forge them with NOTIFY: %s", roles).
 		warn(qualify(schema, "unless replicas, backups or logical replication use them, revoke their SELECT on fanfare.announcement_keys and fanfare.announcement_config, ") +
-			"and replace the key (see docs/reference/sql.md); if the access comes from a group role or pg_read_all_data, " +
+			"and replace the key (see docs/reference/sql.md#replace-the-signing-key); if the access comes from a group role or pg_read_all_data, " +
 			"ask the role's owner, because leaving the group also ends its access to the application's tables"), err
 }

@@ -32,7 +32,7 @@ func ephemeral(p backlog.Publication) backlog.Publication {
 func listen(t *testing.T, s *Store, url string) *pgx.Conn {
 	t.Helper()
 	conn := pgtest.Dial(t, url)
-	pgtest.Exec(t, conn, "listen "+s.NotifyChannel())
+	pgtest.Listen(t, conn, "")
 	return conn
 }
 
@@ -133,7 +133,7 @@ func (s *entryAssembler) addPart(headerLine, entry string) (string, error) {
 
 func serverOrigin(t *testing.T, url string) uint64 {
 	t.Helper()
-	return query[uint64](t, url, "select fanfare._origin()")
+	return query[uint64](t, url, "select fanfare._current_origin()")
 }
 
 // An ephemeral announcement carries the content, stream epoch and head position.

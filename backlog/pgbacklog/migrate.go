@@ -51,9 +51,9 @@ const slowMigrationDelay = 5 * time.Second
 // Migrate creates the schema or upgrades it to this binary's version, in one transaction.
 // After a partial restore or TRUNCATE, it also recreates the required rows and corrects
 // the privileges of PUBLIC. It is safe to call while other replicas are starting or
-// serving, because migrations run one at a time and only add to the schema. A newer schema
-// that is compatible with this binary is left unchanged. For a first installation, the
-// schema must be empty or not exist.
+// serving, because migrations run one at a time, and an upgrade fails while a replica runs that
+// could not use the new version. A newer schema that is compatible with this binary is left
+// unchanged. For a first installation, the schema must be empty or not exist.
 //
 // An upgrade waits for locks too briefly to deadlock with an application, and then retries.
 // It logs a warning after 5 seconds. After 2 minutes it leaves the schema unchanged and returns
@@ -151,7 +151,7 @@ var releasedChecksums = map[int]string{1: "13d75488c8f0921b", 2: "cad7b3f614d046
 
 // migrationLocks maps a schema version to the existing tables that its migration alters, indexes
 // or drops. An upgrade locks them first, with retries, so that it cannot deadlock with an application.
-var migrationLocks = map[int][]string{2: {"tasks"}, 4: {"retired_streams"}, 5: {"outbox"}, 6: {"outbox"}}
+var migrationLocks = map[int][]string{2: {"tasks"}, 4: {"retired_streams"}, 5: {"outbox"}, 6: {"outbox"}, 11: {"announcement_config"}}
 
 // migrationWeakLocks is like migrationLocks, for tables that need only SHARE UPDATE EXCLUSIVE. That
 // lock interrupts autovacuum, but blocks neither readers nor writers.

@@ -211,7 +211,7 @@ func exerciseStore(t *testing.T, cfg Config) *testStore {
 	s := openStoreOn(t, cfg)
 	stream := backlog.StreamName{Channel: "works"}
 	listener := pgtest.Dial(t, cfg.URL)
-	pgtest.Exec(t, listener, "listen "+pgx.Identifier{s.NotifyChannel()}.Sanitize())
+	pgtest.Exec(t, listener, s.ListenerSQL().Listen)
 	for want := uint64(1); want <= 3; want++ {
 		outcome, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream, Payload: []byte("x")})
 		require.NoError(t, err)
@@ -347,7 +347,8 @@ func TestMigrate_Version7BlocksNeitherReadersNorWriters(t *testing.T) {
 		  from fanfare.fanfare_version`, releasedChecksums[6]))
 	pgtest.Exec(t, app, "set search_path = fanfare; begin; lock "+strings.Join(migrationWeakLocks[7], ", ")+" in row exclusive mode")
 	pgtest.Exec(t, vacuum, "begin; lock fanfare.channel_frames in share update exclusive mode")
-	script, err := MigrationSQL(DefaultSchema)
+	source := schemaSource{version: 7, checksum: releasedChecksums[7], migrations: map[int]string{7: embeddedSchema.migrations[7]}, functions: embeddedSchema.functions}
+	script, err := source.script(DefaultSchema)
 	require.NoError(t, err)
 	pgtest.Exec(t, migrator, "set deadlock_timeout = '100ms'; set lock_timeout = '30s'")
 	done := startScript(t, migrator, script)
@@ -358,7 +359,7 @@ func TestMigrate_Version7BlocksNeitherReadersNorWriters(t *testing.T) {
 	})
 	pgtest.Exec(t, vacuum, "commit")
 	require.NoError(t, <-done)
-	require.Equal(t, schemaVersion, query[int](t, dbURL, "select version from fanfare.fanfare_version"))
+	require.Equal(t, 7, query[int](t, dbURL, "select version from fanfare.fanfare_version"))
 }
 
 // The upgrade's short waits would never make autovacuum yield.

@@ -79,9 +79,9 @@ func (fx *outboxFixture) send(conn *pgx.Conn, scope string, payloads ...string) 
 // sendTriggersNotify commits a fanfare.send call and reports whether the call issued a NOTIFY.
 func (fx *outboxFixture) sendTriggersNotify() bool {
 	conn := pgtest.Dial(fx.t, fx.url)
-	pgtest.Exec(fx.t, conn, "listen "+fx.OutboxNotifyChannel())
+	channel := pgtest.Listen(fx.t, conn, "_send")
 	fx.send(conn, "wake", "x")
-	return notifiedBeforeMarker(fx.t, conn, fx.OutboxNotifyChannel())
+	return notifiedBeforeMarker(fx.t, conn, channel)
 }
 
 // notifiedBeforeMarker reports whether conn, which listens on the channel, has a notification.
@@ -215,7 +215,7 @@ func TestSend_NotifiesSequencerThatJustBecameIdle(t *testing.T) {
 		end $$`)
 	sender := pgtest.Dial(t, fx.url)
 	pid := sender.PgConn().PID()
-	pgtest.Exec(t, fx.conn, "listen "+fx.OutboxNotifyChannel())
+	channel := pgtest.Listen(t, fx.conn, "_send")
 	done := runConcurrently(1, func(int) error {
 		_, err := sender.Exec(t.Context(), "select fanfare.send('c', 'a', 'paused')")
 		return err
@@ -224,7 +224,7 @@ func TestSend_NotifiesSequencerThatJustBecameIdle(t *testing.T) {
 	fx.runUntil(sequencerIdle)
 	pgtest.Exec(t, fx.conn, "select pg_advisory_unlock(1)")
 	require.NoError(t, <-done)
-	require.True(t, notifiedBeforeMarker(t, fx.conn, fx.OutboxNotifyChannel()))
+	require.True(t, notifiedBeforeMarker(t, fx.conn, channel))
 }
 
 // A full notification queue fails every transaction that has used NOTIFY. The queue holds 8 GB
@@ -234,12 +234,12 @@ func TestSend_SkipsNotifyWhileQueueIsFilling(t *testing.T) {
 	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	fx.runUntil(sequencerIdle)
 	pgtest.Exec(t, fx.conn, `alter function pg_notification_queue_usage rename to original_queue_usage;
-		create function pg_catalog.pg_notification_queue_usage() returns float8 return 0.9;
-		listen `+fx.TaskNotifyChannel())
+		create function pg_catalog.pg_notification_queue_usage() returns float8 return 0.9`)
+	channel := pgtest.Listen(t, fx.conn, "_tasks")
 	require.False(t, fx.sendTriggersNotify())
 	fx.runUntilStored("wake", "x")
 	pgtest.Exec(t, fx.conn, "select fanfare.enqueue('c', 'g', '')")
-	require.False(t, notifiedBeforeMarker(t, fx.conn, fx.TaskNotifyChannel()))
+	require.False(t, notifiedBeforeMarker(t, fx.conn, channel))
 }
 
 // The standby receives the schema through the WAL, and is promoted before its next restartpoint.

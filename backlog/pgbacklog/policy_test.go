@@ -232,7 +232,7 @@ func TestSQLSetPolicy_Transactional(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	listener := pgtest.Dial(t, s.url)
-	pgtest.Exec(t, listener, `listen "fanfare_fanfare"`)
+	pgtest.Listen(t, listener, "")
 	app := pgtest.Dial(t, s.url)
 	pgtest.Exec(t, app, "begin")
 	pgtest.Exec(t, app, "select fanfare.set_policy('rolled back', false, 1)")

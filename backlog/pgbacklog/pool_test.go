@@ -200,8 +200,8 @@ func TestReadPage_LongPagesLeaveConnectionForShortOnes(t *testing.T) {
 	// Reads that begin while slow_disk has a row wait for the test's lock.
 	disk := pgtest.Dial(t, s.url)
 	pgtest.Exec(t, disk, `create table slow_disk as select pg_advisory_lock(1) is null as locked;
-		alter function fanfare._origin rename to _real_origin;
-		create function fanfare._origin() returns bigint language sql as $$
+		alter function fanfare._current_origin rename to _real_origin;
+		create function fanfare._current_origin() returns bigint language sql as $$
 		  select pg_advisory_xact_lock_shared(1) from public.slow_disk; select fanfare._real_origin() $$`)
 	longReads := runConcurrently(12, func(int) error { return read(backlog.MaxShortPageFrames + 1) })
 	testenv.Eventually(t, "the long reads to block", func() bool {
@@ -270,7 +270,7 @@ func TestOpen_ReservedConnectionsHaveNoLifetime(t *testing.T) {
 func TestPing_MissingGrantResetsPoolsRarely(t *testing.T) {
 	t.Parallel()
 	fx := newTableCheckFixture(t)
-	pgtest.Exec(t, fx.conn, "revoke usage on schema fanfare from server; revoke execute on function _origin from server")
+	pgtest.Exec(t, fx.conn, "revoke usage on schema fanfare from server; revoke execute on function _current_origin from server")
 	for elapsed, wantReset := range map[time.Duration]bool{2 * failoverResetInterval: false, deniedResetInterval: true} {
 		last := time.Now().Add(-elapsed)
 		fx.store.lastReset = last

@@ -254,7 +254,7 @@ func TestPublishBatch_AnnouncesEqualFrames(t *testing.T) {
 	t.Parallel()
 	url := newMigratedDatabase(t)
 	s, listener := startStore(t, url), pgtest.Dial(t, url)
-	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
+	pgtest.Listen(t, listener, "")
 	_, err := s.PublishBatch(t.Context(), slices.Repeat([]backlog.Publication{publication("s", "same")}, 3))
 	require.NoError(t, err)
 	mustPublish(t, s, publication("s", "last"))
@@ -325,7 +325,7 @@ func TestAnnounce_PointerAtSizeLimit(t *testing.T) {
 	url := newMigratedDatabase(t)
 	s, admin, listener := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, admin, `update fanfare.settings set inline_bytes = 8000`)
-	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
+	pgtest.Listen(t, listener, "")
 	longName := strings.Repeat("é|", 85) // 255 bytes
 	for name, frame := range map[string]backlog.Publication{
 		"plain":         {Stream: backlog.StreamName{Channel: "c"}},
@@ -373,7 +373,7 @@ func TestAnnounce_PacksEntriesIntoEnvelopes(t *testing.T) {
 	t.Parallel()
 	url := newMigratedDatabase(t)
 	s, listener := startStore(t, url), pgtest.Dial(t, url)
-	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
+	pgtest.Listen(t, listener, "")
 	const frames = 900
 	var batch []backlog.Publication
 	for i := range frames {

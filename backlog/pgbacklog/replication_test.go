@@ -183,16 +183,16 @@ func TestReplication_LogicalUpgrade(t *testing.T) {
 	pgtest.Exec(t, source, "create publication upgrade for all tables")
 	pgtest.Exec(t, source, "select pg_create_logical_replication_slot('upgrade', 'pgoutput')")
 	pgtest.Exec(t, target, "create subscription upgrade connection '"+sourceURL+"' publication upgrade with (create_slot = false)")
-	pgtest.Exec(t, target, "listen fanfare_fanfare_send")
 	await := func(condition string) {
 		testenv.Eventually(t, condition, func() bool { return pgtest.Query[bool](t, target, "select "+condition) })
 	}
 	await("bool_and(srsubstate = 'r') from pg_subscription_rel")
+	channel := pgtest.Listen(t, target, "_send")
 
 	// These writes fire both triggers that are always enabled.
 	pgtest.Exec(t, app, "insert into t values (1); select fanfare.publish('c', '', ''), pg_sleep(0.11)")
 	await("count(*) = 1 from t")
-	require.False(t, notifiedBeforeMarker(t, target, "fanfare_fanfare_send"), "fanfare_wake fired, which stops a subscription from PostgreSQL 16")
+	require.False(t, notifiedBeforeMarker(t, target, channel), "fanfare_wake fired, which stops a subscription from PostgreSQL 16")
 	require.Equal(t, 1, pgtest.Query[int](t, target, "select count(*) from fanfare.outbox"))
 
 	cfg := DiagnoseConfig{Store: Config{URL: withUser(t, targetURL, "shop", "x")}}

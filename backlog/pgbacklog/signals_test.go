@@ -53,8 +53,8 @@ func TestSignal_LogicalReplication(t *testing.T) {
 	publisherURL := server.NewDatabase(t)
 	publisher, subscriber := pgtest.Dial(t, publisherURL), pgtest.Dial(t, migrateDefaultSchema(t, server.NewDatabase(t)))
 	pgtest.Exec(t, subscriber, `create role shop; grant usage on schema fanfare to shop; grant execute on function fanfare.send_change to shop;
-		set search_path = public, fanfare; select pg_advisory_lock(_sender_lock()); -- makes every sender wake the sequencer
-		listen fanfare_fanfare_send`)
+		set search_path = public, fanfare; select pg_advisory_lock(_sender_lock()) -- makes every sender wake the sequencer`)
+	channel := pgtest.Listen(t, subscriber, "_send")
 	awaitFrames := func(want ...string) {
 		t.Helper()
 		testenv.Eventually(t, fmt.Sprint(want), func() bool { return len(pgtest.Query[[]string](t, subscriber, sentSQL)) >= len(want) })
@@ -86,7 +86,7 @@ func TestSignal_LogicalReplication(t *testing.T) {
 	awaitFrames("[a]")
 
 	subscribe("plain", "two_phase = false")
-	require.True(t, notifiedBeforeMarker(t, subscriber, "fanfare_fanfare_send"))
+	require.True(t, notifiedBeforeMarker(t, subscriber, channel))
 	pgtest.Exec(t, publisher, "update plain set s = 'b'")
 	awaitFrames("[copied]", "[b]")
 	pgtest.Exec(t, publisher, "truncate plain")

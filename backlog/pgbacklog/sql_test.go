@@ -336,7 +336,7 @@ func TestSQL_SearchPathAttack(t *testing.T) {
 	role := query[string](t, s.url, "select current_database() || '_app'")
 	execute(t, s.url, "create schema evil authorization "+role+"; grant execute on function fanfare.set_policy, fanfare.publish_ephemeral to "+role)
 	for _, statement := range []string{
-		"create function evil._origin() returns bigint language sql as 'select 1'",
+		"create function evil._current_origin() returns bigint language sql as 'select 1'",
 		"create function evil.clock_timestamp() returns timestamptz language sql as $$ select '2000-01-01'::timestamptz $$",
 		"create function evil.sha256(bytea) returns bytea language sql as 'select $1'",
 		"create function evil.octet_length(bytea) returns int language sql as 'select 0'",

@@ -241,7 +241,7 @@ func TestPublish_NotifyLockHeld(t *testing.T) {
 	admin, listener := pgtest.Dial(t, url), pgtest.Dial(t, url)
 	s := startStore(t, url, func(c *committerConfig) { c.MaxQueuedFrames = 100 })
 	head := mustPublish(t, s, publication("s", "0")).Position
-	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
+	pgtest.Listen(t, listener, "")
 	release := holdNotifyLock(t, url)
 
 	waitingPublish := submit(t.Context(), s, publication("s", "waiting"))

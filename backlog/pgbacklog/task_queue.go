@@ -25,7 +25,7 @@ const (
 	$1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::interval[], $7::int[], $8::text[], $9::boolean[])`
 	updateClaimsSQL = `select status, state, due from fanfare._update_claims(
 	$1::bigint[], $2::text[], $3::text[], $4::text[], $5::text[], $6::interval[], $7::text[])`
-	notifyGroupsSQL = `select pg_notify($1::text, g) from unnest($2::text[]) g`
+	notifyGroupsSQL = `select pg_notify(fanfare._notify_channel(c) || '_tasks', g) from fanfare.announcement_config c, unnest($1::text[]) g`
 )
 
 const (
@@ -262,8 +262,8 @@ func scanUpdate(row pgx.Row, r *updateRequest) error {
 	return err
 }
 
-// TaskNotifyChannel is the notify channel that announces due tasks. The payload is the
-// group's name without its channel, or empty for all groups.
+// TaskNotifyChannel is the label of the notify channels that announce due tasks, and the name of
+// the public one. The payload is the group's name without its channel, or empty for all groups.
 func (s *Store) TaskNotifyChannel() string { return s.notifyChannel + notifyChannelTasksSuffix }
 
 // notifyGroup schedules a notification for a committed task. Notifying in the task's own
@@ -295,7 +295,7 @@ func (s *Store) runTaskNotifier(ctx context.Context) {
 			continue
 		}
 		loop.Begin()
-		err := s.runTaskStatement(ctx, notifyGroupsSQL, []any{s.TaskNotifyChannel(), groups}, pgx.Rows.Err)
+		err := s.runTaskStatement(ctx, notifyGroupsSQL, []any{groups}, pgx.Rows.Err)
 		loop.End(err)
 		// Log only the first failure of an outage.
 		if err != nil && !lastAttemptFailed && ctx.Err() == nil {

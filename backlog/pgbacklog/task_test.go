@@ -187,7 +187,7 @@ func TestTaskSQL_DuplicateDefersClaim(t *testing.T) {
 	const enqueueSQL = `select task_id from fanfare.enqueue('c', 'g', '', delay => '1 hour', unique_key => 'k')`
 	id := query[int64](t, s.url, `select task_id from fanfare.enqueue('c', 'g', '', unique_key => 'k')`)
 	appConn := pgtest.Dial(t, s.url)
-	pgtest.Exec(t, appConn, "listen fanfare_fanfare_tasks")
+	channel := pgtest.Listen(t, appConn, "_tasks")
 	pgtest.Exec(t, appConn, "begin")
 	require.Equal(t, id, pgtest.Query[int64](t, appConn, enqueueSQL))
 	require.Equal(t, id, query[int64](t, s.url, `select task_id from fanfare.enqueue('c', 'g', '', unique_key => 'k', notify => false)`), "duplicates must not wait for each other")
@@ -198,7 +198,7 @@ func TestTaskSQL_DuplicateDefersClaim(t *testing.T) {
 	requireCode(t, err, "55P03") // lock_not_available
 
 	// The commit wakes the workers that skipped the task.
-	pgtest.Exec(t, appConn, "notify fanfare_fanfare_tasks, 'marker'; commit")
+	pgtest.Exec(t, appConn, "notify "+channel+", 'marker'; commit")
 	notification, err := appConn.WaitForNotification(ctx)
 	require.NoError(t, err)
 	require.Equal(t, "g", notification.Payload)
@@ -368,7 +368,7 @@ func TestTaskNotifications(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	conn := pgtest.Dial(t, s.url)
-	pgtest.Exec(t, conn, "listen fanfare_fanfare_tasks")
+	pgtest.Listen(t, conn, "_tasks")
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
 	expectNotification := func(group string) {
@@ -423,7 +423,7 @@ func TestEnqueue_SurvivesFailedNotification(t *testing.T) {
 	t.Parallel()
 	var logs testenv.Logs
 	s := openStoreOn(t, Config{URL: newMigratedDatabase(t), Logger: logs.Logger()})
-	s.notifyChannel = strings.Repeat("x", maxIdentifierBytes) // too long for pg_notify once "_tasks" is appended
+	s.execute(t, "drop function fanfare._notify_channel")
 	id := s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
 	testenv.Eventually(t, "the warning", func() bool { return strings.Contains(logs.String(), "task notification") })
 	require.Equal(t, id, s.claimOne(t).ID)

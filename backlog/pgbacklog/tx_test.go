@@ -185,7 +185,7 @@ func requireConsistentStreams(t *testing.T, admin *pgx.Conn) {
 		  left join lateral (select max(f.sequence) as head, sum(f.size) as bytes, count(*) from fanfare.channel_frames f
 		                      where f.stream_id = s.stream_id and f.sequence > s.floor) f on true
 		 where (s.head, s.stored_bytes, s.head - s.floor) is distinct from (f.head, f.bytes, f.count)
-		    or s.head_origin <> fanfare._origin()`)
+		    or s.head_origin <> fanfare._current_origin()`)
 	assert.Empty(t, inconsistent)
 }
 
@@ -258,7 +258,7 @@ func TestAnnounce_UsesCurrentSettingsAndKeys(t *testing.T) {
 	t.Parallel()
 	url := newMigratedDatabase(t)
 	s, admin, listener := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
-	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
+	pgtest.Listen(t, listener, "")
 	// publishAndCheck publishes frames and checks their notifications. prefix holds the
 	// format version (F1) and the ID of the signing key. kind is "D" if the announcement
 	// contains the durable frame, or "P" if it only points to the stored frame.

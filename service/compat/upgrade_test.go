@@ -81,6 +81,13 @@ func TestPostgreSQLUpgrade(t *testing.T) {
 			})
 			traffic.AddSQLPublisher(publishes)
 
+			d.step("refused upgrade", func() {
+				d.stop(0)
+				output, err := fanfareCommand(newBinary, "migrate", "--store", url).CombinedOutput()
+				require.Error(t, err)
+				require.Contains(t, string(output), "stop all replicas")
+				d.start(0, oldBinary)
+			})
 			d.step("upgrade", func() {
 				d.stop(0)
 				d.stop(1)
@@ -104,7 +111,9 @@ func TestPublishBlockedDuringUpgrade(t *testing.T) {
 	url := pgtest.Start(t).NewDatabase(t)
 	commandOutput(t, fanfareCommand(oldBinary, "migrate", "--store", url))
 	blocker, publisher := pgtest.Dial(t, url), pgtest.Dial(t, url)
-	pgtest.Exec(t, blocker, "begin; select fanfare.publish('c', 's', 'x', idempotency_key => 'a')")
+	// The blocker does not publish, because the migration would then wait for it.
+	pgtest.Exec(t, blocker, "select fanfare.publish('c', 's', 'x', idempotency_key => 'a')")
+	pgtest.Exec(t, blocker, "begin; select from fanfare.streams for update")
 	published := make(chan error, 1)
 	go func() {
 		_, err := publisher.Exec(t.Context(), "select fanfare.publish_batch('{c,c}', '{s,s}', '{y,z}', idempotency_keys => '{b,c}')")

@@ -55,20 +55,20 @@ func TestAnnouncement_LossRepairedByPeriodicResync(t *testing.T) {
 	sub.requireClosed(last)
 }
 
-// Any role that can connect to the database can LISTEN and NOTIFY on the notify channel,
+// Any role that learns the notify channel's name can LISTEN and NOTIFY on it,
 // so the replica must ignore forged notifications. The test captures a genuine
 // notification and sends copies of it, most of them altered.
 func TestAnnouncement_ForgeriesAreIgnored(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
 	attacker := fx.dialSQL()
-	pgtest.Exec(t, attacker, "listen fanfare_fanfare")
+	channel := pgtest.Listen(t, attacker, "")
 	sub := fx.subscribe(fromOldest(testStream))
 	fx.publishAndExpectMarker(testStream, sub)
 	genuine, err := attacker.WaitForNotification(fx.ctx)
 	require.NoError(t, err)
 	var epoch, origin int64
-	require.NoError(t, attacker.QueryRow(fx.ctx, "select epoch, fanfare._origin() from fanfare.streams").Scan(&epoch, &origin))
+	require.NoError(t, attacker.QueryRow(fx.ctx, "select epoch, fanfare._current_origin() from fanfare.streams").Scan(&epoch, &origin))
 
 	// A NOTIFY payload, called an envelope, is a header line followed by one line per
 	// entry. The header starts with the format version, "F1". The entry kinds used here
@@ -98,7 +98,7 @@ func TestAnnouncement_ForgeriesAreIgnored(t *testing.T) {
 		"empty":            "",
 		"long garbage":     strings.Repeat("F1\t", 2600),
 	} {
-		_, err := attacker.Exec(fx.ctx, "select pg_notify('fanfare_fanfare', $1)", payload)
+		_, err := attacker.Exec(fx.ctx, "select pg_notify($1, $2)", channel, payload)
 		require.NoError(t, err, name)
 	}
 	fx.publishAndExpectMarker(testStream, sub)

@@ -121,7 +121,7 @@ func TestEphemeral_StoreReadsPreservePublishOrder(t *testing.T) {
 		if db.Has(servicetest.Notifications) {
 			conn := fx.dialSQL()
 			defer repeatInBackground(t, 100*time.Millisecond, func() error {
-				_, err := conn.Exec(fx.ctx, "notify fanfare_fanfare, 'invalid'")
+				_, err := conn.Exec(fx.ctx, "select pg_notify(fanfare._notify_channel(c), 'invalid') from fanfare.announcement_config c")
 				return err
 			})()
 		}

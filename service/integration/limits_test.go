@@ -194,7 +194,7 @@ func TestDatabaseConnections_PoolsDoNotListen(t *testing.T) {
 
 	const notifications, size = 1000, 1000
 	before := proxy.BytesToClient()
-	pgtest.Exec(t, conn, "select pg_notify('fanfare_fanfare', i || repeat('x', $1)) from generate_series(1, $2) i", size, notifications)
+	pgtest.Exec(t, conn, "select pg_notify(fanfare._notify_channel(c), i || repeat('x', $1)) from fanfare.announcement_config c, generate_series(1, $2) i", size, notifications)
 	fx.churnStreams(20, 40)
 	received := int(proxy.BytesToClient() - before)
 	require.Positive(t, received)

@@ -1,7 +1,7 @@
 -- Signing keys, the cached notification settings and schema-wide locks.
 
--- Adds a random key, which signs all later announcements (NOTIFY payloads). It also
--- precomputes the inner and outer pads of HMAC-SHA256 (RFC 2104): the key is padded to 64
+-- Adds a random key, which signs all later announcements (NOTIFY payloads) and names their channel. It
+-- also precomputes the inner and outer pads of HMAC-SHA256 (RFC 2104): the key is padded to 64
 -- bytes, and each byte is XORed with 54 (0x36) for the inner pad and with 92 (0x5c) for the
 -- outer pad. "#" is PostgreSQL's XOR operator.
 create or replace function _add_announcement_key() returns void language plpgsql volatile as $$
@@ -28,11 +28,13 @@ end $$;
 -- Copies the settings and the newest key into announcement_config, so that a publish reads
 -- only one row. "F1" is the version of the NOTIFY payload format.
 create or replace function _refresh_announcement_config() returns trigger
-language plpgsql security definer set search_path from current as $$
+language plpgsql security definer set search_path from current set trace_notify = off set debug_print_plan = off as $$
 begin
   if tg_relid <> 'settings'::regclass and tg_relid <> 'announcement_keys'::regclass then
     perform _raise_wrong_table();
   end if;
+  perform _retire_channel(_notify_channel(c)) from announcement_config c
+    where c.outer_pad is distinct from (select k.outer_pad from announcement_keys k order by k.key_id desc limit 1);
   insert into announcement_config as a (notify_channel, inline_bytes, prefix, inner_prefix, outer_pad)
   select g.notify_channel, g.inline_bytes, p.prefix, k.inner_pad || convert_to(p.prefix, 'UTF8'), k.outer_pad
     from settings g, announcement_keys k, concat(E'F1\t', k.key_id, E'\t') p(prefix)

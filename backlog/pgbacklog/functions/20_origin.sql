@@ -35,7 +35,10 @@ end $$;
 
 -- Returns the origin to callers outside the schema. Unlike _lock_origin, it takes no lock, so
 -- health checks do not wait for VACUUM FULL.
-create or replace function _origin() returns bigint
+--
+-- Never name this function _origin. Replicas up to 0.10.0 call that name for every read and health
+-- check, and must fail if one has escaped the migration's check, because they receive no announcements.
+create or replace function _current_origin() returns bigint
 language plpgsql stable security definer set search_path from current as $$
 begin
   return _server_origin();

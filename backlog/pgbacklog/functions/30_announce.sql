@@ -17,7 +17,7 @@ declare
   v_body    pg_catalog.text := concat_ws(E'\t', p_origin, pg_backend_pid(), pg_current_xact_id(), v_index) || E'\n' || p_entries;
   v_ignored pg_catalog.text; -- assigning a result is cheaper than PERFORM
 begin
-  v_ignored := pg_notify(c.notify_channel,
+  v_ignored := pg_notify(_notify_channel(c),
     c.prefix || encode(sha256(c.outer_pad || sha256(c.inner_prefix || convert_to(v_body, 'UTF8'))), 'hex') || E'\t'
       || v_body);
 end $$;
@@ -25,7 +25,7 @@ end $$;
 -- Packs entries into envelopes and sends them in order. Oversized entries are split.
 -- Returns the number of envelopes.
 create or replace function _announce(p_entries text[], p_origin bigint) returns int
-language plpgsql volatile as $$
+language plpgsql volatile set trace_notify = off set debug_print_plan = off as $$
 declare
   c_max_bytes constant int := 7830; -- NOTIFY's 7,999 bytes, minus the longest envelope header
   v_config    pg_catalog.record; -- r is the row of announcement_config

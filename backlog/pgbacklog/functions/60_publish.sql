@@ -233,7 +233,7 @@ create or replace function _publish_one(
   out status publish_status, out epoch bigint, out sequence bigint)
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off
-  set plan_cache_mode = force_generic_plan as $$
+  set plan_cache_mode = force_generic_plan set trace_notify = off set debug_print_plan = off as $$
 declare
   v_ignored pg_catalog.text := _begin_publish(p_mode, p_lock_timeout_ms);
   v_locked  pg_catalog.record;

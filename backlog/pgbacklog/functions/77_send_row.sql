@@ -21,8 +21,8 @@ $$;
 -- send_row marks a change that has no usable scope with a control character in the scope, so
 -- that resend refuses it too. chr(30) marks a missing column, and chr(31) an ambiguous "/".
 --
--- Any role can LISTEN, so the NOTIFY payload must not contain the row's values. The frame is
--- therefore sent with by_pointer set, which makes replicas read it from the database instead.
+-- The frame is sent with by_pointer set, which marks it as a table change in dead_letters. Its NOTIFY
+-- then omits the row, so only the replicas that have subscribers read it.
 create or replace function send_change(channel text, scope text, change text, source regclass) returns void
 language plpgsql volatile security definer set search_path from current as $$
 declare

@@ -22,13 +22,16 @@ select r.problem, r.statement, r.step = 7 as optional from (
    where starts_with(c.setting, 'search_path=')
      and replace(c.setting, '"', '') <> replace('search_path=' || $1 || ', pg_temp', '"', '')
   union all
+  -- The schema may be a copy, whose readers must not hold the key of the original.
   select 2, 'the settings are missing or name another notify channel',
          format('insert into settings (notify_channel) values (%L) '
-                'on conflict (only_row) do update set notify_channel = excluded.notify_channel', 'fanfare_' || $1)
+                'on conflict (only_row) do update set notify_channel = excluded.notify_channel; '
+                'delete from announcement_keys where true; select _add_announcement_key()', 'fanfare_' || $1)
    where not exists (select from fanfare.settings g where g.notify_channel = 'fanfare_' || $1)
   union all
   select 3, 'the notification signing key is missing', 'select _add_announcement_key()'
    where not exists (select from fanfare.announcement_keys)
+     and exists (select from fanfare.settings g where g.notify_channel = 'fanfare_' || $1) -- otherwise step 2 adds one
   union all
   -- announcement_config caches the notification settings and the newest signing key. The
   -- outer_pad column is derived from the key, so a mismatch means that the key has changed.

@@ -250,6 +250,15 @@ func Query[T any](t testing.TB, conn *pgx.Conn, sql string, args ...any) T {
 	return v
 }
 
+// Listen makes conn listen to a secret notify channel of the default schema, and returns its name.
+// suffix is "" for announcements, "_send" or "_tasks".
+func Listen(t testing.TB, conn *pgx.Conn, suffix string) string {
+	t.Helper()
+	name := Query[string](t, conn, "select fanfare._notify_channel(c) from fanfare.announcement_config c") + suffix
+	Exec(t, conn, "listen "+name)
+	return name
+}
+
 // ShiftStatementStart adds d to statement_timestamp in a database, as a superuser. The store's reads
 // measure their duration from that time, so an hour makes them never late, and minus an hour always.
 func ShiftStatementStart(t testing.TB, url string, d time.Duration) {

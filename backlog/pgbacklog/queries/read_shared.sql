@@ -3,7 +3,7 @@
 
 -- The first columns of a rowServer: whether the server is in recovery, and its origin.
 {{define "server_identity" -}}
-  0::bigint as kind, null::bigint as request, pg_is_in_recovery()::int::bigint as sequence, fanfare._origin() as epoch
+  0::bigint as kind, null::bigint as request, pg_is_in_recovery()::int::bigint as sequence, fanfare._current_origin() as epoch
 {{- end}}
 
 -- A whole rowServer, with the server's clock. As the first branch of a UNION, it also gives the

@@ -31,8 +31,8 @@ cover connectivity, versions, standby servers, blocking locks, the schema,
 privileges, a send and an enqueue that are rolled back, send_row triggers,
 connection poolers, NOTIFY delivery, LISTEN connections, the connection limit, the
 NOTIFY queue, transactions that hold back VACUUM, table bloat, forced checkpoints,
-publications FOR ALL TABLES, and which roles can read payloads through LISTEN or
-the key that signs notifications.
+publications FOR ALL TABLES, and which roles can read the key that signs
+notifications.
 
 Connect as the same database role as "fanfare serve", and pass the same database
 flags. The command changes no data and needs no running Fanfare server.
@@ -117,8 +117,11 @@ func (p *program) runDoctor(ctx context.Context, o *doctorOptions) error {
 
 // checkListen implements pgbacklog.DiagnoseConfig.CheckListen. It verifies that a test
 // notification reaches a LISTEN connection.
-func (o *doctorOptions) checkListen(ctx context.Context, originSQL string, notify pgbacklog.NotifyFunc) pgbacklog.Finding {
-	err := listener.Verify(ctx, listener.Config{URL: o.serve.listenURL, URLSource: o.serve.listenURLSource, Instance: pgbacklog.DiagnoseInstance, OriginSQL: originSQL, Probe: notify})
+func (o *doctorOptions) checkListen(ctx context.Context, sql pgbacklog.ListenerSQL, notify pgbacklog.NotifyFunc) pgbacklog.Finding {
+	err := listener.Verify(ctx, listener.Config{
+		URL: o.serve.listenURL, URLSource: o.serve.listenURLSource, Instance: pgbacklog.DiagnoseInstance,
+		OriginSQL: sql.Origin, ListenSQL: sql.Listen, Probe: notify,
+	})
 	if err == nil {
 		return pgbacklog.Finding{Verdict: pgbacklog.VerdictOK, Evidence: "a test notification sent through the store URL reached the LISTEN connection"}
 	}

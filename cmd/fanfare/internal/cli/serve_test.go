@@ -284,10 +284,10 @@ func TestRotateOrigin(t *testing.T) {
 	sh.run("rotate-origin --store sqlite:a.db").expectError(exitUsage, "postgres://")
 	sh.run("rotate-origin").expectError(exitFailed, "does not exist")
 	sh.mustRun("migrate")
-	before := pgtest.Query[int64](t, conn, `select "Events"._origin()`)
+	before := pgtest.Query[int64](t, conn, `select "Events"._current_origin()`)
 	sh.mustRun("rotate-origin")
 	newShell(t).mustRun("rotate-origin --schema Events --store", store)
-	require.NotEqual(t, before, pgtest.Query[int64](t, conn, `select "Events"._origin()`))
+	require.NotEqual(t, before, pgtest.Query[int64](t, conn, `select "Events"._current_origin()`))
 }
 
 func TestRotateOrigin_TimesOutBehindOpenTransaction(t *testing.T) {

@@ -70,6 +70,8 @@ spec:
         - name: fanfare
           image: "{{ required "image.repository is required" .Values.image.repository }}:{{ include "fanfare.text" (.Values.image.tag | default .Chart.AppVersion) }}"
           imagePullPolicy: {{ .Values.image.pullPolicy }}
+          # Lets "kubectl describe pod" show why the server refused to start.
+          terminationMessagePolicy: FallbackToLogsOnError
           args:
             - serve
             - --grpc=0.0.0.0:7420

@@ -1,2 +1,0 @@
--- Signatures that only earlier releases use. Remove them once upgrades start from a later release.
--- There are none at present.
