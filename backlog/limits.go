@@ -185,22 +185,6 @@ func ValidateKnownStates(known []StreamState) error {
 	return nil
 }
 
-// ValidateList checks the arguments of ListStreams. The error is a *LimitError.
-func ValidateList(channel string, after StreamName, limit int) error {
-	if limit < 1 || limit > MaxListedStreams {
-		return &LimitError{"limit", fmt.Sprintf("must be 1 to %d, got %d", MaxListedStreams, limit)}
-	}
-	if after != (StreamName{}) {
-		if err := after.Validate(); err != nil {
-			return err
-		}
-	}
-	if channel != "" {
-		return (StreamName{Channel: channel}).Validate()
-	}
-	return nil
-}
-
 // Size returns the size of p in bytes, as counted toward batch and queue limits.
 func (p *Publication) Size() int {
 	n := len(p.Payload) + len(p.ContentType) + len(p.EventType) + len(p.IdempotencyKey) + len(p.Stream.Channel) + len(p.Stream.Scope)

@@ -9,8 +9,8 @@ import (
 type OutboxReader interface {
 	// OutboxStats queries the state of the outbox. Its cost grows with the size of the outbox.
 	OutboxStats(ctx context.Context) (OutboxStats, error)
-	// DeadLetters returns up to limit dead letters, newest first.
-	DeadLetters(ctx context.Context, limit int) ([]DeadLetter, error)
+	// DeadLetters returns up to limit dead letters with IDs below beforeID, newest first.
+	DeadLetters(ctx context.Context, beforeID int64, limit int) ([]DeadLetter, error)
 	// FlushRevocations publishes the revocations in the outbox, if any is older than minAge. It
 	// does not need the sequencer. A nil error means that all those older than minAge had left the
 	// outbox. If they cannot be published within about a second, the error wraps ErrUnavailable

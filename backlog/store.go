@@ -102,10 +102,7 @@ type Reader interface {
 	// ErrEpochGone, ErrTrimmed (which may be a *Hole), ErrOriginMismatch.
 	ReadPage(ctx context.Context, origin uint64, request PageRequest) (Page, error)
 
-	// ListStreams returns up to limit (1 to MaxListedStreams) streams, ordered bytewise
-	// by channel and scope. The "after" argument is an exclusive cursor; its zero value
-	// starts at the beginning. A non-empty channel restricts the result to that channel.
-	ListStreams(ctx context.Context, channel string, after StreamName, limit int) ([]StreamState, error)
+	Lister
 
 	// Policies returns all policies in the order of [ComparePolicies].
 	Policies(ctx context.Context) ([]Policy, error)
@@ -114,12 +111,8 @@ type Reader interface {
 	Ping(ctx context.Context) error
 }
 
-// Per-call stream limits: MaxLoadRequests for Load and Changed, and MaxListedStreams for
-// ListStreams.
-const (
-	MaxLoadRequests  = 1000
-	MaxListedStreams = 1000
-)
+// MaxLoadRequests limits the streams in one call of Load or Changed.
+const MaxLoadRequests = 1000
 
 // StreamState is a snapshot of a stream's metadata. If the stream does not exist, only
 // Stream is set.

@@ -57,11 +57,6 @@ func newAuthFixture(t *testing.T) *authFixture {
 		c.Logger = fx.log.Logger()
 	})
 	fx.Server, fx.store, fx.taskStore = base.server, base.store, &base.taskStore
-	fx.store.streams = []backlog.StreamState{
-		{Stream: backlog.StreamName{Channel: "chat", Scope: "kitchen"}, Exists: true},
-		{Stream: chatLobby, Exists: true},
-		{Stream: backlog.StreamName{Channel: "orders"}, Exists: true},
-	}
 	fx.store.assignPosition(backlog.Publication{Stream: chatLobby})
 	fx.conn = serveInMemory(t, fx.Server, insecure.NewCredentials())
 	return fx

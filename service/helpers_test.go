@@ -7,7 +7,6 @@ import (
 	"log/slog"
 	"net"
 	"slices"
-	"sort"
 	"sync"
 	"testing"
 	"time"
@@ -49,10 +48,8 @@ type fakeStore struct {
 	err error
 	// lastPageRequest records the argument of ReadPage.
 	lastPageRequest backlog.PageRequest
-	// streams is the sorted data for ListStreams.
-	streams     []backlog.StreamState
-	policies    []backlog.Policy
-	onSetPolicy func()
+	policies        []backlog.Policy
+	onSetPolicy     func()
 }
 
 func (s *fakeStore) Submit(ctx context.Context, p backlog.Publication, done func(backlog.Outcome, error)) {
@@ -228,24 +225,9 @@ func (s *fakeStore) Policies(context.Context) ([]backlog.Policy, error) {
 	return slices.SortedFunc(slices.Values(s.policies), backlog.ComparePolicies), nil
 }
 
-func (s *fakeStore) ListStreams(_ context.Context, channel string, after backlog.StreamName, limit int) ([]backlog.StreamState, error) {
-	if s.err != nil {
-		return nil, s.err
-	}
-	from := sort.Search(len(s.streams), func(i int) bool {
-		n := s.streams[i].Stream
-		return n.Channel > after.Channel || n.Channel == after.Channel && n.Scope > after.Scope
-	})
-	var out []backlog.StreamState
-	for _, state := range s.streams[from:] {
-		if len(out) == limit {
-			break
-		}
-		if channel == "" || state.Stream.Channel == channel {
-			out = append(out, state)
-		}
-	}
-	return out, nil
+// ListChannels lists nothing. Listings are tested on real stores.
+func (s *fakeStore) ListChannels(context.Context, []backlog.NameRange, int) ([]string, error) {
+	return nil, s.err
 }
 
 func (s *fakeStore) Ping(context.Context) error {

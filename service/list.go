@@ -4,52 +4,167 @@ import (
 	"cmp"
 	"context"
 	"encoding/base64"
-	"errors"
 	"fmt"
+	"iter"
 	"slices"
 	"strings"
-
-	"google.golang.org/grpc/codes"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 )
 
-const defaultListPageSize = 100
+const (
+	defaultListPageSize = 100
+	maxSearchBytes      = 1024
+)
 
 // ListStreams implements FanfareService.
 func (s *Server) ListStreams(ctx context.Context, req *fanfarev1.ListStreamsRequest) (*fanfarev1.ListStreamsResponse, error) {
 	after, size, err := parseListRequest(req)
-	if err != nil {
+	search, searchErr := parseSearch(req.GetSearch())
+	if err = cmp.Or(err, searchErr, checkStreamOrder(req)); err != nil {
 		return nil, toRPCError(err)
 	}
-	states, hasMore, err := s.listVisibleStreams(ctx, req.GetChannel(), after, size)
+	// One stream beyond the page shows whether there is another page.
+	streams := s.visibleStreams(ctx, req.GetChannel(), search, after, size+1)
+	var response *fanfarev1.ListStreamsResponse
+	if req.GetOrder() == fanfarev1.StreamOrder_STREAM_ORDER_UNSPECIFIED {
+		response, err = s.firstStreams(ctx, streams, req.GetChannel(), size)
+	} else {
+		response, err = s.topStreams(ctx, streams, req.GetOrder(), size)
+	}
 	if err != nil {
 		return nil, toReadError(err)
-	}
-	response := &fanfarev1.ListStreamsResponse{Streams: make([]*fanfarev1.Stream, len(states))}
-	for i, state := range states {
-		response.Streams[i] = s.streamProto(state)
-	}
-	if len(states) == size {
-		if hasMore, err = s.hasMoreStreams(ctx, req.GetChannel(), states[size-1].Stream); err != nil {
-			return nil, toReadError(err)
-		}
-	}
-	if hasMore {
-		response.NextPageToken = encodePageToken(req.GetChannel(), states[len(states)-1].Stream)
 	}
 	return response, nil
 }
 
-// hasMoreStreams reports whether the list may contain more streams that the caller can see.
-func (s *Server) hasMoreStreams(ctx context.Context, channel string, last backlog.StreamName) (bool, error) {
-	states, _, err := s.listVisibleStreams(ctx, channel, last, 1)
-	if errors.Is(err, errScanLimit) {
-		return true, nil // the request for the next page reports the error
+type streamSeq = iter.Seq2[backlog.ListedStream, error]
+
+// visibleStreams is like [backlog.ScanStreams], for the streams that the caller may subscribe to.
+// A non-empty channel restricts the list.
+func (s *Server) visibleStreams(ctx context.Context, channel string, search streamSearch, after backlog.StreamName, expected int) streamSeq {
+	caller := s.caller(ctx)
+	filter := caller.SubscribableStreams()
+	if channel != "" {
+		filter.Channels = []backlog.NameRange{backlog.ExactName(channel)}
 	}
-	return len(states) > 0, err
+	return func(yield func(backlog.ListedStream, error) bool) {
+		for listed, err := range backlog.ScanStreams(ctx, s.store, filter, after, expected) {
+			// Allows has the last word, so that a mistake in the filter cannot reveal a name.
+			name := listed.Stream
+			if (err != nil || search.matches(name) && caller.Allows(auth.Subscribe, name.Channel, name.Scope)) && !yield(listed, err) {
+				return
+			}
+		}
+	}
+}
+
+// firstStreams returns a page in name order.
+func (s *Server) firstStreams(ctx context.Context, streams streamSeq, channel string, size int) (_ *fanfarev1.ListStreamsResponse, err error) {
+	response := &fanfarev1.ListStreamsResponse{}
+	var names []backlog.StreamName
+	for listed, err := range streams {
+		if err != nil {
+			return nil, err
+		}
+		if len(names) == size {
+			response.NextPageToken = encodePageToken(channel, names[size-1])
+			break
+		}
+		names = append(names, listed.Stream)
+	}
+	response.Streams, err = s.loadStreams(ctx, names)
+	return response, err
+}
+
+// topStreams returns the streams that come first in an order other than by name.
+func (s *Server) topStreams(ctx context.Context, streams streamSeq, order fanfarev1.StreamOrder, size int) (*fanfarev1.ListStreamsResponse, error) {
+	type candidate struct {
+		name backlog.StreamName
+		rank int64
+	}
+	var candidates []candidate
+	keep := size
+	prune := func() {
+		slices.SortStableFunc(candidates, func(a, b candidate) int { return cmp.Compare(b.rank, a.rank) })
+		candidates = candidates[:min(keep, len(candidates))]
+	}
+	for listed, err := range streams {
+		if err != nil {
+			return nil, err
+		}
+		rank := listed.Updated.UnixMicro()
+		if order != fanfarev1.StreamOrder_STREAM_ORDER_UPDATED {
+			rank = int64(s.subscribers(listed.Stream))
+		}
+		if order == fanfarev1.StreamOrder_STREAM_ORDER_BEHIND && rank > 0 {
+			keep++ // any stream with a subscriber may be behind, and only its state tells how far
+		}
+		if candidates = append(candidates, candidate{listed.Stream, rank}); len(candidates) >= 2*keep {
+			prune()
+		}
+	}
+	prune()
+	names := make([]backlog.StreamName, len(candidates))
+	for i, c := range candidates {
+		names[i] = c.name
+	}
+	top, err := s.loadStreams(ctx, names)
+	if order == fanfarev1.StreamOrder_STREAM_ORDER_BEHIND {
+		slices.SortStableFunc(top, func(a, b *fanfarev1.Stream) int { return cmp.Compare(b.GetBehind(), a.GetBehind()) })
+	}
+	return &fanfarev1.ListStreamsResponse{Streams: top[:min(size, len(top))]}, err
+}
+
+// loadStreams reads the states of listed streams, and omits those that have since expired.
+func (s *Server) loadStreams(ctx context.Context, names []backlog.StreamName) ([]*fanfarev1.Stream, error) {
+	var streams []*fanfarev1.Stream
+	for chunk := range slices.Chunk(names, backlog.MaxLoadRequests) {
+		requests := make([]backlog.LoadRequest, len(chunk))
+		for i, name := range chunk {
+			requests[i].Stream = name
+		}
+		result, err := s.store.Load(ctx, 0, requests)
+		if err != nil {
+			return nil, err
+		}
+		for _, loaded := range result.Streams {
+			if loaded.State.Exists {
+				streams = append(streams, s.streamProto(loaded.State))
+			}
+		}
+	}
+	return streams, nil
+}
+
+// streamSearch holds the words of a search, in lower case.
+type streamSearch []string
+
+func parseSearch(text string) (streamSearch, error) {
+	if len(text) > maxSearchBytes {
+		return nil, &backlog.LimitError{Field: "search", Message: fmt.Sprintf("has %d bytes; the limit is %d", len(text), maxSearchBytes)}
+	}
+	return strings.Fields(strings.ToLower(text)), checkUTF8(textField{"search", text})
+}
+
+func (words streamSearch) matches(name backlog.StreamName) bool {
+	if len(words) == 0 {
+		return true
+	}
+	text := strings.ToLower(name.Channel + "/" + name.Scope)
+	return !slices.ContainsFunc(words, func(word string) bool { return !strings.Contains(text, word) })
+}
+
+func checkStreamOrder(req *fanfarev1.ListStreamsRequest) error {
+	if _, known := fanfarev1.StreamOrder_name[int32(req.GetOrder())]; !known {
+		return &backlog.LimitError{Field: "order", Message: fmt.Sprintf("has unknown value %d", req.GetOrder())}
+	}
+	if req.GetOrder() != fanfarev1.StreamOrder_STREAM_ORDER_UNSPECIFIED && req.GetPageToken() != "" {
+		return &backlog.LimitError{Field: "page_token", Message: "must be empty if order is set, because such a list has only one page"}
+	}
+	return nil
 }
 
 func parseListRequest(req *fanfarev1.ListStreamsRequest) (after backlog.StreamName, size int, err error) {
@@ -94,65 +209,4 @@ func parsePageToken(channel, token string) (backlog.StreamName, error) {
 		return backlog.StreamName{}, errInvalidToken
 	}
 	return last, nil
-}
-
-const (
-	// maxListScanPages limits how many pages one request may read from the store while it
-	// searches for streams that the caller is allowed to see.
-	maxListScanPages = 100
-	// maxConcurrentListScans limits concurrent scans, since each reads up to 100,000 streams.
-	maxConcurrentListScans = 4
-)
-
-// listVisibleStreams returns up to size streams that sort after the given name and that
-// the caller may subscribe to. A non-empty channel restricts the list.
-//
-// Fewer than size streams normally means that the list has ended. If the scan stopped at
-// maxListScanPages instead, hasMore is true. If it stopped there without finding any visible
-// stream, the error is errScanLimit.
-func (s *Server) listVisibleStreams(ctx context.Context, channel string, after backlog.StreamName, size int) (visible []backlog.StreamState, hasMore bool, err error) {
-	caller := s.caller(ctx)
-	if caller.AllowsAll(auth.Subscribe) {
-		// Only a page that includes a reserved stream needs filtering.
-		states, err := s.store.ListStreams(ctx, channel, after, size)
-		if !slices.ContainsFunc(states, func(state backlog.StreamState) bool { return backlog.IsReserved(state.Stream.Channel) }) {
-			return states, false, err
-		}
-	}
-	if err := s.listSem.Acquire(ctx, 1); err != nil {
-		return nil, false, err
-	}
-	defer s.listSem.Release(1)
-	for range maxListScanPages {
-		// Read full pages, since most streams may be filtered out.
-		states, err := s.store.ListStreams(ctx, channel, after, backlog.MaxListedStreams)
-		if err != nil {
-			return nil, false, err
-		}
-		for _, state := range states {
-			if !caller.Allows(auth.Subscribe, state.Stream.Channel, state.Stream.Scope) {
-				continue
-			}
-			visible = append(visible, state)
-			if len(visible) == size {
-				return visible, false, nil
-			}
-		}
-		if len(states) < backlog.MaxListedStreams {
-			return visible, false, nil
-		}
-		after = states[len(states)-1].Stream
-	}
-	if len(visible) == 0 {
-		// Fail instead of returning an empty page. That page's token would contain the name of
-		// the last stream scanned, which the caller is not allowed to see.
-		return nil, false, errScanLimit
-	}
-	return visible, true, nil
-}
-
-var errScanLimit error = &rpcError{
-	code:    codes.ResourceExhausted,
-	reason:  fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED,
-	message: fmt.Sprintf("scan limit reached: the token permits none of the next %d streams; filter by channel", maxListScanPages*backlog.MaxListedStreams),
 }

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"slices"
-	"strings"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -14,12 +13,14 @@ const maxListedAwaitedStreams = 100
 
 // GetReplica implements FanfareService. It does not read the store.
 func (s *Server) GetReplica(_ context.Context, req *fanfarev1.GetReplicaRequest) (*fanfarev1.GetReplicaResponse, error) {
-	search := strings.ToLower(req.GetSearch())
-	matches := func(text string) bool { return strings.Contains(strings.ToLower(text), search) }
+	search, err := parseSearch(req.GetSearch())
+	if err != nil {
+		return nil, toRPCError(err)
+	}
 	var streams []*fanfarev1.AwaitedStream
 	for _, name := range s.hub.AwaitedStreams() {
 		// The replica itself subscribes to the revocations.
-		if n := s.subscribers(name); n > 0 && name.Channel != backlog.RevocationChannel && (matches(name.Channel) || matches(name.Scope)) {
+		if n := s.subscribers(name); n > 0 && name.Channel != backlog.RevocationChannel && search.matches(name) {
 			streams = append(streams, &fanfarev1.AwaitedStream{Channel: name.Channel, Scope: name.Scope, Subscribers: n})
 		}
 	}

@@ -9,7 +9,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/reflection"
 
@@ -50,8 +49,6 @@ type Server struct {
 	lastPublishFailure atomic.Pointer[publishFailure]
 	// countShared is set by CountSharedSubscriptions.
 	countShared atomic.Pointer[func(backlog.StreamName) int]
-	// listSem enforces maxConcurrentListScans.
-	listSem *semaphore.Weighted
 	// goroutines tracks the goroutines started by streaming calls, which can outlive
 	// their handlers.
 	goroutines sync.WaitGroup
@@ -73,7 +70,6 @@ func New(store backlog.Store, h *hub.Hub, bus hub.Bus, tasks *work.Dispatcher, c
 		logger:   cfg.Logger,
 		callLog:  newCallLog(cfg.Logger, cfg.OnError, cfg.Rejections),
 		closing:  make(chan struct{}),
-		listSem:  semaphore.NewWeighted(maxConcurrentListScans),
 		sendPool: grpcsend.Pool{IdleInterval: cfg.Heartbeat},
 	}
 	s.limiter = s.newLimiter()

@@ -224,9 +224,7 @@ func testInvalidFields(h *harness) {
 		equal(h, label+" in a batch: field", requireErrorAs[*backlog.LimitError](h, label+" in a batch", err).Field, tc.field)
 		equal(h, label+": index", requireErrorAs[*backlog.BatchError](h, label, err).Index, 1)
 	}
-	streams, err := h.ListStreams(h.context(), "", backlog.StreamName{}, 1000)
-	require.NoError(h, err)
-	require.Empty(h, streams, "rejected publishes must not create streams")
+	require.Empty(h, h.listAll(), "rejected publishes must not create streams")
 }
 
 func testExactLimits(h *harness) {
@@ -271,16 +269,6 @@ func testNameValidation(h *harness) {
 		require.ErrorAs(h, err, new(*backlog.LimitError), "load %q", name)
 		_, err = h.ReadPage(ctx, 0, pageRequestAfter(name, backlog.Position{}))
 		require.ErrorAs(h, err, new(*backlog.LimitError), "read %q", name)
-		if name != (backlog.StreamName{}) {
-			_, err = h.ListStreams(ctx, "", name, 1)
-			require.ErrorAs(h, err, new(*backlog.LimitError), "list after %q", name)
-		}
-	}
-	_, err := h.ListStreams(ctx, "a\xff", backlog.StreamName{}, 1)
-	require.ErrorAs(h, err, new(*backlog.LimitError), "list an invalid channel")
-	for _, limit := range []int{-1, 0, 1001} {
-		_, err = h.ListStreams(ctx, "", backlog.StreamName{}, limit)
-		require.ErrorAs(h, err, new(*backlog.LimitError), "list %d streams", limit)
 	}
 }
 

@@ -103,9 +103,7 @@ func testEphemeralCreates(h *harness) {
 	if s.Created.IsZero() || s.Updated.Before(s.Created) {
 		h.Errorf("got Created %v and Updated %v, want nonzero Created <= Updated", s.Created, s.Updated)
 	}
-	streams, err := h.ListStreams(h.context(), "", backlog.StreamName{}, 10)
-	require.NoError(h, err)
-	equalAll(h, "listed streams", streams, []backlog.StreamState{s})
+	equalAll(h, "listed streams", h.listAll(), []backlog.StreamName{stream})
 
 	equal(h, "first position", h.publish(durable(stream, "1")), backlog.Position{Epoch: s.Head.Epoch, Sequence: 1})
 	equalAll(h, "page from the start", payloads(h.page(pageRequestAfter(stream, s.Head)).Frames), []string{"1"})
@@ -315,9 +313,7 @@ func testEphemeralLimits(h *harness) {
 	}
 	_, err := h.PublishBatch(h.context(), batch)
 	require.ErrorAs(h, err, new(*backlog.LimitError), "too many frames")
-	streams, err := h.ListStreams(h.context(), "", backlog.StreamName{}, 1000)
-	require.NoError(h, err)
-	require.Empty(h, streams, "rejected publishes must not create streams")
+	require.Empty(h, h.listAll(), "rejected publishes must not create streams")
 	h.publishBatch(batch[1:])
 	h.expectOnlyEphemeral(streamName("many"))
 }

@@ -58,20 +58,14 @@ func checkPolicies(h *harness, label string, want []backlog.Policy) {
 	equalAll(h, label, h.policies(), want)
 }
 
-// checkBounds checks the bounds (the effective retention limits) that Load and ListStreams
-// report for the stream. Neither reports StreamRetention.
+// checkBounds checks the bounds (the effective retention limits) that Load reports for the
+// stream. It does not report StreamRetention.
 func checkBounds(h *harness, stream backlog.StreamName, want backlog.Bounds) {
 	h.Helper()
 	state := h.state(stream)
 	label := fmt.Sprintf("%q", stream)
 	equal(h, "backlog of "+label, state.Backlog, want.Backlog)
 	equal(h, "retention age of "+label, state.RetentionAge, want.RetentionAge)
-	states, err := h.ListStreams(h.context(), stream.Channel, backlog.StreamName{}, 1000)
-	require.NoError(h, err)
-	for _, listed := range states {
-		equal(h, "ListStreams: backlog of "+label, listed.Backlog, want.Backlog)
-		equal(h, "ListStreams: retention age of "+label, listed.RetentionAge, want.RetentionAge)
-	}
 }
 
 func testNoPolicies(h *harness) {
@@ -460,7 +454,7 @@ func testPolicyStreamRetention(h *harness) {
 			h.hooks.Age(h.T, h.Store, s, 15*time.Hour)
 		}
 		h.hooks.Sweep(h.T, h.Store)
-		equalAll(h, label, h.list("", 10), want)
+		equalAll(h, label, h.listAll(), want)
 	}
 	ageAndExpectRemaining("after 15 hours", streamName("other"), streamName("short/long"))
 	ageAndExpectRemaining("after 30 hours", streamName("short/long"))

@@ -623,7 +623,7 @@ func (h *harness) expectAllMethodsFail(ctx context.Context, want error) {
 	require.ErrorIs(h, err, want, "load")
 	_, err = h.ReadPage(ctx, 0, pageRequestAfter(stream, backlog.Position{}))
 	require.ErrorIs(h, err, want, "page")
-	_, err = h.ListStreams(ctx, "", backlog.StreamName{}, 1)
+	_, err = ListAll(ctx, h)
 	require.ErrorIs(h, err, want, "list")
 	require.ErrorIs(h, h.Ping(ctx), want, "ping")
 	require.ErrorIs(h, h.SetPolicy(ctx, backlogPolicy("canceled", false, 1)), want, "set a policy")

@@ -3,7 +3,6 @@ package backlogtest
 import (
 	"context"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
@@ -448,61 +447,4 @@ func testChangedOriginMismatch(h *harness) {
 	changed, err := h.Changed(h.context(), h.origin(), known)
 	require.NoError(h, err, "correct origin")
 	equalAll(h, "changed", changed, nil)
-}
-
-var listTests = []test{
-	{"ByteOrder", testListOrder},
-	{"State", testListState},
-}
-
-func testListOrder(h *harness) {
-	// In byte order.
-	all := []backlog.StreamName{
-		streamName("A"), streamName("B", "2"), streamName("Z"), streamName("a"), streamName("a", "\u00e9"), streamName("ab"), streamName("b"), streamName("b", "A"), streamName("b", "B"), streamName("b", "a"),
-		streamName("b/c"), streamName("é"), streamName("😀", "x"),
-	}
-	var batch []backlog.Publication
-	for _, s := range all {
-		batch = append(batch, durable(s, "x"))
-	}
-	slices.Reverse(batch)
-	h.publishBatch(batch)
-	for _, limit := range []int{1, 2, 5, 13, 1000} {
-		equalAll(h, "streams", h.list("", limit), all)
-		equalAll(h, "streams of b", h.list("b", limit), all[6:10])
-		equalAll(h, "streams of a channel that does not exist", h.list("c", limit), nil)
-	}
-	for after, want := range map[backlog.StreamName]int{streamName("A"): 4, streamName("b"): 3, streamName("b", "AA"): 2, streamName("b", "z"): 0, streamName("c"): 0} {
-		states, err := h.ListStreams(h.context(), "b", after, 1000)
-		require.NoError(h, err)
-		equal(h, "streams of b after "+after.Channel+" "+after.Scope, len(states), want)
-	}
-}
-
-// list returns all stream names, reading them in pages of the given size.
-func (h *harness) list(channel string, limit int) []backlog.StreamName {
-	h.Helper()
-	var names []backlog.StreamName
-	var after backlog.StreamName
-	for {
-		states, err := h.ListStreams(h.context(), channel, after, limit)
-		require.NoError(h, err)
-		for _, s := range states {
-			names = append(names, s.Stream)
-		}
-		if len(states) < limit {
-			return names
-		}
-		after = names[len(names)-1]
-	}
-}
-
-func testListState(h *harness) {
-	open, closed := streamName("state", "open"), streamName("state", "closed")
-	h.publishMany(open, 3)
-	h.publishMany(closed, 2)
-	h.close(closed)
-	states, err := h.ListStreams(h.context(), "state", backlog.StreamName{}, 10)
-	require.NoError(h, err)
-	equalAll(h, "states", states, []backlog.StreamState{h.state(closed), h.state(open)})
 }

@@ -238,7 +238,7 @@ func TestRecurringQueries_SkipDeadRows(t *testing.T) {
 			buffers := query[map[string]int](t, s.url, `
 				select jsonb_object_agg(left(query, 200), (shared_blks_hit + shared_blks_read) / calls) from pg_stat_statements
 				 where dbid = (select oid from pg_database where datname = current_database())
-				   and query ~ '\m(streams|stream_states)\M' and query !~ 'order by (s.channel, )?s.scope limit'`)
+				   and query ~ '\m(streams|stream_states)\M' and query !~ 'order by s.(channel|scope) limit'`)
 			require.Greater(t, len(buffers), 10)
 			for statement, n := range buffers {
 				assert.Less(t, n, versions/3, "buffers per call of: %s", statement)
@@ -265,10 +265,11 @@ func (s *testStore) runRecurringQueries(t *testing.T) {
 	require.NoError(t, err)
 	_, err = s.ReadPage(ctx, 0, backlog.PageRequest{Stream: p.Stream, After: first.Position, MaxFrames: 10})
 	require.NoError(t, err)
-	for _, channel := range []string{"", "filler"} {
-		_, err = s.ListStreams(ctx, channel, backlog.StreamName{}, 500)
-		require.NoError(t, err)
-	}
+	all := backlog.NamesWithPrefix("")
+	_, err = s.ListChannels(ctx, []backlog.NameRange{all}, 500)
+	require.NoError(t, err)
+	_, err = s.ListStreams(ctx, []backlog.ScopeRange{{Channel: "filler", NameRange: all}}, 500)
+	require.NoError(t, err)
 	s.runTaskQueries(t)
 	s.runPresenceQueries(t)
 	_, err = s.TaskSummary(ctx)

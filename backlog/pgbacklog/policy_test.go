@@ -434,7 +434,6 @@ func TestPolicy_LookupUsesIndex(t *testing.T) {
 		args []any
 	}{
 		"load":             {s.sql.load, loadArguments(requests)},
-		"list":             {s.sql.listAll, []any{"", "", 1000}},
 		"cleanup schedule": {`select c.* from fanfare.streams s, fanfare._cleanup_schedule(s, '0') c`, nil},
 	} {
 		rows := countPolicyRowsRead(t, s.url, statement.sql, statement.args)

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/backlogtest"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -321,7 +322,7 @@ func requireReadsWork(t *testing.T, s *Store, head backlog.Position) {
 	assert.Equal(t, head, loaded.Streams[0].State.Head)
 	_, err = s.ReadPage(ctx, 0, backlog.PageRequest{Stream: stream, After: head, MaxFrames: 10, MaxBytes: 1 << 20})
 	assert.NoError(t, err)
-	_, err = s.ListStreams(ctx, "", backlog.StreamName{}, 10)
+	_, err = backlogtest.ListAll(ctx, s)
 	assert.NoError(t, err)
 	_, err = s.Policies(ctx)
 	assert.NoError(t, err)

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/backlogtest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -393,27 +394,26 @@ func (r *modelRun) page(epoch *modelEpoch, after backlog.Position) (backlog.Page
 // compare checks all readable state against the model.
 func (r *modelRun) compare() {
 	r.Helper()
-	states, err := r.store.ListStreams(r.Context(), "", backlog.StreamName{}, 100)
+	names, err := backlogtest.ListAll(r.Context(), r.store)
 	require.NoError(r, err)
-	require.Len(r, states, len(r.streams))
-	for _, state := range states {
-		s := r.streams[state.Stream]
+	require.Len(r, names, len(r.streams))
+	for _, name := range names {
+		s := r.streams[name]
 		if s == nil {
-			r.Fatalf("stream %v is in the store but not in the model", state.Stream)
+			r.Fatalf("stream %v is in the store but not in the model", name)
 		}
-		r.compareStream(s, state)
+		r.compareStream(s)
 	}
 	for _, epoch := range r.retiredEpochs {
 		r.comparePage(epoch)
 	}
 }
 
-func (r *modelRun) compareStream(s *modelStream, listedState backlog.StreamState) {
+func (r *modelRun) compareStream(s *modelStream) {
 	r.Helper()
 	lookupSequence := uint64(r.random.IntN(len(s.frames) + 1))
 	loaded := r.store.loadOne(r.T, backlog.LoadRequest{Stream: s.name, MaxFrames: 1 << 20, MaxBytes: 1 << 30, LookupSequences: []uint64{lookupSequence}})
 	state := loaded.State
-	require.Equal(r, listedState, state, "Load and ListStreams must agree")
 	if state.Floor < s.floor || state.Floor > s.deletableUpTo {
 		r.Fatalf("floor of %v = %d, want %d to %d", s.name, state.Floor, s.floor, s.deletableUpTo)
 	}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -15,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/backlogtest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -68,8 +70,8 @@ func TestQueries_AvoidScansAndSorts(t *testing.T) {
 		"newestSizesSQL":         newestSizesSQL,
 		"oldestSizesSQL":         oldestSizesSQL,
 		"framesSQL":              framesSQL,
-		"listAllSQL":             listAllSQL,
-		"listChannelSQL":         listChannelSQL,
+		"listChannelsSQL":        listChannelsSQL,
+		"listStreamsSQL":         listStreamsSQL,
 		"dueStreamsSQL":          dueStreamsSQL,
 		"rescanPageSQL":          rescanPageSQL,
 		"sweepKeysSQL":           sweepKeysSQL,
@@ -87,8 +89,8 @@ func TestQueries_AvoidScansAndSorts(t *testing.T) {
 			var step string
 			require.NoError(t, rows.Scan(&id, &parent, &unused, &step))
 			// Scanning j is allowed: it is the json_each table that holds the query arguments.
-			// The settings table has one row.
-			if strings.HasPrefix(step, "SCAN") && step != "SCAN settings" && !strings.HasPrefix(step, "SCAN j VIRTUAL TABLE") || strings.Contains(step, "TEMP B-TREE") {
+			// The settings table has one row, and step holds the results of a recursive query.
+			if strings.HasPrefix(step, "SCAN") && !slices.Contains([]string{"SCAN settings", "SCAN step", "SCAN CONSTANT ROW"}, step) && !strings.HasPrefix(step, "SCAN j VIRTUAL TABLE") || strings.Contains(step, "TEMP B-TREE") {
 				t.Errorf("query %q scans or sorts: %s", name, step)
 			}
 		}
@@ -160,7 +162,7 @@ func TestRead_WaitHonorsContext(t *testing.T) {
 			return err
 		},
 		"list": func(ctx context.Context) error {
-			_, err := s.ListStreams(ctx, "", backlog.StreamName{}, 1)
+			_, err := backlogtest.ListAll(ctx, s)
 			return err
 		},
 		"ping": s.Ping,
@@ -251,7 +253,7 @@ func TestRead_AfterClose(t *testing.T) {
 	assert.ErrorIs(t, err, backlog.ErrUnavailable)
 	_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream})
 	assert.ErrorIs(t, err, backlog.ErrUnavailable)
-	_, err = s.ListStreams(t.Context(), "", backlog.StreamName{}, 1)
+	_, err = backlogtest.ListAll(t.Context(), s)
 	assert.ErrorIs(t, err, backlog.ErrUnavailable)
 	require.ErrorIs(t, s.Ping(t.Context()), backlog.ErrUnavailable)
 }
@@ -285,7 +287,7 @@ func TestReadLimits_PageReadsDoNotBlockOtherOperations(t *testing.T) {
 			require.NoError(t, s.Ping(ctx))
 			_, err := s.Load(ctx, 0, []backlog.LoadRequest{allFrames(testStream)})
 			require.NoError(t, err)
-			_, err = s.ListStreams(ctx, "", backlog.StreamName{}, 10)
+			_, err = backlogtest.ListAll(ctx, s)
 			require.NoError(t, err)
 			_, err = backlog.Publish(ctx, s, frame("other", "x"))
 			require.NoError(t, err)

@@ -22,7 +22,7 @@ type readState struct {
 type readStatements struct {
 	streams, retired, oldestUnexpired, origins       *sql.Stmt
 	newestSizes, oldestSizes, frames, nextEpoch      *sql.Stmt
-	listAll, listChannel, retentionLag, ping         *sql.Stmt
+	listChannels, listStreams, retentionLag, ping    *sql.Stmt
 	taskGroup, listTasks, listGroupTasks, listGroups *sql.Stmt
 	nextGroupDue, lastDeadTaskTime, members          *sql.Stmt
 }
@@ -37,7 +37,7 @@ func (s *Store) initReads(ctx context.Context) error {
 	}{
 		{&r.streams, streamsSQL}, {&r.retired, retiredSQL}, {&r.oldestUnexpired, oldestUnexpiredSQL}, {&r.origins, originsSQL},
 		{&r.newestSizes, newestSizesSQL}, {&r.oldestSizes, oldestSizesSQL}, {&r.frames, framesSQL}, {&r.nextEpoch, nextEpochSQL},
-		{&r.listAll, listAllSQL}, {&r.listChannel, listChannelSQL}, {&r.retentionLag, oldestCleanupSQL}, {&r.ping, pingSQL},
+		{&r.listChannels, listChannelsSQL}, {&r.listStreams, listStreamsSQL}, {&r.retentionLag, oldestCleanupSQL}, {&r.ping, pingSQL},
 		{&r.taskGroup, taskGroupSQL}, {&r.listTasks, listTasksSQL}, {&r.listGroupTasks, listGroupTasksSQL}, {&r.listGroups, listGroupsSQL},
 		{&r.nextGroupDue, nextGroupDueSQL}, {&r.lastDeadTaskTime, lastDeadTaskTimeSQL}, {&r.members, membersSQL},
 	} {
@@ -119,12 +119,12 @@ func (batch *queryBatch[T]) add(target T, tuple ...any) {
 	batch.targets = append(batch.targets, target)
 }
 
-// forEachBatchRow runs a query with the batch's tuples as its only parameter. The first
+// forEachBatchRow runs a query with the batch's tuples, and then args, as parameters. The first
 // column must be a tuple's index. For each row it scans the other columns into dest and
 // calls fn with that tuple's target.
 //
 // The tuples are passed as JSON, which preserves 64-bit integers and valid UTF-8.
-func forEachBatchRow[T any](ctx context.Context, snap *snapshot, statement *sql.Stmt, batch *queryBatch[T], dest []any, fn func(target T) error) error {
+func forEachBatchRow[T any](ctx context.Context, snap *snapshot, statement *sql.Stmt, batch *queryBatch[T], dest []any, fn func(target T) error, args ...any) error {
 	if len(batch.tuples) == 0 {
 		return nil
 	}
@@ -133,7 +133,7 @@ func forEachBatchRow[T any](ctx context.Context, snap *snapshot, statement *sql.
 		return err
 	}
 	var i int
-	return snap.forEachRow(ctx, statement, []any{string(parameter)}, append([]any{&i}, dest...), func() error { return fn(batch.targets[i]) })
+	return snap.forEachRow(ctx, statement, append([]any{string(parameter)}, args...), append([]any{&i}, dest...), func() error { return fn(batch.targets[i]) })
 }
 
 // checkOrigin returns an error if origin, which identifies a database history, is set and
@@ -154,7 +154,7 @@ func (s *Store) checkOrigin(origin uint64) error {
 // at most four reads for the connection.
 type readLimits struct {
 	bulkReads   semaphore // ReadPage, task lists and the scan for expired data
-	shortReads  semaphore // Load, Changed, ListStreams and TaskGroup
+	shortReads  semaphore // Load, Changed, stream lists and TaskGroup
 	pings       semaphore
 	revocations semaphore // Load and ReadPage of the revocations
 }

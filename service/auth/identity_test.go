@@ -47,10 +47,8 @@ func TestIdentity_Patterns(t *testing.T) {
 				readsChanges := action == Presence && other == Subscribe
 				require.Equal(t, implied, identity.Allows(other, "other", "none"), "action %v with permission %v", other, action)
 				require.Equal(t, implied || readsChanges, identity.AllowsAny(other), "action %v with permission %v", other, action)
-				require.False(t, !implied && identity.AllowsAll(other), "action %v with permission %v", other, action)
 			}
 			require.True(t, identity.AllowsAny(action), "pattern %q", patterns[1])
-			require.Equal(t, c.channel == "*" && c.scope == "*", identity.AllowsAll(action), "pattern %q", patterns[1])
 		}
 	}
 }
@@ -97,7 +95,6 @@ func TestIdentity_DeniesByDefault(t *testing.T) {
 			want := a == Admin && name == "admin"
 			require.Equal(t, want, identity.Allows(a, "chat", ""), name)
 			require.Equal(t, want, identity.AllowsAny(a), name)
-			require.Equal(t, want, identity.AllowsAll(a), name)
 		}
 	}
 	require.Nil(t, FromContext(context.Background()))

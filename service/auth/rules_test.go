@@ -97,7 +97,6 @@ func TestRules_Substitution(t *testing.T) {
 			for a := Subscribe; a <= Edge; a++ {
 				implied := a == action || action == Publish && a == Ephemeral || action == Presence && a == Subscribe
 				assert.Equal(t, implied && c.allowed != "", identity.AllowsAny(a), "%+v", c)
-				assert.False(t, identity.AllowsAll(a), "%+v", c)
 			}
 		}
 	}

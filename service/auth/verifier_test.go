@@ -167,7 +167,7 @@ func TestVerifier_InternalToken(t *testing.T) {
 	identity, err := v.Verify(t.Context(), v.InternalToken())
 	require.NoError(t, err)
 	for _, action := range []Action{Subscribe, Publish, Work, Admin} {
-		assert.True(t, identity.AllowsAll(action), "action %v", action)
+		assert.True(t, identity.Allows(action, "any", "any"), "action %v", action)
 	}
 	assert.Zero(t, identity.Deadline())
 	assert.False(t, identity.Expired(time.Now().AddDate(1000, 0, 0)))

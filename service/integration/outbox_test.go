@@ -90,4 +90,10 @@ func TestSend_IsVisibleInHealthAndOutbox(t *testing.T) {
 	require.EqualValues(t, 26, newest.GetId())
 	require.Equal(t, strings.Repeat("x", 255), newest.GetScope())
 	require.Contains(t, newest.GetReason(), "scope")
+
+	outbox, err = fx.replicaA.Client.GetOutbox(fx.ctx, &fanfarev1.GetOutboxRequest{PageToken: outbox.GetNextPageToken()})
+	require.NoError(t, err)
+	require.Len(t, outbox.GetDeadLetters(), 1)
+	require.EqualValues(t, 1, outbox.GetDeadLetters()[0].GetId())
+	require.Empty(t, outbox.GetNextPageToken())
 }

@@ -271,6 +271,63 @@ func (GapReason) EnumDescriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{1}
 }
 
+// StreamOrder is the order of a list of streams.
+type StreamOrder int32
+
+const (
+	// Bytewise by channel and scope.
+	StreamOrder_STREAM_ORDER_UNSPECIFIED StreamOrder = 0
+	// By Stream.updated, newest first.
+	StreamOrder_STREAM_ORDER_UPDATED StreamOrder = 1
+	// By Stream.subscribers, highest first.
+	StreamOrder_STREAM_ORDER_SUBSCRIBERS StreamOrder = 2
+	// By Stream.behind, highest first.
+	StreamOrder_STREAM_ORDER_BEHIND StreamOrder = 3
+)
+
+// Enum value maps for StreamOrder.
+var (
+	StreamOrder_name = map[int32]string{
+		0: "STREAM_ORDER_UNSPECIFIED",
+		1: "STREAM_ORDER_UPDATED",
+		2: "STREAM_ORDER_SUBSCRIBERS",
+		3: "STREAM_ORDER_BEHIND",
+	}
+	StreamOrder_value = map[string]int32{
+		"STREAM_ORDER_UNSPECIFIED": 0,
+		"STREAM_ORDER_UPDATED":     1,
+		"STREAM_ORDER_SUBSCRIBERS": 2,
+		"STREAM_ORDER_BEHIND":      3,
+	}
+)
+
+func (x StreamOrder) Enum() *StreamOrder {
+	p := new(StreamOrder)
+	*p = x
+	return p
+}
+
+func (x StreamOrder) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (StreamOrder) Descriptor() protoreflect.EnumDescriptor {
+	return file_fanfare_v1_fanfare_proto_enumTypes[2].Descriptor()
+}
+
+func (StreamOrder) Type() protoreflect.EnumType {
+	return &file_fanfare_v1_fanfare_proto_enumTypes[2]
+}
+
+func (x StreamOrder) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use StreamOrder.Descriptor instead.
+func (StreamOrder) EnumDescriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{2}
+}
+
 // Position identifies a point in a stream. Resuming from a position starts with the next
 // frame. The text form is EPOCH-SEQUENCE in decimal. Both values are below 2^63.
 type Position struct {
@@ -3132,7 +3189,13 @@ type ListStreamsRequest struct {
 	// The maximum number of streams, up to 1,000. 0 means 100.
 	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// The next_page_token of the previous page, or empty for the first page.
-	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	PageToken string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// If not empty, list only streams whose CHANNEL/SCOPE contains each word of this text,
+	// ignoring case. At most 1,024 bytes. A search may read the names of all the caller's streams.
+	Search string `protobuf:"bytes,4,opt,name=search,proto3" json:"search,omitempty"`
+	// The order of the streams. Any order but the default reads the names of all the caller's
+	// streams, and has only one page.
+	Order         StreamOrder `protobuf:"varint,5,opt,name=order,proto3,enum=fanfare.v1.StreamOrder" json:"order,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3188,10 +3251,24 @@ func (x *ListStreamsRequest) GetPageToken() string {
 	return ""
 }
 
+func (x *ListStreamsRequest) GetSearch() string {
+	if x != nil {
+		return x.Search
+	}
+	return ""
+}
+
+func (x *ListStreamsRequest) GetOrder() StreamOrder {
+	if x != nil {
+		return x.Order
+	}
+	return StreamOrder_STREAM_ORDER_UNSPECIFIED
+}
+
 // ListStreamsResponse is the response from ListStreams.
 type ListStreamsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The streams that the caller may subscribe to, sorted bytewise by channel and scope.
+	// The streams that the caller may subscribe to.
 	Streams []*Stream `protobuf:"bytes,1,rep,name=streams,proto3" json:"streams,omitempty"`
 	// Pass this as page_token to get the next page. Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
@@ -3956,7 +4033,9 @@ func (x *SetPolicyResponse) GetEffective() *Bounds {
 
 // GetOutboxRequest is the request for GetOutbox.
 type GetOutboxRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The next_page_token of the previous page of dead letters, or empty for the first page.
+	PageToken     string `protobuf:"bytes,1,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3991,6 +4070,13 @@ func (*GetOutboxRequest) Descriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{48}
 }
 
+func (x *GetOutboxRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
 // GetOutboxResponse is the response from GetOutbox. All replicas report the same values.
 type GetOutboxResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4000,8 +4086,10 @@ type GetOutboxResponse struct {
 	Lag *durationpb.Duration `protobuf:"bytes,2,opt,name=lag,proto3" json:"lag,omitempty"`
 	// The number of dead letters.
 	DeadLetterCount uint64 `protobuf:"varint,3,opt,name=dead_letter_count,json=deadLetterCount,proto3" json:"dead_letter_count,omitempty"`
-	// Up to 25 dead letters, newest first. The table dead_letters holds all of them.
-	DeadLetters   []*DeadLetter `protobuf:"bytes,4,rep,name=dead_letters,json=deadLetters,proto3" json:"dead_letters,omitempty"`
+	// Up to 25 dead letters, newest first.
+	DeadLetters []*DeadLetter `protobuf:"bytes,4,rep,name=dead_letters,json=deadLetters,proto3" json:"dead_letters,omitempty"`
+	// Pass this as page_token to get the next dead letters. Empty on the last page.
+	NextPageToken string `protobuf:"bytes,5,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4062,6 +4150,13 @@ func (x *GetOutboxResponse) GetDeadLetters() []*DeadLetter {
 		return x.DeadLetters
 	}
 	return nil
+}
+
+func (x *GetOutboxResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
 }
 
 // DeadLetter is a frame from the outbox that could not be published.
@@ -4159,8 +4254,7 @@ func (x *DeadLetter) GetResendable() bool {
 // GetReplicaRequest is the request for GetReplica.
 type GetReplicaRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// If not empty, list only streams whose channel or scope contains this text, ignoring
-	// case.
+	// Selects streams, like ListStreamsRequest.search.
 	Search        string `protobuf:"bytes,1,opt,name=search,proto3" json:"search,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4917,12 +5011,14 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\aupdated\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\aupdated\x12\x16\n" +
 	"\x06behind\x18\t \x01(\x04R\x06behind\x12\x16\n" +
 	"\x06sealed\x18\n" +
-	" \x01(\bR\x06sealed\"j\n" +
+	" \x01(\bR\x06sealed\"\xb1\x01\n" +
 	"\x12ListStreamsRequest\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x03 \x01(\tR\tpageToken\"k\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\x12\x16\n" +
+	"\x06search\x18\x04 \x01(\tR\x06search\x12-\n" +
+	"\x05order\x18\x05 \x01(\x0e2\x17.fanfare.v1.StreamOrderR\x05order\"k\n" +
 	"\x13ListStreamsResponse\x12,\n" +
 	"\astreams\x18\x01 \x03(\v2\x12.fanfare.v1.StreamR\astreams\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x83\x01\n" +
@@ -4969,13 +5065,16 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\vupdate_mask\x18\x02 \x01(\v2\x1a.google.protobuf.FieldMaskR\n" +
 	"updateMask\"E\n" +
 	"\x11SetPolicyResponse\x120\n" +
-	"\teffective\x18\x01 \x01(\v2\x12.fanfare.v1.BoundsR\teffective\"\x12\n" +
-	"\x10GetOutboxRequest\"\xc1\x01\n" +
+	"\teffective\x18\x01 \x01(\v2\x12.fanfare.v1.BoundsR\teffective\"1\n" +
+	"\x10GetOutboxRequest\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x01 \x01(\tR\tpageToken\"\xe9\x01\n" +
 	"\x11GetOutboxResponse\x12\x18\n" +
 	"\apending\x18\x01 \x01(\x04R\apending\x12+\n" +
 	"\x03lag\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x03lag\x12*\n" +
 	"\x11dead_letter_count\x18\x03 \x01(\x04R\x0fdeadLetterCount\x129\n" +
-	"\fdead_letters\x18\x04 \x03(\v2\x16.fanfare.v1.DeadLetterR\vdeadLetters\"\xbc\x01\n" +
+	"\fdead_letters\x18\x04 \x03(\v2\x16.fanfare.v1.DeadLetterR\vdeadLetters\x12&\n" +
+	"\x0fnext_page_token\x18\x05 \x01(\tR\rnextPageToken\"\xbc\x01\n" +
 	"\n" +
 	"DeadLetter\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x03R\x02id\x12\x18\n" +
@@ -5051,7 +5150,12 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x12GAP_REASON_TRIMMED\x10\x01\x12\x1c\n" +
 	"\x18GAP_REASON_EPOCH_CHANGED\x10\x02\x12\x14\n" +
 	"\x10GAP_REASON_AHEAD\x10\x03\x12%\n" +
-	"!GAP_REASON_EPHEMERAL_MAYBE_MISSED\x10\x042\x87\v\n" +
+	"!GAP_REASON_EPHEMERAL_MAYBE_MISSED\x10\x04*|\n" +
+	"\vStreamOrder\x12\x1c\n" +
+	"\x18STREAM_ORDER_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14STREAM_ORDER_UPDATED\x10\x01\x12\x1c\n" +
+	"\x18STREAM_ORDER_SUBSCRIBERS\x10\x02\x12\x17\n" +
+	"\x13STREAM_ORDER_BEHIND\x10\x032\x87\v\n" +
 	"\x0eFanfareService\x12B\n" +
 	"\aPublish\x12\x1a.fanfare.v1.PublishRequest\x1a\x1b.fanfare.v1.PublishResponse\x12Q\n" +
 	"\fPublishBatch\x12\x1f.fanfare.v1.PublishBatchRequest\x1a .fanfare.v1.PublishBatchResponse\x12^\n" +
@@ -5089,207 +5193,209 @@ func file_fanfare_v1_fanfare_proto_rawDescGZIP() []byte {
 	return file_fanfare_v1_fanfare_proto_rawDescData
 }
 
-var file_fanfare_v1_fanfare_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_fanfare_v1_fanfare_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
 var file_fanfare_v1_fanfare_proto_msgTypes = make([]protoimpl.MessageInfo, 63)
 var file_fanfare_v1_fanfare_proto_goTypes = []any{
 	(ErrorReason)(0),                // 0: fanfare.v1.ErrorReason
 	(GapReason)(0),                  // 1: fanfare.v1.GapReason
-	(*Position)(nil),                // 2: fanfare.v1.Position
-	(*Frame)(nil),                   // 3: fanfare.v1.Frame
-	(*FrameInput)(nil),              // 4: fanfare.v1.FrameInput
-	(*PublishRequest)(nil),          // 5: fanfare.v1.PublishRequest
-	(*PublishResponse)(nil),         // 6: fanfare.v1.PublishResponse
-	(*PublishBatchRequest)(nil),     // 7: fanfare.v1.PublishBatchRequest
-	(*PublishBatchResponse)(nil),    // 8: fanfare.v1.PublishBatchResponse
-	(*PublishPipelineRequest)(nil),  // 9: fanfare.v1.PublishPipelineRequest
-	(*PublishPipelineResponse)(nil), // 10: fanfare.v1.PublishPipelineResponse
-	(*Error)(nil),                   // 11: fanfare.v1.Error
-	(*SubscribeRequest)(nil),        // 12: fanfare.v1.SubscribeRequest
-	(*Member)(nil),                  // 13: fanfare.v1.Member
-	(*SubscribeResponse)(nil),       // 14: fanfare.v1.SubscribeResponse
-	(*Subscribed)(nil),              // 15: fanfare.v1.Subscribed
-	(*CaughtUp)(nil),                // 16: fanfare.v1.CaughtUp
-	(*Gap)(nil),                     // 17: fanfare.v1.Gap
-	(*Heartbeat)(nil),               // 18: fanfare.v1.Heartbeat
-	(*Status)(nil),                  // 19: fanfare.v1.Status
-	(*Closed)(nil),                  // 20: fanfare.v1.Closed
-	(*Reconnect)(nil),               // 21: fanfare.v1.Reconnect
-	(*SessionRequest)(nil),          // 22: fanfare.v1.SessionRequest
-	(*SessionSubscribe)(nil),        // 23: fanfare.v1.SessionSubscribe
-	(*SessionUnsubscribe)(nil),      // 24: fanfare.v1.SessionUnsubscribe
-	(*SessionCredit)(nil),           // 25: fanfare.v1.SessionCredit
-	(*SessionAuthenticate)(nil),     // 26: fanfare.v1.SessionAuthenticate
-	(*SessionResponse)(nil),         // 27: fanfare.v1.SessionResponse
-	(*Unsubscribed)(nil),            // 28: fanfare.v1.Unsubscribed
-	(*Authenticated)(nil),           // 29: fanfare.v1.Authenticated
-	(*Ended)(nil),                   // 30: fanfare.v1.Ended
-	(*ReadFramesRequest)(nil),       // 31: fanfare.v1.ReadFramesRequest
-	(*ReadFramesResponse)(nil),      // 32: fanfare.v1.ReadFramesResponse
-	(*GetStreamRequest)(nil),        // 33: fanfare.v1.GetStreamRequest
-	(*GetStreamResponse)(nil),       // 34: fanfare.v1.GetStreamResponse
-	(*Stream)(nil),                  // 35: fanfare.v1.Stream
-	(*ListStreamsRequest)(nil),      // 36: fanfare.v1.ListStreamsRequest
-	(*ListStreamsResponse)(nil),     // 37: fanfare.v1.ListStreamsResponse
-	(*CloseStreamRequest)(nil),      // 38: fanfare.v1.CloseStreamRequest
-	(*CloseStreamResponse)(nil),     // 39: fanfare.v1.CloseStreamResponse
-	(*SealStreamRequest)(nil),       // 40: fanfare.v1.SealStreamRequest
-	(*SealStreamResponse)(nil),      // 41: fanfare.v1.SealStreamResponse
-	(*Policy)(nil),                  // 42: fanfare.v1.Policy
-	(*Bounds)(nil),                  // 43: fanfare.v1.Bounds
-	(*GetPolicyRequest)(nil),        // 44: fanfare.v1.GetPolicyRequest
-	(*GetPolicyResponse)(nil),       // 45: fanfare.v1.GetPolicyResponse
-	(*ListPoliciesRequest)(nil),     // 46: fanfare.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),    // 47: fanfare.v1.ListPoliciesResponse
-	(*SetPolicyRequest)(nil),        // 48: fanfare.v1.SetPolicyRequest
-	(*SetPolicyResponse)(nil),       // 49: fanfare.v1.SetPolicyResponse
-	(*GetOutboxRequest)(nil),        // 50: fanfare.v1.GetOutboxRequest
-	(*GetOutboxResponse)(nil),       // 51: fanfare.v1.GetOutboxResponse
-	(*DeadLetter)(nil),              // 52: fanfare.v1.DeadLetter
-	(*GetReplicaRequest)(nil),       // 53: fanfare.v1.GetReplicaRequest
-	(*GetReplicaResponse)(nil),      // 54: fanfare.v1.GetReplicaResponse
-	(*AwaitedStream)(nil),           // 55: fanfare.v1.AwaitedStream
-	(*RevokeRequest)(nil),           // 56: fanfare.v1.RevokeRequest
-	(*RevokeResponse)(nil),          // 57: fanfare.v1.RevokeResponse
-	(*GetPresenceRequest)(nil),      // 58: fanfare.v1.GetPresenceRequest
-	(*GetPresenceResponse)(nil),     // 59: fanfare.v1.GetPresenceResponse
-	(*ReportPresenceRequest)(nil),   // 60: fanfare.v1.ReportPresenceRequest
-	(*PresenceChange)(nil),          // 61: fanfare.v1.PresenceChange
-	(*ReportPresenceResponse)(nil),  // 62: fanfare.v1.ReportPresenceResponse
-	nil,                             // 63: fanfare.v1.Frame.HeadersEntry
-	nil,                             // 64: fanfare.v1.FrameInput.HeadersEntry
-	(*timestamppb.Timestamp)(nil),   // 65: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),     // 66: google.protobuf.Duration
-	(*fieldmaskpb.FieldMask)(nil),   // 67: google.protobuf.FieldMask
+	(StreamOrder)(0),                // 2: fanfare.v1.StreamOrder
+	(*Position)(nil),                // 3: fanfare.v1.Position
+	(*Frame)(nil),                   // 4: fanfare.v1.Frame
+	(*FrameInput)(nil),              // 5: fanfare.v1.FrameInput
+	(*PublishRequest)(nil),          // 6: fanfare.v1.PublishRequest
+	(*PublishResponse)(nil),         // 7: fanfare.v1.PublishResponse
+	(*PublishBatchRequest)(nil),     // 8: fanfare.v1.PublishBatchRequest
+	(*PublishBatchResponse)(nil),    // 9: fanfare.v1.PublishBatchResponse
+	(*PublishPipelineRequest)(nil),  // 10: fanfare.v1.PublishPipelineRequest
+	(*PublishPipelineResponse)(nil), // 11: fanfare.v1.PublishPipelineResponse
+	(*Error)(nil),                   // 12: fanfare.v1.Error
+	(*SubscribeRequest)(nil),        // 13: fanfare.v1.SubscribeRequest
+	(*Member)(nil),                  // 14: fanfare.v1.Member
+	(*SubscribeResponse)(nil),       // 15: fanfare.v1.SubscribeResponse
+	(*Subscribed)(nil),              // 16: fanfare.v1.Subscribed
+	(*CaughtUp)(nil),                // 17: fanfare.v1.CaughtUp
+	(*Gap)(nil),                     // 18: fanfare.v1.Gap
+	(*Heartbeat)(nil),               // 19: fanfare.v1.Heartbeat
+	(*Status)(nil),                  // 20: fanfare.v1.Status
+	(*Closed)(nil),                  // 21: fanfare.v1.Closed
+	(*Reconnect)(nil),               // 22: fanfare.v1.Reconnect
+	(*SessionRequest)(nil),          // 23: fanfare.v1.SessionRequest
+	(*SessionSubscribe)(nil),        // 24: fanfare.v1.SessionSubscribe
+	(*SessionUnsubscribe)(nil),      // 25: fanfare.v1.SessionUnsubscribe
+	(*SessionCredit)(nil),           // 26: fanfare.v1.SessionCredit
+	(*SessionAuthenticate)(nil),     // 27: fanfare.v1.SessionAuthenticate
+	(*SessionResponse)(nil),         // 28: fanfare.v1.SessionResponse
+	(*Unsubscribed)(nil),            // 29: fanfare.v1.Unsubscribed
+	(*Authenticated)(nil),           // 30: fanfare.v1.Authenticated
+	(*Ended)(nil),                   // 31: fanfare.v1.Ended
+	(*ReadFramesRequest)(nil),       // 32: fanfare.v1.ReadFramesRequest
+	(*ReadFramesResponse)(nil),      // 33: fanfare.v1.ReadFramesResponse
+	(*GetStreamRequest)(nil),        // 34: fanfare.v1.GetStreamRequest
+	(*GetStreamResponse)(nil),       // 35: fanfare.v1.GetStreamResponse
+	(*Stream)(nil),                  // 36: fanfare.v1.Stream
+	(*ListStreamsRequest)(nil),      // 37: fanfare.v1.ListStreamsRequest
+	(*ListStreamsResponse)(nil),     // 38: fanfare.v1.ListStreamsResponse
+	(*CloseStreamRequest)(nil),      // 39: fanfare.v1.CloseStreamRequest
+	(*CloseStreamResponse)(nil),     // 40: fanfare.v1.CloseStreamResponse
+	(*SealStreamRequest)(nil),       // 41: fanfare.v1.SealStreamRequest
+	(*SealStreamResponse)(nil),      // 42: fanfare.v1.SealStreamResponse
+	(*Policy)(nil),                  // 43: fanfare.v1.Policy
+	(*Bounds)(nil),                  // 44: fanfare.v1.Bounds
+	(*GetPolicyRequest)(nil),        // 45: fanfare.v1.GetPolicyRequest
+	(*GetPolicyResponse)(nil),       // 46: fanfare.v1.GetPolicyResponse
+	(*ListPoliciesRequest)(nil),     // 47: fanfare.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),    // 48: fanfare.v1.ListPoliciesResponse
+	(*SetPolicyRequest)(nil),        // 49: fanfare.v1.SetPolicyRequest
+	(*SetPolicyResponse)(nil),       // 50: fanfare.v1.SetPolicyResponse
+	(*GetOutboxRequest)(nil),        // 51: fanfare.v1.GetOutboxRequest
+	(*GetOutboxResponse)(nil),       // 52: fanfare.v1.GetOutboxResponse
+	(*DeadLetter)(nil),              // 53: fanfare.v1.DeadLetter
+	(*GetReplicaRequest)(nil),       // 54: fanfare.v1.GetReplicaRequest
+	(*GetReplicaResponse)(nil),      // 55: fanfare.v1.GetReplicaResponse
+	(*AwaitedStream)(nil),           // 56: fanfare.v1.AwaitedStream
+	(*RevokeRequest)(nil),           // 57: fanfare.v1.RevokeRequest
+	(*RevokeResponse)(nil),          // 58: fanfare.v1.RevokeResponse
+	(*GetPresenceRequest)(nil),      // 59: fanfare.v1.GetPresenceRequest
+	(*GetPresenceResponse)(nil),     // 60: fanfare.v1.GetPresenceResponse
+	(*ReportPresenceRequest)(nil),   // 61: fanfare.v1.ReportPresenceRequest
+	(*PresenceChange)(nil),          // 62: fanfare.v1.PresenceChange
+	(*ReportPresenceResponse)(nil),  // 63: fanfare.v1.ReportPresenceResponse
+	nil,                             // 64: fanfare.v1.Frame.HeadersEntry
+	nil,                             // 65: fanfare.v1.FrameInput.HeadersEntry
+	(*timestamppb.Timestamp)(nil),   // 66: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),     // 67: google.protobuf.Duration
+	(*fieldmaskpb.FieldMask)(nil),   // 68: google.protobuf.FieldMask
 }
 var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
-	2,   // 0: fanfare.v1.Frame.position:type_name -> fanfare.v1.Position
-	63,  // 1: fanfare.v1.Frame.headers:type_name -> fanfare.v1.Frame.HeadersEntry
-	65,  // 2: fanfare.v1.Frame.created:type_name -> google.protobuf.Timestamp
-	64,  // 3: fanfare.v1.FrameInput.headers:type_name -> fanfare.v1.FrameInput.HeadersEntry
-	4,   // 4: fanfare.v1.PublishRequest.frame:type_name -> fanfare.v1.FrameInput
-	2,   // 5: fanfare.v1.PublishResponse.position:type_name -> fanfare.v1.Position
-	4,   // 6: fanfare.v1.PublishBatchRequest.frames:type_name -> fanfare.v1.FrameInput
-	6,   // 7: fanfare.v1.PublishBatchResponse.results:type_name -> fanfare.v1.PublishResponse
-	4,   // 8: fanfare.v1.PublishPipelineRequest.frame:type_name -> fanfare.v1.FrameInput
-	4,   // 9: fanfare.v1.PublishPipelineRequest.more_frames:type_name -> fanfare.v1.FrameInput
-	6,   // 10: fanfare.v1.PublishPipelineResponse.published:type_name -> fanfare.v1.PublishResponse
-	11,  // 11: fanfare.v1.PublishPipelineResponse.error:type_name -> fanfare.v1.Error
-	10,  // 12: fanfare.v1.PublishPipelineResponse.more_responses:type_name -> fanfare.v1.PublishPipelineResponse
+	3,   // 0: fanfare.v1.Frame.position:type_name -> fanfare.v1.Position
+	64,  // 1: fanfare.v1.Frame.headers:type_name -> fanfare.v1.Frame.HeadersEntry
+	66,  // 2: fanfare.v1.Frame.created:type_name -> google.protobuf.Timestamp
+	65,  // 3: fanfare.v1.FrameInput.headers:type_name -> fanfare.v1.FrameInput.HeadersEntry
+	5,   // 4: fanfare.v1.PublishRequest.frame:type_name -> fanfare.v1.FrameInput
+	3,   // 5: fanfare.v1.PublishResponse.position:type_name -> fanfare.v1.Position
+	5,   // 6: fanfare.v1.PublishBatchRequest.frames:type_name -> fanfare.v1.FrameInput
+	7,   // 7: fanfare.v1.PublishBatchResponse.results:type_name -> fanfare.v1.PublishResponse
+	5,   // 8: fanfare.v1.PublishPipelineRequest.frame:type_name -> fanfare.v1.FrameInput
+	5,   // 9: fanfare.v1.PublishPipelineRequest.more_frames:type_name -> fanfare.v1.FrameInput
+	7,   // 10: fanfare.v1.PublishPipelineResponse.published:type_name -> fanfare.v1.PublishResponse
+	12,  // 11: fanfare.v1.PublishPipelineResponse.error:type_name -> fanfare.v1.Error
+	11,  // 12: fanfare.v1.PublishPipelineResponse.more_responses:type_name -> fanfare.v1.PublishPipelineResponse
 	0,   // 13: fanfare.v1.Error.reason:type_name -> fanfare.v1.ErrorReason
-	2,   // 14: fanfare.v1.Error.position:type_name -> fanfare.v1.Position
-	66,  // 15: fanfare.v1.Error.retry_in:type_name -> google.protobuf.Duration
-	2,   // 16: fanfare.v1.SubscribeRequest.after:type_name -> fanfare.v1.Position
-	13,  // 17: fanfare.v1.SubscribeRequest.join:type_name -> fanfare.v1.Member
-	3,   // 18: fanfare.v1.SubscribeResponse.frames:type_name -> fanfare.v1.Frame
-	15,  // 19: fanfare.v1.SubscribeResponse.subscribed:type_name -> fanfare.v1.Subscribed
-	16,  // 20: fanfare.v1.SubscribeResponse.caught_up:type_name -> fanfare.v1.CaughtUp
-	17,  // 21: fanfare.v1.SubscribeResponse.gap:type_name -> fanfare.v1.Gap
-	18,  // 22: fanfare.v1.SubscribeResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
-	19,  // 23: fanfare.v1.SubscribeResponse.status:type_name -> fanfare.v1.Status
-	20,  // 24: fanfare.v1.SubscribeResponse.closed:type_name -> fanfare.v1.Closed
-	21,  // 25: fanfare.v1.SubscribeResponse.reconnect:type_name -> fanfare.v1.Reconnect
-	2,   // 26: fanfare.v1.Subscribed.head:type_name -> fanfare.v1.Position
-	2,   // 27: fanfare.v1.Subscribed.resume_after:type_name -> fanfare.v1.Position
-	2,   // 28: fanfare.v1.CaughtUp.position:type_name -> fanfare.v1.Position
+	3,   // 14: fanfare.v1.Error.position:type_name -> fanfare.v1.Position
+	67,  // 15: fanfare.v1.Error.retry_in:type_name -> google.protobuf.Duration
+	3,   // 16: fanfare.v1.SubscribeRequest.after:type_name -> fanfare.v1.Position
+	14,  // 17: fanfare.v1.SubscribeRequest.join:type_name -> fanfare.v1.Member
+	4,   // 18: fanfare.v1.SubscribeResponse.frames:type_name -> fanfare.v1.Frame
+	16,  // 19: fanfare.v1.SubscribeResponse.subscribed:type_name -> fanfare.v1.Subscribed
+	17,  // 20: fanfare.v1.SubscribeResponse.caught_up:type_name -> fanfare.v1.CaughtUp
+	18,  // 21: fanfare.v1.SubscribeResponse.gap:type_name -> fanfare.v1.Gap
+	19,  // 22: fanfare.v1.SubscribeResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
+	20,  // 23: fanfare.v1.SubscribeResponse.status:type_name -> fanfare.v1.Status
+	21,  // 24: fanfare.v1.SubscribeResponse.closed:type_name -> fanfare.v1.Closed
+	22,  // 25: fanfare.v1.SubscribeResponse.reconnect:type_name -> fanfare.v1.Reconnect
+	3,   // 26: fanfare.v1.Subscribed.head:type_name -> fanfare.v1.Position
+	3,   // 27: fanfare.v1.Subscribed.resume_after:type_name -> fanfare.v1.Position
+	3,   // 28: fanfare.v1.CaughtUp.position:type_name -> fanfare.v1.Position
 	1,   // 29: fanfare.v1.Gap.reason:type_name -> fanfare.v1.GapReason
-	2,   // 30: fanfare.v1.Gap.requested:type_name -> fanfare.v1.Position
-	2,   // 31: fanfare.v1.Gap.head:type_name -> fanfare.v1.Position
-	2,   // 32: fanfare.v1.Gap.resume_after:type_name -> fanfare.v1.Position
-	2,   // 33: fanfare.v1.Heartbeat.position:type_name -> fanfare.v1.Position
-	2,   // 34: fanfare.v1.Closed.last:type_name -> fanfare.v1.Position
-	2,   // 35: fanfare.v1.Reconnect.resume_after:type_name -> fanfare.v1.Position
-	66,  // 36: fanfare.v1.Reconnect.retry_in:type_name -> google.protobuf.Duration
-	23,  // 37: fanfare.v1.SessionRequest.subscribe:type_name -> fanfare.v1.SessionSubscribe
-	24,  // 38: fanfare.v1.SessionRequest.unsubscribe:type_name -> fanfare.v1.SessionUnsubscribe
-	25,  // 39: fanfare.v1.SessionRequest.credit:type_name -> fanfare.v1.SessionCredit
-	26,  // 40: fanfare.v1.SessionRequest.authenticate:type_name -> fanfare.v1.SessionAuthenticate
-	12,  // 41: fanfare.v1.SessionSubscribe.request:type_name -> fanfare.v1.SubscribeRequest
-	3,   // 42: fanfare.v1.SessionResponse.frames:type_name -> fanfare.v1.Frame
-	15,  // 43: fanfare.v1.SessionResponse.subscribed:type_name -> fanfare.v1.Subscribed
-	16,  // 44: fanfare.v1.SessionResponse.caught_up:type_name -> fanfare.v1.CaughtUp
-	17,  // 45: fanfare.v1.SessionResponse.gap:type_name -> fanfare.v1.Gap
-	18,  // 46: fanfare.v1.SessionResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
-	19,  // 47: fanfare.v1.SessionResponse.status:type_name -> fanfare.v1.Status
-	20,  // 48: fanfare.v1.SessionResponse.closed:type_name -> fanfare.v1.Closed
-	21,  // 49: fanfare.v1.SessionResponse.reconnect:type_name -> fanfare.v1.Reconnect
-	28,  // 50: fanfare.v1.SessionResponse.unsubscribed:type_name -> fanfare.v1.Unsubscribed
-	30,  // 51: fanfare.v1.SessionResponse.ended:type_name -> fanfare.v1.Ended
-	29,  // 52: fanfare.v1.SessionResponse.authenticated:type_name -> fanfare.v1.Authenticated
-	65,  // 53: fanfare.v1.Authenticated.expires:type_name -> google.protobuf.Timestamp
-	11,  // 54: fanfare.v1.Ended.error:type_name -> fanfare.v1.Error
-	2,   // 55: fanfare.v1.ReadFramesRequest.after:type_name -> fanfare.v1.Position
-	3,   // 56: fanfare.v1.ReadFramesResponse.frames:type_name -> fanfare.v1.Frame
-	17,  // 57: fanfare.v1.ReadFramesResponse.gap:type_name -> fanfare.v1.Gap
-	2,   // 58: fanfare.v1.ReadFramesResponse.next:type_name -> fanfare.v1.Position
-	2,   // 59: fanfare.v1.ReadFramesResponse.head:type_name -> fanfare.v1.Position
-	35,  // 60: fanfare.v1.GetStreamResponse.stream:type_name -> fanfare.v1.Stream
-	2,   // 61: fanfare.v1.Stream.head:type_name -> fanfare.v1.Position
-	65,  // 62: fanfare.v1.Stream.created:type_name -> google.protobuf.Timestamp
-	65,  // 63: fanfare.v1.Stream.updated:type_name -> google.protobuf.Timestamp
-	35,  // 64: fanfare.v1.ListStreamsResponse.streams:type_name -> fanfare.v1.Stream
-	2,   // 65: fanfare.v1.CloseStreamResponse.last:type_name -> fanfare.v1.Position
-	2,   // 66: fanfare.v1.SealStreamResponse.last:type_name -> fanfare.v1.Position
-	66,  // 67: fanfare.v1.Policy.retention_age:type_name -> google.protobuf.Duration
-	66,  // 68: fanfare.v1.Policy.stream_retention:type_name -> google.protobuf.Duration
-	66,  // 69: fanfare.v1.Bounds.retention_age:type_name -> google.protobuf.Duration
-	66,  // 70: fanfare.v1.Bounds.stream_retention:type_name -> google.protobuf.Duration
-	42,  // 71: fanfare.v1.GetPolicyResponse.policy:type_name -> fanfare.v1.Policy
-	43,  // 72: fanfare.v1.GetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
-	42,  // 73: fanfare.v1.ListPoliciesResponse.policies:type_name -> fanfare.v1.Policy
-	43,  // 74: fanfare.v1.ListPoliciesResponse.built_in:type_name -> fanfare.v1.Bounds
-	42,  // 75: fanfare.v1.SetPolicyRequest.policy:type_name -> fanfare.v1.Policy
-	67,  // 76: fanfare.v1.SetPolicyRequest.update_mask:type_name -> google.protobuf.FieldMask
-	43,  // 77: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
-	66,  // 78: fanfare.v1.GetOutboxResponse.lag:type_name -> google.protobuf.Duration
-	52,  // 79: fanfare.v1.GetOutboxResponse.dead_letters:type_name -> fanfare.v1.DeadLetter
-	65,  // 80: fanfare.v1.DeadLetter.rejected:type_name -> google.protobuf.Timestamp
-	55,  // 81: fanfare.v1.GetReplicaResponse.awaited_streams:type_name -> fanfare.v1.AwaitedStream
-	65,  // 82: fanfare.v1.RevokeResponse.until:type_name -> google.protobuf.Timestamp
-	13,  // 83: fanfare.v1.GetPresenceResponse.members:type_name -> fanfare.v1.Member
-	2,   // 84: fanfare.v1.GetPresenceResponse.position:type_name -> fanfare.v1.Position
-	61,  // 85: fanfare.v1.ReportPresenceRequest.changes:type_name -> fanfare.v1.PresenceChange
-	13,  // 86: fanfare.v1.PresenceChange.member:type_name -> fanfare.v1.Member
-	5,   // 87: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
-	7,   // 88: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
-	9,   // 89: fanfare.v1.FanfareService.PublishPipeline:input_type -> fanfare.v1.PublishPipelineRequest
-	12,  // 90: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
-	22,  // 91: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
-	31,  // 92: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
-	33,  // 93: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
-	36,  // 94: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
-	50,  // 95: fanfare.v1.FanfareService.GetOutbox:input_type -> fanfare.v1.GetOutboxRequest
-	53,  // 96: fanfare.v1.FanfareService.GetReplica:input_type -> fanfare.v1.GetReplicaRequest
-	38,  // 97: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
-	40,  // 98: fanfare.v1.FanfareService.SealStream:input_type -> fanfare.v1.SealStreamRequest
-	44,  // 99: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
-	46,  // 100: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
-	48,  // 101: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
-	56,  // 102: fanfare.v1.FanfareService.Revoke:input_type -> fanfare.v1.RevokeRequest
-	58,  // 103: fanfare.v1.FanfareService.GetPresence:input_type -> fanfare.v1.GetPresenceRequest
-	60,  // 104: fanfare.v1.FanfareService.ReportPresence:input_type -> fanfare.v1.ReportPresenceRequest
-	6,   // 105: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
-	8,   // 106: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
-	10,  // 107: fanfare.v1.FanfareService.PublishPipeline:output_type -> fanfare.v1.PublishPipelineResponse
-	14,  // 108: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
-	27,  // 109: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
-	32,  // 110: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
-	34,  // 111: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
-	37,  // 112: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
-	51,  // 113: fanfare.v1.FanfareService.GetOutbox:output_type -> fanfare.v1.GetOutboxResponse
-	54,  // 114: fanfare.v1.FanfareService.GetReplica:output_type -> fanfare.v1.GetReplicaResponse
-	39,  // 115: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
-	41,  // 116: fanfare.v1.FanfareService.SealStream:output_type -> fanfare.v1.SealStreamResponse
-	45,  // 117: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
-	47,  // 118: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
-	49,  // 119: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
-	57,  // 120: fanfare.v1.FanfareService.Revoke:output_type -> fanfare.v1.RevokeResponse
-	59,  // 121: fanfare.v1.FanfareService.GetPresence:output_type -> fanfare.v1.GetPresenceResponse
-	62,  // 122: fanfare.v1.FanfareService.ReportPresence:output_type -> fanfare.v1.ReportPresenceResponse
-	105, // [105:123] is the sub-list for method output_type
-	87,  // [87:105] is the sub-list for method input_type
-	87,  // [87:87] is the sub-list for extension type_name
-	87,  // [87:87] is the sub-list for extension extendee
-	0,   // [0:87] is the sub-list for field type_name
+	3,   // 30: fanfare.v1.Gap.requested:type_name -> fanfare.v1.Position
+	3,   // 31: fanfare.v1.Gap.head:type_name -> fanfare.v1.Position
+	3,   // 32: fanfare.v1.Gap.resume_after:type_name -> fanfare.v1.Position
+	3,   // 33: fanfare.v1.Heartbeat.position:type_name -> fanfare.v1.Position
+	3,   // 34: fanfare.v1.Closed.last:type_name -> fanfare.v1.Position
+	3,   // 35: fanfare.v1.Reconnect.resume_after:type_name -> fanfare.v1.Position
+	67,  // 36: fanfare.v1.Reconnect.retry_in:type_name -> google.protobuf.Duration
+	24,  // 37: fanfare.v1.SessionRequest.subscribe:type_name -> fanfare.v1.SessionSubscribe
+	25,  // 38: fanfare.v1.SessionRequest.unsubscribe:type_name -> fanfare.v1.SessionUnsubscribe
+	26,  // 39: fanfare.v1.SessionRequest.credit:type_name -> fanfare.v1.SessionCredit
+	27,  // 40: fanfare.v1.SessionRequest.authenticate:type_name -> fanfare.v1.SessionAuthenticate
+	13,  // 41: fanfare.v1.SessionSubscribe.request:type_name -> fanfare.v1.SubscribeRequest
+	4,   // 42: fanfare.v1.SessionResponse.frames:type_name -> fanfare.v1.Frame
+	16,  // 43: fanfare.v1.SessionResponse.subscribed:type_name -> fanfare.v1.Subscribed
+	17,  // 44: fanfare.v1.SessionResponse.caught_up:type_name -> fanfare.v1.CaughtUp
+	18,  // 45: fanfare.v1.SessionResponse.gap:type_name -> fanfare.v1.Gap
+	19,  // 46: fanfare.v1.SessionResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
+	20,  // 47: fanfare.v1.SessionResponse.status:type_name -> fanfare.v1.Status
+	21,  // 48: fanfare.v1.SessionResponse.closed:type_name -> fanfare.v1.Closed
+	22,  // 49: fanfare.v1.SessionResponse.reconnect:type_name -> fanfare.v1.Reconnect
+	29,  // 50: fanfare.v1.SessionResponse.unsubscribed:type_name -> fanfare.v1.Unsubscribed
+	31,  // 51: fanfare.v1.SessionResponse.ended:type_name -> fanfare.v1.Ended
+	30,  // 52: fanfare.v1.SessionResponse.authenticated:type_name -> fanfare.v1.Authenticated
+	66,  // 53: fanfare.v1.Authenticated.expires:type_name -> google.protobuf.Timestamp
+	12,  // 54: fanfare.v1.Ended.error:type_name -> fanfare.v1.Error
+	3,   // 55: fanfare.v1.ReadFramesRequest.after:type_name -> fanfare.v1.Position
+	4,   // 56: fanfare.v1.ReadFramesResponse.frames:type_name -> fanfare.v1.Frame
+	18,  // 57: fanfare.v1.ReadFramesResponse.gap:type_name -> fanfare.v1.Gap
+	3,   // 58: fanfare.v1.ReadFramesResponse.next:type_name -> fanfare.v1.Position
+	3,   // 59: fanfare.v1.ReadFramesResponse.head:type_name -> fanfare.v1.Position
+	36,  // 60: fanfare.v1.GetStreamResponse.stream:type_name -> fanfare.v1.Stream
+	3,   // 61: fanfare.v1.Stream.head:type_name -> fanfare.v1.Position
+	66,  // 62: fanfare.v1.Stream.created:type_name -> google.protobuf.Timestamp
+	66,  // 63: fanfare.v1.Stream.updated:type_name -> google.protobuf.Timestamp
+	2,   // 64: fanfare.v1.ListStreamsRequest.order:type_name -> fanfare.v1.StreamOrder
+	36,  // 65: fanfare.v1.ListStreamsResponse.streams:type_name -> fanfare.v1.Stream
+	3,   // 66: fanfare.v1.CloseStreamResponse.last:type_name -> fanfare.v1.Position
+	3,   // 67: fanfare.v1.SealStreamResponse.last:type_name -> fanfare.v1.Position
+	67,  // 68: fanfare.v1.Policy.retention_age:type_name -> google.protobuf.Duration
+	67,  // 69: fanfare.v1.Policy.stream_retention:type_name -> google.protobuf.Duration
+	67,  // 70: fanfare.v1.Bounds.retention_age:type_name -> google.protobuf.Duration
+	67,  // 71: fanfare.v1.Bounds.stream_retention:type_name -> google.protobuf.Duration
+	43,  // 72: fanfare.v1.GetPolicyResponse.policy:type_name -> fanfare.v1.Policy
+	44,  // 73: fanfare.v1.GetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
+	43,  // 74: fanfare.v1.ListPoliciesResponse.policies:type_name -> fanfare.v1.Policy
+	44,  // 75: fanfare.v1.ListPoliciesResponse.built_in:type_name -> fanfare.v1.Bounds
+	43,  // 76: fanfare.v1.SetPolicyRequest.policy:type_name -> fanfare.v1.Policy
+	68,  // 77: fanfare.v1.SetPolicyRequest.update_mask:type_name -> google.protobuf.FieldMask
+	44,  // 78: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
+	67,  // 79: fanfare.v1.GetOutboxResponse.lag:type_name -> google.protobuf.Duration
+	53,  // 80: fanfare.v1.GetOutboxResponse.dead_letters:type_name -> fanfare.v1.DeadLetter
+	66,  // 81: fanfare.v1.DeadLetter.rejected:type_name -> google.protobuf.Timestamp
+	56,  // 82: fanfare.v1.GetReplicaResponse.awaited_streams:type_name -> fanfare.v1.AwaitedStream
+	66,  // 83: fanfare.v1.RevokeResponse.until:type_name -> google.protobuf.Timestamp
+	14,  // 84: fanfare.v1.GetPresenceResponse.members:type_name -> fanfare.v1.Member
+	3,   // 85: fanfare.v1.GetPresenceResponse.position:type_name -> fanfare.v1.Position
+	62,  // 86: fanfare.v1.ReportPresenceRequest.changes:type_name -> fanfare.v1.PresenceChange
+	14,  // 87: fanfare.v1.PresenceChange.member:type_name -> fanfare.v1.Member
+	6,   // 88: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
+	8,   // 89: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
+	10,  // 90: fanfare.v1.FanfareService.PublishPipeline:input_type -> fanfare.v1.PublishPipelineRequest
+	13,  // 91: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
+	23,  // 92: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
+	32,  // 93: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
+	34,  // 94: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
+	37,  // 95: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
+	51,  // 96: fanfare.v1.FanfareService.GetOutbox:input_type -> fanfare.v1.GetOutboxRequest
+	54,  // 97: fanfare.v1.FanfareService.GetReplica:input_type -> fanfare.v1.GetReplicaRequest
+	39,  // 98: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
+	41,  // 99: fanfare.v1.FanfareService.SealStream:input_type -> fanfare.v1.SealStreamRequest
+	45,  // 100: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
+	47,  // 101: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
+	49,  // 102: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
+	57,  // 103: fanfare.v1.FanfareService.Revoke:input_type -> fanfare.v1.RevokeRequest
+	59,  // 104: fanfare.v1.FanfareService.GetPresence:input_type -> fanfare.v1.GetPresenceRequest
+	61,  // 105: fanfare.v1.FanfareService.ReportPresence:input_type -> fanfare.v1.ReportPresenceRequest
+	7,   // 106: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
+	9,   // 107: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
+	11,  // 108: fanfare.v1.FanfareService.PublishPipeline:output_type -> fanfare.v1.PublishPipelineResponse
+	15,  // 109: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
+	28,  // 110: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
+	33,  // 111: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
+	35,  // 112: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
+	38,  // 113: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
+	52,  // 114: fanfare.v1.FanfareService.GetOutbox:output_type -> fanfare.v1.GetOutboxResponse
+	55,  // 115: fanfare.v1.FanfareService.GetReplica:output_type -> fanfare.v1.GetReplicaResponse
+	40,  // 116: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
+	42,  // 117: fanfare.v1.FanfareService.SealStream:output_type -> fanfare.v1.SealStreamResponse
+	46,  // 118: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
+	48,  // 119: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
+	50,  // 120: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
+	58,  // 121: fanfare.v1.FanfareService.Revoke:output_type -> fanfare.v1.RevokeResponse
+	60,  // 122: fanfare.v1.FanfareService.GetPresence:output_type -> fanfare.v1.GetPresenceResponse
+	63,  // 123: fanfare.v1.FanfareService.ReportPresence:output_type -> fanfare.v1.ReportPresenceResponse
+	106, // [106:124] is the sub-list for method output_type
+	88,  // [88:106] is the sub-list for method input_type
+	88,  // [88:88] is the sub-list for extension type_name
+	88,  // [88:88] is the sub-list for extension extendee
+	0,   // [0:88] is the sub-list for field type_name
 }
 
 func init() { file_fanfare_v1_fanfare_proto_init() }
@@ -5344,7 +5450,7 @@ func file_fanfare_v1_fanfare_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fanfare_v1_fanfare_proto_rawDesc), len(file_fanfare_v1_fanfare_proto_rawDesc)),
-			NumEnums:      2,
+			NumEnums:      3,
 			NumMessages:   63,
 			NumExtensions: 0,
 			NumServices:   1,

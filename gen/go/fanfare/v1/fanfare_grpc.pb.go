@@ -194,7 +194,7 @@ type FanfareServiceClient interface {
 	// It fails with NOT_FOUND (STREAM_NOT_FOUND) if the stream was never published to, or
 	// was deleted after its retention period.
 	GetStream(ctx context.Context, in *GetStreamRequest, opts ...grpc.CallOption) (*GetStreamResponse, error)
-	// ListStreams returns one page of streams, sorted bytewise by channel and scope.
+	// ListStreams returns one page of the streams that the caller may subscribe to.
 	ListStreams(ctx context.Context, in *ListStreamsRequest, opts ...grpc.CallOption) (*ListStreamsResponse, error)
 	// GetOutbox describes the frames from the SQL functions send and send_row that are not
 	// yet published or could not be published. It requires the admin permission. The
@@ -627,7 +627,7 @@ type FanfareServiceServer interface {
 	// It fails with NOT_FOUND (STREAM_NOT_FOUND) if the stream was never published to, or
 	// was deleted after its retention period.
 	GetStream(context.Context, *GetStreamRequest) (*GetStreamResponse, error)
-	// ListStreams returns one page of streams, sorted bytewise by channel and scope.
+	// ListStreams returns one page of the streams that the caller may subscribe to.
 	ListStreams(context.Context, *ListStreamsRequest) (*ListStreamsResponse, error)
 	// GetOutbox describes the frames from the SQL functions send and send_row that are not
 	// yet published or could not be published. It requires the admin permission. The

@@ -49,6 +49,13 @@ class GapReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     GAP_REASON_EPOCH_CHANGED: _ClassVar[GapReason]
     GAP_REASON_AHEAD: _ClassVar[GapReason]
     GAP_REASON_EPHEMERAL_MAYBE_MISSED: _ClassVar[GapReason]
+
+class StreamOrder(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    STREAM_ORDER_UNSPECIFIED: _ClassVar[StreamOrder]
+    STREAM_ORDER_UPDATED: _ClassVar[StreamOrder]
+    STREAM_ORDER_SUBSCRIBERS: _ClassVar[StreamOrder]
+    STREAM_ORDER_BEHIND: _ClassVar[StreamOrder]
 ERROR_REASON_UNSPECIFIED: ErrorReason
 ERROR_REASON_INVALID_FIELD: ErrorReason
 ERROR_REASON_KEY_CONFLICT: ErrorReason
@@ -81,6 +88,10 @@ GAP_REASON_TRIMMED: GapReason
 GAP_REASON_EPOCH_CHANGED: GapReason
 GAP_REASON_AHEAD: GapReason
 GAP_REASON_EPHEMERAL_MAYBE_MISSED: GapReason
+STREAM_ORDER_UNSPECIFIED: StreamOrder
+STREAM_ORDER_UPDATED: StreamOrder
+STREAM_ORDER_SUBSCRIBERS: StreamOrder
+STREAM_ORDER_BEHIND: StreamOrder
 
 class Position(_message.Message):
     __slots__ = ("epoch", "sequence")
@@ -491,14 +502,18 @@ class Stream(_message.Message):
     def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., head: _Optional[_Union[Position, _Mapping]] = ..., oldest: _Optional[int] = ..., closed: bool = ..., subscribers: _Optional[int] = ..., created: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., updated: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., behind: _Optional[int] = ..., sealed: bool = ...) -> None: ...
 
 class ListStreamsRequest(_message.Message):
-    __slots__ = ("channel", "page_size", "page_token")
+    __slots__ = ("channel", "page_size", "page_token", "search", "order")
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    SEARCH_FIELD_NUMBER: _ClassVar[int]
+    ORDER_FIELD_NUMBER: _ClassVar[int]
     channel: str
     page_size: int
     page_token: str
-    def __init__(self, channel: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+    search: str
+    order: StreamOrder
+    def __init__(self, channel: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., search: _Optional[str] = ..., order: _Optional[_Union[StreamOrder, str]] = ...) -> None: ...
 
 class ListStreamsResponse(_message.Message):
     __slots__ = ("streams", "next_page_token")
@@ -611,20 +626,24 @@ class SetPolicyResponse(_message.Message):
     def __init__(self, effective: _Optional[_Union[Bounds, _Mapping]] = ...) -> None: ...
 
 class GetOutboxRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("page_token",)
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    page_token: str
+    def __init__(self, page_token: _Optional[str] = ...) -> None: ...
 
 class GetOutboxResponse(_message.Message):
-    __slots__ = ("pending", "lag", "dead_letter_count", "dead_letters")
+    __slots__ = ("pending", "lag", "dead_letter_count", "dead_letters", "next_page_token")
     PENDING_FIELD_NUMBER: _ClassVar[int]
     LAG_FIELD_NUMBER: _ClassVar[int]
     DEAD_LETTER_COUNT_FIELD_NUMBER: _ClassVar[int]
     DEAD_LETTERS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     pending: int
     lag: _duration_pb2.Duration
     dead_letter_count: int
     dead_letters: _containers.RepeatedCompositeFieldContainer[DeadLetter]
-    def __init__(self, pending: _Optional[int] = ..., lag: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., dead_letter_count: _Optional[int] = ..., dead_letters: _Optional[_Iterable[_Union[DeadLetter, _Mapping]]] = ...) -> None: ...
+    next_page_token: str
+    def __init__(self, pending: _Optional[int] = ..., lag: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., dead_letter_count: _Optional[int] = ..., dead_letters: _Optional[_Iterable[_Union[DeadLetter, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class DeadLetter(_message.Message):
     __slots__ = ("id", "channel", "scope", "reason", "rejected", "resendable")

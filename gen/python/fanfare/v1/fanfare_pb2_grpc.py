@@ -349,7 +349,7 @@ class FanfareServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListStreams(self, request, context):
-        """ListStreams returns one page of streams, sorted bytewise by channel and scope.
+        """ListStreams returns one page of the streams that the caller may subscribe to.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
