@@ -2,8 +2,8 @@ package transcode
 
 import (
 	"fmt"
+	"slices"
 	"strings"
-	"unicode/utf8"
 
 	"connectrpc.com/vanguard"
 	"google.golang.org/protobuf/proto"
@@ -13,9 +13,6 @@ import (
 	"google.golang.org/protobuf/types/descriptorpb"
 	"google.golang.org/protobuf/types/dynamicpb"
 	"google.golang.org/protobuf/types/known/fieldmaskpb"
-
-	"github.com/fanfare-io/fanfare/backlog"
-	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
 const (
@@ -35,8 +32,9 @@ const (
 //   - A bytes field such as "payload" is text. Bytes that are not UTF-8 are in
 //     "payload_base64" instead.
 //
-// The codec converts each message to or from its REST type, a dynamic message whose standard
-// JSON has this form. Parsing and validation are therefore left to protojson.
+// Each message has a REST type, a dynamic message whose standard JSON has this form. The codec
+// decodes requests through that type, which leaves parsing and validation to protojson. A
+// restEncoder writes the responses.
 type restCodec struct {
 	vanguard.Codec
 	// types holds the REST types, under the names of the API's message types.
@@ -91,23 +89,19 @@ func makeRESTType(message *descriptorpb.DescriptorProto) {
 	message.Field = fields
 }
 
-// newRESTMessage returns an empty message of the REST type for message. It returns nil if
-// there is no such type, as for google.rpc.Status.
+// newRESTMessage returns an empty message of the REST type for an API message.
 func (c restCodec) newRESTMessage(message proto.Message) *dynamicpb.Message {
-	desc, err := c.types.FindDescriptorByName(proto.MessageName(message))
-	if err != nil {
-		return nil
-	}
+	desc, _ := c.types.FindDescriptorByName(proto.MessageName(message)) // types holds every API message
 	return dynamicpb.NewMessage(desc.(protoreflect.MessageDescriptor))
 }
 
 // MarshalAppend implements vanguard.Codec.
-func (c restCodec) MarshalAppend(base []byte, message proto.Message) ([]byte, error) {
-	if rest := c.newRESTMessage(message); rest != nil {
-		copyMessage(rest, message.ProtoReflect())
-		message = rest
+func (c restCodec) MarshalAppend(base []byte, message proto.Message) (text []byte, err error) {
+	if slices.Contains(apiFiles, message.ProtoReflect().Descriptor().ParentFile()) {
+		text, err = appendRESTJSON(base, message.ProtoReflect())
+	} else { // such as google.rpc.Status
+		text, err = c.Codec.MarshalAppend(base, message)
 	}
-	text, err := c.Codec.MarshalAppend(base, message)
 	return append(text, '\n'), err
 }
 
@@ -121,9 +115,8 @@ func (c restCodec) Unmarshal(text []byte, message proto.Message) error {
 	return nil
 }
 
-// copyMessage copies an API message to an empty message of its REST type, or the reverse.
-// Positions are converted only to text, because REST requests have them only in the query;
-// see normalizeQuery.
+// copyMessage copies a request of a REST type to an empty API message. It converts no positions,
+// because REST requests have them only in the query; see normalizeQuery.
 func copyMessage(dst, src protoreflect.Message) {
 	srcFields, dstFields := src.Descriptor().Fields(), dst.Descriptor().Fields()
 	for i := range srcFields.Len() {
@@ -151,21 +144,11 @@ func copyMessage(dst, src protoreflect.Message) {
 			copyMessage(dst.Mutable(to).Message(), value.Message())
 		case from.Kind() == to.Kind():
 			dst.Set(to, value)
-		case hasType(from, positionType):
-			p := value.Message().Interface().(*fanfarev1.Position)
-			dst.Set(to, protoreflect.ValueOfString(backlog.Position{Epoch: p.GetEpoch(), Sequence: p.GetSequence()}.String()))
-		case hasType(from, fieldMaskType):
-			paths := value.Message().Interface().(*fieldmaskpb.FieldMask).GetPaths()
-			dst.Set(to, protoreflect.ValueOfString(strings.Join(paths, ",")))
 		case hasType(to, fieldMaskType):
 			paths := strings.FieldsFunc(value.String(), func(r rune) bool { return r == ',' || r == ' ' })
 			dst.Set(to, protoreflect.ValueOfMessage((&fieldmaskpb.FieldMask{Paths: paths}).ProtoReflect()))
-		case to.Kind() == protoreflect.BytesKind:
+		default: // text for a bytes field
 			dst.Set(to, protoreflect.ValueOfBytes([]byte(value.String())))
-		case utf8.Valid(value.Bytes()):
-			dst.Set(to, protoreflect.ValueOfString(string(value.Bytes())))
-		default:
-			dst.Set(dstFields.ByName(name+base64Suffix), value)
 		}
 	}
 }
