@@ -115,8 +115,9 @@ test-sse-clients: $(COMPAT_PACKAGES) $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM
 	$(GO_TEST) -tags e2e,compat -count 1 -run '^TestThirdPartyClients' ./clientlib/browser
 
 .PHONY: test-browsers
-test-browsers: $(filter $(TOOLS)/%,$(FANFARE_TEST_FIREFOX)) $(FANFARE_TEST_WEBKIT)/run # Test fanfare.js in Firefox and WebKit
+test-browsers: $(filter $(TOOLS)/%,$(FANFARE_TEST_FIREFOX)) $(FANFARE_TEST_WEBKIT)/run # Test fanfare.js and the console in Firefox and WebKit
 	$(GO_TEST) -tags e2e,compat -count 1 -v -run '^TestSelfTest_' ./clientlib/browser
+	$(GO_TEST) -tags e2e,compat -count 1 -v -run '^TestMainPath_(Firefox|WebKit)$$' ./service/internal/gateway/console
 
 .PHONY: test-react
 test-react: $(FANFARE_TEST_REACT)/npm-installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Run the page of the React guide; set REACT_VERSION to 18 or 19

@@ -13,6 +13,7 @@ import (
 	"github.com/chromedp/cdproto/browser"
 	"github.com/chromedp/cdproto/cdp"
 	"github.com/chromedp/cdproto/emulation"
+	"github.com/chromedp/cdproto/input"
 	"github.com/chromedp/cdproto/network"
 	"github.com/chromedp/cdproto/page"
 	"github.com/chromedp/chromedp"
@@ -158,6 +159,26 @@ func (p *Page) Text(selector string) string {
 func (p *Page) Click(selector string) {
 	p.t.Helper()
 	p.do("clicking "+selector, chromedp.Click(chromedp.CSS(selector)))
+}
+
+// Point is a place in the viewport, in CSS pixels.
+type Point struct{ X, Y float64 }
+
+// Center waits for an element that matches a CSS selector, scrolls it into view and returns its center.
+func (p *Page) Center(selector string) Point {
+	p.t.Helper()
+	element := fmt.Sprintf("document.querySelector(%q)", selector)
+	p.Wait(selector, element)
+	p.Run(element + `.scrollIntoView({ block: "nearest" })`)
+	return Eval[Point](p, `((r) => ({ X: r.x + r.width / 2, Y: r.y + r.height / 2 }))(`+element+`.getBoundingClientRect())`)
+}
+
+// ClickAt clicks whatever is at a point. The page sees the given time as that of the click.
+func (p *Page) ClickAt(point Point, at time.Time) {
+	p.t.Helper()
+	p.do("clicking a point", chromedp.MouseClickXY(point.X, point.Y, func(params *input.DispatchMouseEventParams) {
+		params.Timestamp = input.TimeSinceEpoch(float64(at.UnixMicro()) / 1e6)
+	}))
 }
 
 // Type types into the first element that matches a CSS selector. "\r" is the Enter key.

@@ -60,7 +60,7 @@ func TestConsole_PublishAndWatchFirstStream(t *testing.T) {
 	page.Wait("the ready state", hasText(".state", "ready"))
 	page.Wait("the welcome screen", hasText(".welcome", "No streams yet"))
 	require.Equal(t, "Database", page.Text(".awaited h2"))
-	for _, command := range []string{"fanfare publish chat/messages lobby", "fanfare subscribe chat/messages lobby", "curl '" + s.url + "/v1/events?", "curl -N '" + s.url + "/v1/events?"} {
+	for _, command := range []string{"fanfare publish chat/messages lobby", "fanfare subscribe chat/messages lobby", "curl '" + s.url + "/v1/events?"} {
 		page.Wait("the example command", hasText(".welcome", command), "document.querySelector('.welcome').innerText")
 	}
 	fill(page, "[name=payload]", "hello from the form")
@@ -107,6 +107,15 @@ func requireSameOrigin(t *testing.T, page *browsertest.Page) {
 	require.GreaterOrEqual(t, browsertest.Eval[int](page, `performance.getEntriesByType("resource").length`), 4, "resource timings were not recorded")
 }
 
+// chooseFileJS puts a binary file of 256 bytes into the file input.
+const chooseFileJS = `(() => {
+	const files = new DataTransfer();
+	files.items.add(new File([Uint8Array.from({ length: 256 }, (_, i) => i)], "bytes.bin", { type: "image/x-bytes" }));
+	const input = document.querySelector("[type=file]");
+	input.files = files.files;
+	input.dispatchEvent(new Event("change", { bubbles: true }));
+})()`
+
 func TestPublishForm_ValidatesAndSubmits(t *testing.T) {
 	t.Parallel()
 	s := serve(t, memoryStore)
@@ -137,6 +146,7 @@ func TestPublishForm_ValidatesAndSubmits(t *testing.T) {
 	page.Run(`document.querySelector("[name=payload]").dispatchEvent(
 		new KeyboardEvent("keydown", { key: "Enter", ctrlKey: true, bubbles: true, cancelable: true }))`)
 	page.Wait("Ctrl+Enter to publish", hasText("form.publish .notice.good", "Published at"))
+	fill(page, "[name=key]", "k1") // without an edit, the next submission would count as a double click
 	page.Run(`document.querySelector("[name=headers]").dispatchEvent(
 		new KeyboardEvent("keydown", { key: "Enter", metaKey: true, bubbles: true, cancelable: true }))`)
 	page.Wait("Cmd+Enter to report a duplicate", hasText("form.publish .notice.good", "Already published"))
@@ -152,16 +162,11 @@ func TestPublishForm_ValidatesAndSubmits(t *testing.T) {
 	page.Click("[name=ephemeral]")
 	page.Run(`[...document.querySelectorAll("[name=source]")].at(-1).click()`)
 	page.Wait("the file input", `document.querySelector("[type=file]")`)
-	page.Run(`(() => {
-		const files = new DataTransfer();
-		files.items.add(new File([Uint8Array.from({ length: 256 }, (_, i) => i)], "bytes.bin", { type: "image/x-bytes" }));
-		const input = document.querySelector("[type=file]");
-		input.files = files.files;
-		input.dispatchEvent(new Event("change", { bubbles: true }));
-	})()`)
+	page.Run(chooseFileJS)
 	fill(page, "[name=key]", "")
 	submit()
 	page.Wait("the upload result", hasText("form.publish .notice.good", "Published at"))
+	fill(page, "[name=key]", "k2")
 	submit()
 	requireError("", "sealed")
 	var frames struct {
@@ -210,8 +215,6 @@ func TestConsole_CloseStreamNeedsConfirmation(t *testing.T) {
 	page.Click("dialog .danger")
 	page.Wait("the closed notice", hasText(".stream-head", "The stream is closed."))
 	page.Wait("the 'closed' notice in the frame list", hasText(".tail-list", "The stream was closed after"))
-	// The new subscription starts at the head, so it would miss an earlier frame.
-	page.Wait("the tail to resubscribe", hasText(".tail-state", "Live."))
 	requireFocusRestored()
 	page.Press(kb.Enter)
 	s.publish(textFrame("c", "s", "opened again"))
@@ -227,7 +230,7 @@ func TestConsole_SealTrimmedStream(t *testing.T) {
 	s.publish(textFrame("c", "s", "first payload"))
 	s.publish(textFrame("c", "s", "last payload"))
 	page := s.openConsole(browsertest.Start(t), "#/stream?channel=c&scope=s")
-	page.Wait("the 'trimmed' notice in the frame list", hasText(".tail-list", "were trimmed"))
+	page.Wait("the 'trimmed' notice", hasText(".tail", "were trimmed"))
 	page.Click("[name=seal][aria-disabled=false]")
 	page.Click("dialog .danger")
 	page.Wait("the 'sealed' notice in the frame list", hasText(".tail-list > li", "The stream was sealed after"))
@@ -270,7 +273,7 @@ func TestTasks_ListsAndRequeuesDeadTasks(t *testing.T) {
 	}
 	page.Click(".groups tbody a")
 	page.Wait("only the first group's task", `document.querySelectorAll(".dead-tasks li").length === 1`)
-	page.Click(".dead-tasks button")
+	page.ClickAt(page.Center(".dead-tasks button"), time.Now().Add(time.Second)) // the row has just moved
 	page.Wait("an empty list", hasText("main", "No dead tasks"))
 	page.Wait("the count of waiting tasks", cellText("receipts", "Waiting")+" === '1'")
 	page.Wait("the oldest waiting task", fmt.Sprintf("%s.includes('task %d')", cellText("receipts", "Oldest waiting"), id))
@@ -382,9 +385,9 @@ func TestTail_BuffersWhilePaused(t *testing.T) {
 	page.Wait("the screen reader announcement", hasText(".tail [role=log]", "first"))
 	page.Run("[...document.querySelectorAll('.tail button')].find((b) => b.innerText.startsWith('Pause')).click()")
 	s.publish(textFrame("c", "s", "second"))
-	page.Wait("the pending count", hasText(".tail [aria-pressed=true]", "1 new"))
+	page.Wait("the pending count", hasText(".tail [name=pause]", "1 new"))
 	require.NotContains(t, page.Text(".tail"), "second")
-	page.Click(".tail [aria-pressed=true]")
+	page.Click(".tail [name=pause]")
 	page.Wait("the buffered frame", hasText(".tail-list > li", "second"))
 	page.Wait("the screen reader announcement", hasText(".tail [role=log]", "second"))
 }
@@ -452,10 +455,11 @@ func TestStreamList_PaginatesAndSearches(t *testing.T) {
 		return browsertest.Eval[bool](page, "Number("+cellText("order-1987", "Frames/s")+") > 0")
 	})
 	search("TENANT/07")
-	page.Wait("the first 25 channel matches", rows+" === 25", rows)
-	page.Wait("the truncation notice", hasText(".filter-summary", "Results are incomplete"))
+	page.Wait("the first channel matches", rows+" === 50 && "+hasText(".streams tbody tr", "order-0700"), rows)
+	page.Click(".pages button:last-child")
+	page.Wait("the other matches", hasText(".streams tbody tr", "order-0750"))
 	search("no match")
-	page.Wait("the empty result", hasText(".filter-summary", "in 2,000 streams"))
+	page.Wait("the empty result", hasText("main .empty", "No match"))
 	page.Navigate(s.url + "/console/#/streams?channel=tenant/07")
 	page.Wait("the channel's first page", rows+" === 50 && "+hasText(".streams tbody tr", "order-0700"), rows)
 }
@@ -493,9 +497,9 @@ func TestConsole_PromptsForTokenWithoutLeakingIt(t *testing.T) {
 	page.Wait("the ready state, which needs no token", hasText(".state", "ready"))
 	page.Navigate(s.url + "/console/#/streams")
 	page.Wait("the token dialog", hasText("dialog", "requires a token"))
-	fill(page, "#token", "not a token")
+	fill(page, "#token", "not-a-token")
 	page.Press(kb.Enter)
-	page.Wait("the rejection", hasText("dialog", "invalid or has expired"))
+	page.Wait("the rejection", hasText("dialog", "invalid token"), "document.body.innerText")
 	fill(page, "#token", token)
 	page.Press(kb.Enter)
 	page.Wait("the welcome screen", hasText("main", "No streams yet"))
@@ -597,7 +601,7 @@ func requireCompactHeader(t *testing.T, page *browsertest.Page) {
 // views lists each route with the selector of an element that appears once
 // the route's view has loaded.
 var views = []struct{ route, selector string }{
-	{"#/streams", ".streams"},
+	{"#/streams", ".streams tbody tr"},
 	{"#/streams?q=no+match", ".filter-summary"},
 	{"#/stream?channel=chat/messages&scope=lobby", ".tail-list"},
 	{"#/tasks", "main:has(.groups) .dead-tasks"},
@@ -782,6 +786,8 @@ func TestConsole_KeyboardNavigation(t *testing.T) {
 	tabTo("Subscribers on this replica")
 	page.Press(kb.Enter)
 	page.Wait("the new sort order", `[...document.querySelectorAll("th[aria-sort]")].find((h) => h.ariaSort === "descending")?.innerText.startsWith("Subscribers")`)
+	page.Wait("the sorted list", `document.querySelector(".streams tbody a")`)
+	require.Contains(t, focusedLabel(), "Subscribers", "sorting must keep the focus")
 	page.Run("document.querySelector('.streams tbody a').focus()")
 	first := focusedLabel()
 	page.Press(kb.ArrowDown)

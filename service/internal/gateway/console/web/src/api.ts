@@ -1,5 +1,5 @@
-// HTTP requests and token handling.
-import { batch, signal } from '@preact/signals';
+// HTTP requests.
+import { rejectToken, token } from './session';
 
 /** The API root, one directory above the console. */
 export const apiRoot = new URL('..', document.baseURI);
@@ -14,41 +14,23 @@ export function apiUrl(path: string, query: Record<string, string | number | und
   return url.href;
 }
 
-const tokenKey = 'fanfare.token';
+/** The default timeout, in milliseconds. The server itself gives up after 25 seconds. */
+export const requestTimeout = 30_000;
 
-function storedToken(): string {
+/** Runs `call` with the signal of `controller`, which it aborts after `timeout` milliseconds. */
+export async function withTimeout<T>(
+  call: (signal: AbortSignal) => Promise<T>,
+  timeout = requestTimeout,
+  controller = new AbortController(),
+): Promise<T> {
+  const timer = setTimeout(() => controller.abort(new ApiError(`no response within ${timeout / 1000} s`, 0)), timeout);
   try {
-    return sessionStorage.getItem(tokenKey) ?? '';
-  } catch {
-    return '';
+    return await call(controller.signal);
+  } catch (err) {
+    throw controller.signal.reason ?? err;
+  } finally {
+    clearTimeout(timer);
   }
-}
-
-/** The user's token, or empty. It is stored for this tab only. */
-export const token = signal(storedToken());
-
-/**
- * The message explaining why a token is needed, or empty. The console stops polling the
- * server while there is a message.
- */
-export const tokenPrompt = signal('');
-export const tokenDialogOpen = signal(false);
-
-export function setToken(value: string) {
-  try {
-    if (value === '') {
-      sessionStorage.removeItem(tokenKey);
-    } else {
-      sessionStorage.setItem(tokenKey, value);
-    }
-  } catch {
-    // Storage is unavailable; keep the token in memory.
-  }
-  batch(() => {
-    tokenPrompt.value = '';
-    tokenDialogOpen.value = false;
-    token.value = value;
-  });
 }
 
 /** A failed request. */
@@ -83,7 +65,7 @@ async function parseError(response: Response): Promise<ApiError> {
   return new ApiError(body.message || `HTTP ${response.status}`, response.status, body.reason, body.field);
 }
 
-async function request(url: string, init: RequestInit): Promise<Response> {
+async function request(url: string, init: RequestInit, acceptedStatus?: number): Promise<Response> {
   const headers = new Headers(init.headers);
   const sentToken = token.value;
   if (sentToken !== '') {
@@ -92,68 +74,62 @@ async function request(url: string, init: RequestInit): Promise<Response> {
   let response: Response;
   try {
     response = await fetch(url, { ...init, headers, cache: 'no-store', credentials: 'same-origin' });
-  } catch (err) {
-    if (init.signal?.aborted) {
-      throw err;
-    }
+  } catch {
     throw new ApiError('the server cannot be reached', 0);
   }
-  // Do not prompt if the user changed the token while the request was in flight.
-  if (response.status === 401 && sentToken === token.value) {
-    promptForToken();
+  if (response.ok || response.status === acceptedStatus) {
+    return response;
   }
-  return response;
-}
-
-/** Opens the sign-in dialog after a 401. */
-export function promptForToken() {
-  if (tokenPrompt.value !== '') {
-    return;
+  const error = await parseError(response);
+  init.signal?.throwIfAborted(); // the message may have been cut off
+  // The user may have changed the token while the request was in flight.
+  if (error.status === 401 && sentToken === token.value) {
+    rejectToken(error.message);
   }
-  batch(() => {
-    tokenPrompt.value = token.value === '' ? 'This server requires a token.' : 'The token is invalid or has expired.';
-    tokenDialogOpen.value = true;
-  });
+  throw error;
 }
 
 export async function get<T>(
   path: string,
-  query: Record<string, string | number | undefined> = {},
-  signal?: AbortSignal,
+  query: Record<string, string | number | undefined>,
+  signal: AbortSignal,
 ): Promise<T> {
-  const response = await request(apiUrl(path, query), { signal: signal ?? null });
-  if (!response.ok) {
-    throw await parseError(response);
-  }
+  const response = await request(apiUrl(path, query), { signal });
   return (await response.json()) as T;
 }
 
+/** A failure of `post` after which the request may have taken effect. */
+class UnknownOutcome extends Error {}
+
 export async function post<T>(path: string, body: unknown): Promise<T> {
-  const response = await request(apiUrl(path), {
-    method: 'POST',
-    headers: { 'content-type': 'application/json' },
-    body: JSON.stringify(body),
-  });
-  if (!response.ok) {
-    throw await parseError(response);
+  const init = { method: 'POST', headers: { 'content-type': 'application/json' }, body: JSON.stringify(body) };
+  try {
+    return await withTimeout(async (signal) => (await (await request(apiUrl(path), { ...init, signal })).json()) as T);
+  } catch (err) {
+    // A 5xx status without a reason comes from a proxy or a timeout.
+    const refused =
+      err instanceof ApiError &&
+      err.reason !== 'OUTCOME_UNKNOWN' &&
+      (!!err.reason || (err.status >= 400 && err.status < 500));
+    throw refused ? err : new UnknownOutcome(errorMessage(err));
   }
-  return (await response.json()) as T;
 }
 
 /** Fetches /healthz. It returns the health report even for status 503, which means that the server is not ready. */
 export async function getHealth<T>(signal: AbortSignal): Promise<T> {
-  const response = await request(apiUrl('healthz'), { signal });
-  if (!response.ok && response.status !== 503) {
-    throw await parseError(response);
+  const response = await request(apiUrl('healthz'), { signal }, 503);
+  const report = (await response.json().catch(() => undefined)) as { started?: string } | undefined;
+  if (!report?.started) {
+    throw new ApiError(`HTTP ${response.status}`, response.status); // probably a proxy's page
   }
-  try {
-    return (await response.json()) as T;
-  } catch (err) {
-    if (signal.aborted) {
-      throw err;
-    }
-    throw await parseError(response);
-  }
+  return report as T;
+}
+
+/** Describes the failure of an action, such as "close the stream". */
+export function failureMessage(action: string, err: unknown): string {
+  return err instanceof UnknownOutcome
+    ? `The request to ${action} may or may not have taken effect: ${err.message}`
+    : `Could not ${action}: ${errorMessage(err)}`;
 }
 
 export function errorMessage(err: unknown): string {

@@ -1,12 +1,15 @@
 // The application shell: header, notices and the current view.
-import { useEffect, useRef } from 'preact/hooks';
-import { tokenDialogOpen, setToken, token, tokenPrompt } from './api';
+import { Fragment } from 'preact';
+import { useEffect, useRef, useState } from 'preact/hooks';
+import { dropRepeatedClicks } from './clicks';
 import { TokenDialog } from './dialogs';
 import { HealthView, WarningNotices } from './health';
 import { Notice } from './components';
 import { PublishForm } from './publish';
-import { health, connectionError, watchReplica } from './replica';
+import { connectionError } from './query';
+import { health, healthQuery, watchReplica } from './replica';
 import { link, route, type Route } from './route';
+import { tokenDialogOpen, setToken, token, tokenPrompt } from './session';
 import { StreamView } from './stream';
 import { StreamsView } from './streams';
 import { TasksView } from './tasks';
@@ -28,8 +31,14 @@ export function App() {
   const scope = query.get('scope') ?? '';
   const viewKey = view === 'stream' ? `${view} ${channel}\0${scope}` : view;
   const previousKey = useRef(viewKey);
+  const [signOuts, setSignOuts] = useState(0);
+  const signOut = () => {
+    setToken('');
+    setSignOuts(signOuts + 1);
+  };
 
   useEffect(watchReplica, []);
+  useEffect(dropRepeatedClicks, []);
   useEffect(() => {
     const title = view === 'stream' ? `${escapeText(channel)} ${escapeText(scope)}` : titles[view];
     document.title = `${title} – Fanfare console`;
@@ -46,7 +55,7 @@ export function App() {
       <a class="skip-link" href="#main" onClick={(e) => (e.preventDefault(), main.current?.focus())}>
         Skip to content
       </a>
-      <Header view={view} />
+      <Header view={view} onSignOut={signOut} />
       <main id="main" ref={main} tabIndex={-1} aria-label={titles[view]}>
         {tokenPrompt.value !== '' && (
           <Notice kind="warn">
@@ -57,29 +66,30 @@ export function App() {
           </Notice>
         )}
         {connectionError.value !== '' && (
-          <Notice kind="bad">
-            Connection lost: {connectionError.value}. Retrying; the data shown may be out of date.
-          </Notice>
+          <Notice kind="bad">Connection lost: {connectionError.value}. Retrying.</Notice>
         )}
         {warning !== '' && <Notice kind="warn">{warning}</Notice>}
         {view === 'streams' && <WarningNotices />}
-        {view === 'streams' && <StreamsView />}
-        {view === 'stream' && <StreamView key={viewKey} name={{ channel, scope }} />}
-        {view === 'tasks' && <TasksView />}
+        {/* The key discards what a token has fetched when that token goes. A draft survives until the user signs out. */}
+        <Fragment key={token.value}>
+          {view === 'streams' && <StreamsView />}
+          {view === 'stream' && tokenPrompt.value === '' && <StreamView key={viewKey} name={{ channel, scope }} />}
+          {view === 'tasks' && <TasksView />}
+          {view === 'health' && <HealthView />}
+        </Fragment>
         {view === 'publish' && (
           <section class="panel narrow" aria-labelledby="publish-title">
             <h2 id="publish-title">Publish a frame</h2>
-            <PublishForm stream={{ channel, scope }} />
+            <PublishForm key={signOuts} stream={{ channel, scope }} />
           </section>
         )}
-        {view === 'health' && <HealthView />}
       </main>
       {tokenDialogOpen.value && <TokenDialog />}
     </>
   );
 }
 
-function Header({ view }: { view: Route['view'] }) {
+function Header({ view, onSignOut }: { view: Route['view']; onSignOut: () => void }) {
   const navLink = (to: Route['view'], name: string) => (
     <a href={link(to)} aria-current={view === to ? 'page' : view === 'stream' && to === 'streams' ? 'true' : undefined}>
       {name}
@@ -108,7 +118,7 @@ function Header({ view }: { view: Route['view'] }) {
       <div class="page-header-end">
         <ReplicaState />
         {token.value !== '' && (
-          <button type="button" class="quiet small" onClick={() => setToken('')}>
+          <button type="button" class="quiet small" onClick={onSignOut}>
             Sign out
           </button>
         )}
@@ -123,7 +133,7 @@ function ReplicaState() {
   const [kind, text] =
     connectionError.value !== ''
       ? ['bad', 'offline']
-      : !h
+      : !h || healthQuery.staleFor !== undefined
         ? ['warn', 'loading']
         : h.status === 'ready'
           ? h.channel.listening && h.store.available && h.warnings.length === 0

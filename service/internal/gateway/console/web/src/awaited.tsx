@@ -1,11 +1,10 @@
 // The streams that have subscribers but do not exist, and the database in which they are missing.
-import { useState } from 'preact/hooks';
-import { ApiError, errorMessage, get } from './api';
+import { get } from './api';
 import { formatCount } from './format';
-import { usePoll } from './poll';
 import { streamKey, streamName } from './protocol';
-import { connectionError } from './replica';
+import { connectionError, QueryStatus, useQuery } from './query';
 import { streamLink } from './route';
+import { tokenPrompt } from './session';
 import { StreamText, Text } from './text';
 
 interface Replica {
@@ -14,47 +13,24 @@ interface Replica {
   awaited_streams: { channel: string; scope: string; subscribers: number }[];
 }
 
-/** The delay after a refusal, in milliseconds. A new token causes a request at once. */
-const refusedInterval = 3_600_000;
-
-/** Renders nothing unless the user is an administrator. `search` selects streams by part of their channel or scope. */
+/** Renders nothing unless the user is an administrator. `search` selects streams by part of their name. */
 export function AwaitedStreams({ search }: { search: string }) {
-  const [{ replica, error }, setState] = useState<{ replica?: Replica; error?: string }>({});
-  usePoll(
-    async (signal) => {
-      try {
-        setState({ replica: await get<Replica>('v1/replica', { search }, signal) });
-      } catch (err) {
-        if (err instanceof ApiError && (err.status === 401 || err.status === 403)) {
-          setState({});
-          return refusedInterval;
-        }
-        if (!signal.aborted) {
-          setState({ error: errorMessage(err) });
-        }
-      }
-      return 0;
-    },
-    [search],
-  );
-  if (!replica && (!error || connectionError.value !== '')) {
+  const query = useQuery((signal) => get<Replica>('v1/replica', { search }, signal), [search]);
+  const replica = query.data;
+  const failed = query.error !== undefined && !query.denied && connectionError.value === '';
+  if (tokenPrompt.value !== '' || (!replica && !failed)) {
     return null;
   }
   return (
     <section class="panel awaited" aria-labelledby="awaited-title">
       <h2 id="awaited-title">{replica?.awaited_stream_count ? 'Waiting for a first frame' : 'Database'}</h2>
-      {replica ? (
-        <Details replica={replica} />
-      ) : (
-        <p class="empty">
-          Could not list the subscribers: <Text value={error ?? ''} />
-        </p>
-      )}
+      <QueryStatus query={query} subject="the waiting subscribers" />
+      {replica && <Details replica={replica} searched={search !== ''} />}
     </section>
   );
 }
 
-function Details({ replica }: { replica: Replica }) {
+function Details({ replica, searched }: { replica: Replica; searched: boolean }) {
   const { database, awaited_streams: streams, awaited_stream_count: count } = replica;
   return (
     <>
@@ -65,7 +41,7 @@ function Details({ replica }: { replica: Replica }) {
         </code>
         .{' '}
         {count === 0
-          ? 'No subscriber on this replica is waiting for a first frame.'
+          ? `No subscriber on this replica is waiting for a first frame${searched ? ' of a matching stream' : ''}.`
           : 'If a stream below should have frames, check its name, the database and the table’s trigger.'}
         {count > streams.length && ` Showing ${streams.length} of ${formatCount(count)}; search to find the others.`} To
         trace subscribers on every replica, run each with <code>--log-subscriptions</code>.

@@ -1,38 +1,23 @@
 // Components shared by several views.
+import { signal } from '@preact/signals';
 import type { ComponentChildren } from 'preact';
-import { useLayoutEffect, useRef, useState } from 'preact/hooks';
+import { useLayoutEffect, useMemo, useRef } from 'preact/hooks';
 
-/** A persistent message that screen readers announce. */
-export function Notice({ kind, children }: { kind: 'bad' | 'warn' | 'good'; children: ComponentChildren }) {
-  return (
-    <div class={`notice ${kind}`} role={kind === 'bad' ? 'alert' : 'status'}>
-      {children}
-    </div>
-  );
-}
-
-/** Shows a command and a button that copies it to the clipboard. */
-export function Command({ label, text }: { label: string; text: string }) {
-  const [feedback, setFeedback] = useState('');
-  const copy = async () => {
-    try {
-      await navigator.clipboard.writeText(text);
-      setFeedback('Copied');
-    } catch {
-      setFeedback('Copy failed');
+/**
+ * A persistent message that screen readers announce. Set `reveal` for the outcome of an action, to
+ * scroll it into view.
+ */
+export function Notice(props: { kind: 'bad' | 'warn' | 'good'; reveal?: boolean; children: ComponentChildren }) {
+  const { kind, reveal, children } = props;
+  const element = useRef<HTMLDivElement>(null);
+  useLayoutEffect(() => {
+    if (reveal) {
+      element.current!.scrollIntoView({ block: 'nearest' });
     }
-  };
+  }, []);
   return (
-    <div class="command">
-      <div class="command-head">
-        <span>{label}</span>
-        <button type="button" class="quiet small" onClick={copy} aria-label={`Copy: ${label}`}>
-          <span aria-live="polite">{feedback || 'Copy'}</span>
-        </button>
-      </div>
-      <pre tabIndex={0} role="group" aria-label={label}>
-        {text}
-      </pre>
+    <div ref={element} class={`notice ${kind}`} role={kind === 'bad' ? 'alert' : 'status'}>
+      {children}
     </div>
   );
 }
@@ -75,21 +60,40 @@ export function Stat({ name, wide, children }: { name: string; wide?: boolean; c
   );
 }
 
-/** Previous and Next buttons. `tokens` holds one page token per page after the first, up to the current page. */
-export function Pagination(props: { tokens: string[]; next: string; onChange: (tokens: string[]) => void }) {
-  const { tokens, next, onChange } = props;
+/** The user's place in a list that has several pages. */
+export interface Pages {
+  /** One token per page after the first, up to the current page. */
+  tokens: string[];
+  /** The current page's token; empty for the first page. */
+  token: string;
+  set: (tokens: string[]) => void;
+}
+
+/** Returns to the first page whenever `deps` change. */
+export function usePages(deps: unknown[]): Pages {
+  const state = useMemo(() => signal<string[]>([]), deps);
+  return { tokens: state.value, token: state.value.at(-1) ?? '', set: (tokens) => (state.value = tokens) };
+}
+
+/** Previous and Next buttons. `next` is the next page's token, or empty. */
+export function Pagination({ pages: { tokens, set }, next }: { pages: Pages; next: string }) {
   if (tokens.length === 0 && next === '') {
     return null;
   }
   return (
     <nav class="pages" aria-label="Pagination">
-      <button type="button" disabled={tokens.length === 0} onClick={() => onChange(tokens.slice(0, -1))}>
+      <button type="button" disabled={tokens.length === 0} onClick={() => set(tokens.slice(0, -1))}>
         ← Previous
       </button>
       <span>Page {tokens.length + 1}</span>
-      <button type="button" disabled={next === ''} onClick={() => onChange([...tokens, next])}>
+      <button type="button" disabled={next === ''} onClick={() => set([...tokens, next])}>
         Next →
       </button>
     </nav>
   );
+}
+
+/** Stands in for an empty page. `children` applies only to the first, which shows that the whole list is empty. */
+export function EmptyPage({ pages, children }: { pages: Pages; children: ComponentChildren }) {
+  return <p class="empty">{pages.token === '' ? children : 'Nothing is left on this page.'}</p>;
 }

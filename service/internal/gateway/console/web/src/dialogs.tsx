@@ -1,21 +1,13 @@
 import { useState } from 'preact/hooks';
-import { tokenDialogOpen, errorMessage, setToken, tokenPrompt } from './api';
-import { Command, Dialog, Notice } from './components';
-import { closeStream, epochOf, sealStream, streamName, type Stream } from './protocol';
+import { failureMessage, withTimeout } from './api';
+import { TokenCommand } from './commands';
+import { Dialog, Notice } from './components';
+import { closeStream, epochOf, getStream, sealStream, streamName, type Stream } from './protocol';
+import { setToken, tokenDialogOpen, tokenPrompt } from './session';
 import { StreamText, Text } from './text';
 
 function closeTokenDialog() {
   tokenDialogOpen.value = false;
-}
-
-/** The command that signs a token with which the console can show everything. */
-export function TokenCommand() {
-  return (
-    <Command
-      label="Create a token with the server's secret file"
-      text="fanfare token --jwt-secret-file secret --admin --subscribe '*' --subscribe fanfare.feed --presence '*'"
-    />
-  );
 }
 
 export function TokenDialog() {
@@ -23,8 +15,10 @@ export function TokenDialog() {
     event.preventDefault();
     const value = String(new FormData(event.currentTarget as HTMLFormElement).get('token') ?? '');
     const token = value.trim().replace(/^bearer\s+/i, '');
-    if (token !== '') {
+    if (/^[!-~]+$/.test(token)) {
       setToken(token);
+    } else {
+      setToken('', 'This is not a token: a token has no spaces, and only ASCII characters.');
     }
   };
   return (
@@ -72,7 +66,15 @@ const endActions = {
 
 export type EndAction = keyof typeof endActions;
 
-/** Asks for confirmation, then closes or seals a stream. */
+/** Fails if the stream has been replaced while the dialog was open. The server checks that only for a close. */
+async function checkSameEpoch(stream: Stream) {
+  const current = await withTimeout((signal) => getStream(streamName(stream), signal));
+  if (!current || epochOf(current.head) !== epochOf(stream.head)) {
+    throw new Error('its epoch has changed, so it may have been closed or reopened; cancel, and check it again');
+  }
+}
+
+/** Asks for confirmation, then closes or seals a stream. `stream` is its state when the user chose the action. */
 export function EndStreamDialog({ action, stream, onDone }: { action: EndAction; stream: Stream; onDone: () => void }) {
   const { label, busyLabel, effect, run } = endActions[action];
   const [error, setError] = useState('');
@@ -81,32 +83,34 @@ export function EndStreamDialog({ action, stream, onDone }: { action: EndAction;
     setBusy(true);
     setError('');
     try {
+      await checkSameEpoch(stream);
       await run(stream);
       onDone();
     } catch (err) {
-      setError(errorMessage(err));
+      setError(failureMessage(`${action} the stream`, err));
       setBusy(false);
     }
   };
+  const cancel = () => !busy && onDone(); // a request that was sent cannot be taken back
   return (
-    <Dialog title={`${label} this stream?`} onClose={onDone}>
+    <Dialog title={`${label} this stream?`} onClose={cancel}>
       <p>
         <StreamText channel={stream.channel} scope={stream.scope ?? ''} />
       </p>
       <p>
-        All subscriptions will end after receiving the remaining frames. {effect} The newest position is{' '}
+        All subscriptions will end after receiving the remaining frames. {effect} The newest position was{' '}
         <code class="position">{stream.head}</code>.
       </p>
       {error !== '' && (
-        <Notice kind="bad">
-          Could not {action} the stream: <Text value={error} />
+        <Notice kind="bad" reveal>
+          <Text value={error} />
         </Notice>
       )}
       <div class="dialog-buttons">
-        <button type="button" autofocus onClick={onDone}>
+        <button type="button" autofocus aria-disabled={busy} onClick={cancel}>
           Cancel
         </button>
-        <button type="button" class="danger" aria-disabled={busy} onClick={() => !busy && void confirm()}>
+        <button type="button" class="danger" data-action aria-disabled={busy} onClick={() => !busy && void confirm()}>
           {busy ? busyLabel : `${label} stream`}
         </button>
       </div>

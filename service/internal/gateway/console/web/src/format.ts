@@ -60,6 +60,9 @@ export function formatAgo(time: string | undefined, now: number): string {
 }
 
 const clockFormat = new Intl.DateTimeFormat('en-GB', {
+  day: 'numeric',
+  month: 'short',
+  year: 'numeric',
   hour: '2-digit',
   minute: '2-digit',
   second: '2-digit',
@@ -67,6 +70,7 @@ const clockFormat = new Intl.DateTimeFormat('en-GB', {
 });
 const dateFormat = new Intl.DateTimeFormat('en-GB', { dateStyle: 'medium', timeStyle: 'short' });
 
+/** Formats a date and time to the millisecond. */
 export function formatTime(time: Date): string {
   return Number.isNaN(time.getTime()) ? '–' : clockFormat.format(time);
 }

@@ -1,4 +1,6 @@
-import { health, publishedFrames, serverNow, connectionError } from './replica';
+import { serverNow } from './clock';
+import { Age, connectionError } from './query';
+import { health, healthQuery, publishedFrames } from './replica';
 import { formatBytes, formatCount, formatDate, formatDuration } from './format';
 import { Stat, Notice } from './components';
 import type { Health } from './protocol';
@@ -148,6 +150,7 @@ export function HealthView() {
               : 'This replica is not ready'}
           {!offline && <small> for {formatDuration(serverNow() - Date.parse(h.since))}</small>}
         </h2>
+        {!offline && <Age query={healthQuery} />}
         {!offline && h.reasons.length > 0 && (
           <Notice kind={h.draining ? 'warn' : 'bad'}>
             Reason: <Text value={h.reasons.join('; ')} />
@@ -170,6 +173,7 @@ export function HealthView() {
       {h.channel.kind !== 'in-process' && <OutboxPanel />}
       <section class="panel" aria-labelledby="stats-title">
         <h2 id="stats-title">Statistics</h2>
+        <Age query={healthQuery} />
         <dl class="stats replica-stats">
           <Stat name="Subscriptions">{formatCount(h.hub.subscribers)}</Stat>
           <Stat name="Streams in memory">{formatCount(h.hub.streams)}</Stat>
@@ -188,10 +192,11 @@ export function HealthView() {
             Stream positions, backlog sizes and the outbox come from the database. With a LISTEN connection,{' '}
             <i>Published</i> covers all replicas and SQL, and also counts closes and seals. All other numbers cover only
             this replica since it started. Each browser counts as a subscriber, but an edge counts as one per stream.
-            The console refreshes every 2 seconds while visible. Tables show rates averaged over 10 seconds, and charts
-            show one point per refresh. Per-stream rates exclude ephemeral frames. <i>Unsent</i> is the number of
-            durable frames not yet sent to a stream’s slowest subscriber. It excludes frames in gRPC’s, the network’s
-            and the client’s buffers, so a subscriber can be thousands of frames behind while it shows 0.
+            The console refreshes every 2 seconds while visible, and less often if requests are slow. Data older than 10
+            seconds shows its age. Tables show rates averaged over 10 seconds, and charts show one point per refresh.
+            Per-stream rates exclude ephemeral frames. <i>Unsent</i> is the number of durable frames not yet sent to a
+            stream’s slowest subscriber. It excludes frames in gRPC’s, the network’s and the client’s buffers, so a
+            subscriber can be thousands of frames behind while it shows 0.
           </p>
         </details>
       </section>

@@ -1,38 +1,16 @@
 // The panel that lists a stream's members.
-import { useState } from 'preact/hooks';
-import { errorMessage } from './api';
 import { formatCount } from './format';
-import { usePoll } from './poll';
-import { getPresence, type Member, type StreamName } from './protocol';
+import { getPresence, type StreamName } from './protocol';
+import { QueryStatus, useQuery } from './query';
 import { Text } from './text';
 
 export function Members({ name }: { name: StreamName }) {
-  const [members, setMembers] = useState<Member[]>();
-  const [error, setError] = useState('');
-
-  usePoll(
-    async (abortSignal) => {
-      try {
-        setMembers(await getPresence(name, abortSignal));
-        setError('');
-      } catch (err) {
-        if (!abortSignal.aborted) {
-          setMembers(undefined);
-          setError(errorMessage(err));
-        }
-      }
-    },
-    [name.channel, name.scope],
-  );
-
+  const query = useQuery((signal) => getPresence(name, signal), [name.channel, name.scope]);
+  const members = query.data;
   return (
     <section class="panel members" aria-labelledby="members-title">
       <h3 id="members-title">Members{members?.length ? ` (${formatCount(members.length)})` : ''}</h3>
-      {error !== '' && (
-        <p>
-          Could not load the members: <Text value={error} />
-        </p>
-      )}
+      <QueryStatus query={query} subject="the members" />
       {members?.length === 0 && <p>No subscriber has joined this stream.</p>}
       {members !== undefined && members.length > 0 && (
         <ul tabIndex={0} aria-labelledby="members-title">

@@ -1,7 +1,8 @@
 // Replica-wide statistics and charts.
 import { Chart } from './chart';
 import { abbreviate, formatBytes, formatRate } from './format';
-import { health, receivedFrames, published, subscribers } from './replica';
+import { Age } from './query';
+import { health, healthQuery, receivedFrames, published, subscribers } from './replica';
 
 function Tile({ label, value, unit, hint }: { label: string; value: string; unit?: string; hint: string }) {
   return (
@@ -20,6 +21,7 @@ export function Overview({ compact }: { compact?: boolean }) {
   const status = health.value;
   return (
     <section class={`overview ${compact ? 'compact' : ''}`} aria-label="This replica">
+      <Age query={healthQuery} />
       <dl class="tiles">
         <Tile
           label="Published"

@@ -97,3 +97,16 @@ export function toBase64(bytes: Uint8Array): string {
   }
   return btoa(binary);
 }
+
+/** A payload in the JSON API: text if it is UTF-8, and otherwise Base64. */
+export interface EncodedPayload {
+  payload?: string;
+  payload_base64?: string;
+}
+
+/** Decodes a payload, or only its first `maxLength` characters. That number must be a multiple of 4. */
+export function payloadBytes({ payload, payload_base64 }: EncodedPayload, maxLength?: number): Uint8Array {
+  return payload_base64 === undefined
+    ? new TextEncoder().encode(payload?.slice(0, maxLength))
+    : Uint8Array.from(atob(payload_base64.slice(0, maxLength)), (c) => c.charCodeAt(0));
+}

@@ -1,6 +1,7 @@
 // The parts of the JSON API that the console uses. 64-bit integers are strings, and
 // zero-valued fields may be absent.
-import { get, post } from './api';
+import { ApiError, get, post } from './api';
+import { payloadBytes, type EncodedPayload } from './payload';
 
 /** A position in the form EPOCH-SEQUENCE. */
 export type Position = string;
@@ -87,20 +88,74 @@ export interface Page {
 export const maxPageSize = 1000;
 
 export async function listStreams(
-  query: { channel?: string; size: number; token?: string },
-  signal?: AbortSignal,
+  query: { channel: string; search: string; order: string; size: number; token: string },
+  signal: AbortSignal,
 ): Promise<Page> {
   const response = await get<{ streams?: Stream[]; next_page_token?: string }>(
     'v1/streams',
-    { channel: query.channel, page_size: query.size, page_token: query.token },
+    {
+      channel: query.channel,
+      search: query.search,
+      order: query.order,
+      page_size: query.size,
+      page_token: query.token,
+    },
     signal,
   );
   return { streams: response.streams ?? [], next: response.next_page_token ?? '' };
 }
 
-export async function getStream(name: StreamName, signal?: AbortSignal): Promise<Stream> {
-  const response = await get<{ stream: Stream }>('v1/streams/get', { ...name }, signal);
-  return response.stream;
+/** Returns null if the stream does not exist. */
+export async function getStream(name: StreamName, signal: AbortSignal): Promise<Stream | null> {
+  try {
+    return (await get<{ stream: Stream }>('v1/streams/get', { ...name }, signal)).stream;
+  } catch (err) {
+    if (err instanceof ApiError && err.reason === 'STREAM_NOT_FOUND') {
+      return null;
+    }
+    throw err;
+  }
+}
+
+/** A durable frame, with the same fields as in fanfare.js. */
+export interface StoredFrame {
+  position: Position;
+  payload: Uint8Array;
+  contentType: string;
+  eventType: string;
+  headers: Record<string, string>;
+  created: Date;
+}
+
+interface EncodedFrame extends EncodedPayload {
+  position: Position;
+  content_type: string;
+  event_type: string;
+  headers: Record<string, string>;
+  created: string;
+}
+
+/** Reads up to `limit` frames. An empty `after` starts at the oldest frame. */
+export async function readFrames(
+  name: StreamName,
+  after: Position,
+  limit: number,
+  signal: AbortSignal,
+): Promise<{ frames: StoredFrame[]; next: Position; gap: boolean }> {
+  const page = await get<{ frames: EncodedFrame[]; next: Position; gap?: object }>(
+    'v1/frames',
+    { ...name, after, limit },
+    signal,
+  );
+  const frames = page.frames.map((frame) => ({
+    position: frame.position,
+    payload: payloadBytes(frame),
+    contentType: frame.content_type,
+    eventType: frame.event_type,
+    headers: frame.headers,
+    created: new Date(frame.created),
+  }));
+  return { frames, next: page.next, gap: page.gap !== undefined };
 }
 
 export interface Member {
@@ -108,7 +163,7 @@ export interface Member {
   info?: string;
 }
 
-export async function getPresence(name: StreamName, signal?: AbortSignal): Promise<Member[]> {
+export async function getPresence(name: StreamName, signal: AbortSignal): Promise<Member[]> {
   const response = await get<{ members?: Member[] }>('v1/presence', { ...name }, signal);
   return response.members ?? [];
 }
@@ -147,4 +202,9 @@ export function streamKey(s: { channel: string; scope?: string }): string {
 
 export function streamName(s: { channel: string; scope?: string }): StreamName {
   return { channel: s.channel, scope: s.scope ?? '' };
+}
+
+/** Whether only Fanfare itself writes to the stream. */
+export function isReserved(name: StreamName): boolean {
+  return name.channel.startsWith('fanfare.');
 }

@@ -1,17 +1,21 @@
 // The form that publishes a frame.
-import { useId, useRef, useState } from 'preact/hooks';
-import { ApiError, errorMessage } from './api';
+import { useEffect, useId, useRef, useState } from 'preact/hooks';
+import { ApiError, errorMessage, failureMessage } from './api';
 import { formatBytes } from './format';
 import { Notice } from './components';
 import { toBase64 } from './payload';
 import { publish, type FrameInput, type Published, type StreamName } from './protocol';
 import { streamLink } from './route';
+import { token } from './session';
 import { Text } from './text';
 
 interface Failure {
   /** The name of the invalid form control, or empty if the error is not about a control. */
   control: string;
+  /** The cause, to show beside that control. */
   message: string;
+  /** The outcome and its cause. */
+  summary: string;
 }
 
 interface Props {
@@ -22,6 +26,8 @@ interface Props {
   fixedStream?: boolean;
   /** Collapses the advanced options. */
   collapsed?: boolean;
+  /** Disables publishing, because the stream is sealed. */
+  sealed?: boolean;
   onPublished?: (name: StreamName) => void;
 }
 
@@ -37,8 +43,16 @@ const controlsByField: Record<string, string> = {
   ephemeral: 'ephemeral',
 };
 
-export function PublishForm({ stream, text = '', fixedStream = false, collapsed = false, onPublished }: Props) {
+export function PublishForm({
+  stream,
+  text = '',
+  fixedStream = false,
+  collapsed = false,
+  sealed = false,
+  onPublished,
+}: Props) {
   const form = useRef<HTMLFormElement>(null);
+  const submitButton = useRef<HTMLButtonElement>(null);
   const advancedOptions = useRef<HTMLDetailsElement>(null);
   // Preserves the typed payload when the user switches from Text to File and back.
   const draft = useRef(text);
@@ -48,10 +62,17 @@ export function PublishForm({ stream, text = '', fixedStream = false, collapsed 
   const [busy, setBusy] = useState(false);
   const [failure, setFailure] = useState<Failure>();
   const [result, setResult] = useState<{ frame: FrameInput; response: Published }>();
+  useEffect(() => setResult(undefined), [token.value]);
+
+  // The file input is empty whenever it appears.
+  const chooseSource = (isFile: boolean) => {
+    setFromFile(isFile);
+    setFile(undefined);
+  };
 
   const submit = async (event: Event) => {
     event.preventDefault();
-    if (busy) {
+    if (busy || sealed) {
       return;
     }
     const fields = new FormData(form.current!);
@@ -61,8 +82,7 @@ export function PublishForm({ stream, text = '', fixedStream = false, collapsed 
     setResult(undefined);
     try {
       if (fromFile && !file) {
-        setFailure({ control: 'payload', message: 'choose a file first' });
-        return;
+        throw new ApiError('choose a file first', 0, '', 'payload');
       }
       const headers = parseHeaders(value('headers'));
       const payload = fromFile ? new Uint8Array(await file!.arrayBuffer()) : new TextEncoder().encode(value('payload'));
@@ -88,7 +108,8 @@ export function PublishForm({ stream, text = '', fixedStream = false, collapsed 
       }
       // Server errors use field paths such as "frame.channel". Remove the "frame." prefix
       // for display.
-      setFailure({ control, message: errorMessage(err).replace(/\bframe\.(?=[a-z])/, '') });
+      const shorten = (message: string) => message.replace(/\bframe\.(?=[a-z])/, '');
+      setFailure({ control, message: shorten(errorMessage(err)), summary: shorten(failureMessage('publish', err)) });
     } finally {
       setBusy(false);
     }
@@ -97,7 +118,7 @@ export function PublishForm({ stream, text = '', fixedStream = false, collapsed 
   const handleKeyDown = (event: KeyboardEvent) => {
     if (event.key === 'Enter' && (event.ctrlKey || event.metaKey) && !event.isComposing) {
       event.preventDefault();
-      form.current!.requestSubmit();
+      submitButton.current!.click(); // so that dropRepeatedClicks applies
     }
   };
 
@@ -117,10 +138,10 @@ export function PublishForm({ stream, text = '', fixedStream = false, collapsed 
         <legend>Payload</legend>
         <div class="choices">
           <label>
-            <input type="radio" name="source" checked={!fromFile} onChange={() => setFromFile(false)} /> Text
+            <input type="radio" name="source" checked={!fromFile} onChange={() => chooseSource(false)} /> Text
           </label>
           <label>
-            <input type="radio" name="source" checked={fromFile} onChange={() => setFromFile(true)} /> File
+            <input type="radio" name="source" checked={fromFile} onChange={() => chooseSource(true)} /> File
           </label>
         </div>
         {fromFile ? (
@@ -202,10 +223,10 @@ export function PublishForm({ stream, text = '', fixedStream = false, collapsed 
         </label>
       </details>
       <div class="submit">
-        <button type="submit" class="primary" aria-disabled={busy}>
-          {busy ? 'Publishing…' : 'Publish'}
+        <button ref={submitButton} type="submit" class="primary" data-action aria-disabled={busy || sealed}>
+          {busy ? 'Publishing…' : sealed ? 'The stream is sealed' : 'Publish'}
         </button>
-        <Outcome failure={failure} result={result} fixedStream={fixedStream} />
+        <Outcome key={failure ?? result} failure={failure} result={result} fixedStream={fixedStream} />
       </div>
     </form>
   );
@@ -238,8 +259,8 @@ function Outcome(props: {
 }) {
   if (props.failure) {
     return (
-      <Notice kind="bad">
-        Publish failed: <Text value={props.failure.message} />
+      <Notice kind="bad" reveal>
+        <Text value={props.failure.summary} />
       </Notice>
     );
   }
@@ -248,7 +269,7 @@ function Outcome(props: {
   }
   const { frame, response } = props.result;
   return (
-    <Notice kind="good">
+    <Notice kind="good" reveal>
       {frame.ephemeral ? (
         'Published, not stored.'
       ) : (

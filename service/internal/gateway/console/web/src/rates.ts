@@ -27,14 +27,16 @@ export class Counter {
     }
   }
 
-  /** The per-second rate over the last rateWindow, or undefined if that window has fewer than two readings. */
+  /** The per-second rate over the last rateWindow, or else over the last two readings. Undefined with fewer. */
   rate(): number | undefined {
-    const last = this.readings.at(-1);
-    if (!last) {
+    const [previous, last] = [this.readings.at(-2), this.readings.at(-1)];
+    if (!previous || !last) {
       return undefined;
     }
-    const first = this.readings.find((r) => r.at >= last.at - rateWindow)!;
-    return last === first ? undefined : perSecond(first, last);
+    return perSecond(
+      this.readings.find((r) => r === previous || r.at >= last.at - rateWindow)!,
+      last,
+    );
   }
 
   /** The rates between consecutive readings. */

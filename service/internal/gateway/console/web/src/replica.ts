@@ -1,15 +1,14 @@
 // Polls the replica's health and records its history for the charts.
-import { signal } from '@preact/signals';
+import { batch, computed, effect, untracked } from '@preact/signals';
 import { getHealth, errorMessage } from './api';
-import { poll, pollInterval } from './poll';
+import { clockOffset } from './clock';
 import type { Health } from './protocol';
+import { connectionError, Query, recoveries } from './query';
 import { chartWindow, Counter } from './rates';
 
-export const health = signal<Health | undefined>(undefined);
-/** The error of the last health request, or empty. */
-export const connectionError = signal('');
-/** How far the server's clock is ahead of this machine's, in milliseconds. */
-export const clockOffset = signal(0);
+/** With this timeout and the interval of two seconds, a frozen server shows as offline within ten. */
+export const healthQuery = new Query(getHealth<Health>, { timeout: 6000, isHealth: true });
+export const health = computed(() => healthQuery.data);
 
 /** The history of publishedFrames. */
 export const published = new Counter();
@@ -23,39 +22,42 @@ export function publishedFrames(h: Health): number {
   return h.channel.announcements ?? h.published;
 }
 
-export function serverNow(): number {
-  return Date.now() + clockOffset.value;
+export function watchReplica(): () => void {
+  let previous: Health | undefined;
+  const dispose = effect(() => {
+    const { data, error } = healthQuery;
+    untracked(() => {
+      if (error) {
+        connectionError.value = errorMessage(error);
+      } else if (data) {
+        batch(() => record(data, previous));
+        previous = data;
+      }
+    });
+  });
+  const stop = healthQuery.start();
+  return () => {
+    stop();
+    dispose();
+  };
 }
 
-export function watchReplica(): () => void {
-  return poll(
-    async (abortSignal) => {
-      let latest: Health;
-      try {
-        latest = await getHealth<Health>(abortSignal);
-      } catch (err) {
-        if (!abortSignal.aborted) {
-          connectionError.value = errorMessage(err);
-        }
-        throw err;
-      }
-      if (health.value && health.value.started !== latest.started) {
-        // The replica restarted or a different one responded, so the recorded history no
-        // longer applies.
-        published.readings.length = receivedFrames.readings.length = subscribers.length = 0;
-      }
-      const now = performance.now();
-      published.record(BigInt(publishedFrames(latest)), now);
-      receivedFrames.record(BigInt(latest.hub.frames), now);
-      subscribers.push({ at: now, value: latest.hub.subscribers });
-      while (subscribers[0] && subscribers[0].at < now - chartWindow) {
-        subscribers.shift();
-      }
-      connectionError.value = '';
-      clockOffset.value = Date.parse(latest.now) - Date.now();
-      health.value = latest;
-    },
-    pollInterval,
-    /* isPublic */ true,
-  );
+function record(latest: Health, previous: Health | undefined) {
+  if (previous && previous.started !== latest.started) {
+    // The replica restarted or a different one responded, so the recorded history no
+    // longer applies.
+    published.readings.length = receivedFrames.readings.length = subscribers.length = 0;
+  }
+  const now = performance.now();
+  published.record(BigInt(publishedFrames(latest)), now);
+  receivedFrames.record(BigInt(latest.hub.frames), now);
+  subscribers.push({ at: now, value: latest.hub.subscribers });
+  while (subscribers[0] && subscribers[0].at < now - chartWindow) {
+    subscribers.shift();
+  }
+  if (connectionError.value !== '' || (latest.store.available && previous?.store.available === false)) {
+    recoveries.value++;
+  }
+  connectionError.value = '';
+  clockOffset.value = Date.parse(latest.now) - Date.now();
 }

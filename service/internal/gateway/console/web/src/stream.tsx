@@ -1,55 +1,48 @@
 // The page for one stream: its statistics, live frames, charts, members and a publish form.
 import { useMemo, useState } from 'preact/hooks';
-import { ApiError, errorMessage } from './api';
 import { Chart } from './chart';
+import { serverNow } from './clock';
 import { EndStreamDialog, type EndAction } from './dialogs';
 import { formatAgo, formatCount, formatDate, formatRate } from './format';
 import { Stat, Notice } from './components';
 import { Members } from './members';
-import { usePoll } from './poll';
-import { backlogSize, epochOf, getStream, sequenceOf, streamKey, type Stream, type StreamName } from './protocol';
+import { backlogSize, getStream, isReserved, sequenceOf, type Stream, type StreamName } from './protocol';
 import { PublishForm } from './publish';
+import { Age, QueryStatus, useQuery } from './query';
 import { chartWindow, Counter } from './rates';
-import { serverNow, connectionError } from './replica';
 import { link } from './route';
 import { TailView } from './tail-view';
-import { StreamText, Text } from './text';
+import { StreamText } from './text';
 
-interface StreamState {
-  stream: Stream | undefined;
-  error: string;
-}
-
+/** Give this component a key that changes with `name`. */
 export function StreamView({ name }: { name: StreamName }) {
-  const [state, setState] = useState<StreamState>();
-  const [action, setAction] = useState<EndAction>();
-  const counter = useMemo(() => new Counter(), [name.channel, name.scope]);
-  const unsentHistory = useMemo<{ at: number; value: number }[]>(() => [], [name.channel, name.scope]);
+  const [dialog, setDialog] = useState<{ action: EndAction; stream: Stream }>();
+  const counter = useMemo(() => new Counter(), []);
+  const unsentHistory = useMemo<{ at: number; value: number }[]>(() => [], []);
 
-  usePoll(
-    async (abortSignal) => {
-      let nextState: StreamState;
-      try {
-        const stream = await getStream(name, abortSignal);
-        const at = performance.now();
-        counter.record(sequenceOf(stream.head), at);
-        unsentHistory.push({ at, value: Number(stream.behind ?? 0) });
-        while (unsentHistory[0] && unsentHistory[0].at < at - chartWindow) {
-          unsentHistory.shift();
-        }
-        nextState = { stream, error: '' };
-      } catch (err) {
-        const missing = err instanceof ApiError && err.status === 404;
-        nextState = { stream: missing ? undefined : state?.stream, error: missing ? '' : errorMessage(err) };
-      }
-      if (!abortSignal.aborted) {
-        setState(nextState);
-      }
-    },
-    [name.channel, name.scope],
-  );
+  const query = useQuery(async (signal) => {
+    const stream = await getStream(name, signal);
+    const at = performance.now();
+    counter.record(stream ? sequenceOf(stream.head) : 0n, at);
+    unsentHistory.push({ at, value: Number(stream?.behind ?? 0) });
+    while (unsentHistory[0] && unsentHistory[0].at < at - chartWindow) {
+      unsentHistory.shift();
+    }
+    return stream;
+  }, []);
 
-  const stream = state?.stream;
+  const stream = query.data ?? undefined;
+  const reserved = isReserved(name);
+  // These buttons use aria-disabled, because the disabled attribute would remove keyboard focus.
+  const endButton = (action: EndAction, applies: boolean) => ({
+    'data-action': true,
+    'aria-disabled': !stream || !applies,
+    onClick: () => stream && applies && setDialog({ action, stream }),
+  });
+  const closeDialog = () => {
+    setDialog(undefined);
+    query.refresh();
+  };
   return (
     <>
       <section class="panel stream-head" aria-labelledby="stream-title">
@@ -63,32 +56,21 @@ export function StreamView({ name }: { name: StreamName }) {
             <a class="button" href={link('streams', { channel: name.channel })}>
               Streams in this channel
             </a>
-            {/* These buttons use aria-disabled, because the disabled attribute would remove keyboard focus. */}
-            <button
-              type="button"
-              name="seal"
-              aria-disabled={!stream || stream.sealed === true}
-              onClick={() => stream && !stream.sealed && setAction('seal')}
-            >
-              Seal stream…
-            </button>
-            <button
-              type="button"
-              class="danger"
-              aria-disabled={!stream || stream.closed === true}
-              onClick={() => stream && !stream.closed && setAction('close')}
-            >
-              Close stream…
-            </button>
+            {!reserved && (
+              <>
+                <button type="button" name="seal" {...endButton('seal', !stream?.sealed && !stream?.closed)}>
+                  Seal stream…
+                </button>
+                <button type="button" class="danger" {...endButton('close', !stream?.closed)}>
+                  Close stream…
+                </button>
+              </>
+            )}
           </div>
         </div>
-        {state && state.error !== '' && connectionError.value === '' && (
-          <Notice kind="bad">
-            Could not load the stream: <Text value={state.error} />
-          </Notice>
-        )}
-        {state && !stream && state.error === '' && (
-          <Notice kind="warn">This stream does not exist yet. Publishing a frame creates it.</Notice>
+        {(query.data !== undefined || query.error !== undefined) && <QueryStatus query={query} subject="the stream" />}
+        {query.data === null && (
+          <Notice kind="warn">This stream does not exist yet.{!reserved && ' Publishing a frame creates it.'}</Notice>
         )}
         {stream?.closed && <Notice kind="warn">The stream is closed. The next publish opens it again.</Notice>}
         {stream?.sealed && (
@@ -97,9 +79,10 @@ export function StreamView({ name }: { name: StreamName }) {
         <StreamStats stream={stream} counter={counter} />
       </section>
       <div class="columns">
-        <TailView name={name} epoch={stream ? epochOf(stream.head) : undefined} />
+        <TailView name={name} stream={stream} />
         <div class="column">
           <section class="panel" aria-label="Charts">
+            <Age query={query} />
             <Chart
               title="Frames"
               unit="/s"
@@ -111,15 +94,18 @@ export function StreamView({ name }: { name: StreamName }) {
               series={[{ label: 'slowest subscriber', color: '--series-3', points: unsentHistory }]}
             />
           </section>
-          {/* Reserved streams have no members. */}
-          {!name.channel.startsWith('fanfare.') && <Members key={streamKey(name)} name={name} />}
-          <section class="panel" aria-labelledby="publish-title">
-            <h3 id="publish-title">Publish to this stream</h3>
-            <PublishForm stream={name} fixedStream collapsed />
-          </section>
+          {!reserved && (
+            <>
+              <Members name={name} />
+              <section class="panel" aria-labelledby="publish-title">
+                <h3 id="publish-title">Publish to this stream</h3>
+                <PublishForm stream={name} fixedStream collapsed sealed={stream?.sealed} onPublished={query.refresh} />
+              </section>
+            </>
+          )}
         </div>
       </div>
-      {action && stream && <EndStreamDialog action={action} stream={stream} onDone={() => setAction(undefined)} />}
+      {dialog && <EndStreamDialog {...dialog} onDone={closeDialog} />}
     </>
   );
 }

@@ -1,81 +1,67 @@
 // The view of all streams.
-import { useState, useEffect, useMemo } from 'preact/hooks';
-import { token, tokenPrompt } from './api';
+import { useState } from 'preact/hooks';
 import { AwaitedStreams } from './awaited';
-import { TokenCommand } from './dialogs';
-import { abbreviate, formatAgo, formatCount, formatRate, pluralize } from './format';
-import { listing, listingDenied, listingError, searchLoader, pageLoader, type Row } from './listing';
-import { Notice, Pagination } from './components';
-import { usePoll } from './poll';
-import { backlogSize, sequenceOf, streamKey, streamName } from './protocol';
-import { serverNow, connectionError } from './replica';
+import { serverNow } from './clock';
+import { TokenCommand } from './commands';
+import { abbreviate, formatAgo, formatCount, formatRate } from './format';
+import { useListing, type Listing, type Row, type SortOrder } from './listing';
+import { EmptyPage, Pagination } from './components';
+import { backlogSize, maxPageSize, sequenceOf, streamKey, streamName } from './protocol';
+import { QueryStatus } from './query';
 import { link, replaceRoute, route, streamLink } from './route';
 import { Overview } from './overview';
 import { Sparkline } from './chart';
 import { StreamText, Text } from './text';
 import { Welcome } from './welcome';
 
-type SortOrder = 'name' | 'rate' | 'subscribers' | 'behind';
-
 export function StreamsView() {
-  const query = route.value.query.get('q') ?? '';
+  const search = route.value.query.get('q') ?? '';
   const channel = route.value.query.get('channel') ?? '';
-  const [pageTokens, setPageTokens] = useState<string[]>([]);
   const [order, setOrder] = useState<SortOrder>('name');
-  const pageToken = pageTokens.at(-1) ?? '';
+  const listing = useListing(channel, search, order);
+  const { query, rows, pages } = listing;
 
-  useEffect(() => setPageTokens([]), [query, channel]);
-  useEffect(() => {
-    listing.value = undefined;
-  }, [query, channel, pageToken]);
-  const load = useMemo(
-    () => (query === '' ? pageLoader(channel, pageToken) : searchLoader(query)),
-    [query, channel, pageToken],
-  );
-  const pollIntervalMs = query === '' ? 2000 : 3000;
-  usePoll(load, [load], pollIntervalMs);
-
-  const list = listing.value;
-  // The key discards an administrator's data when the token changes.
-  const awaited = <AwaitedStreams key={token.value} search={query || channel} />;
-  if (list && list.rows.length === 0 && query === '' && channel === '' && pageToken === '') {
+  const awaited = <AwaitedStreams search={search || channel} />;
+  const status = <QueryStatus query={query} subject="the streams" />;
+  if (rows?.length === 0 && search === '' && channel === '' && pages.token === '') {
     return (
       <>
+        {status}
         <Welcome />
         {awaited}
       </>
     );
   }
+  // The table stays while another order loads, so that its header keeps the keyboard focus.
+  const showsTable = rows ? rows.length > 0 : query.error === undefined;
   return (
     <>
       <Overview compact />
       <section class="panel" aria-labelledby="streams-title">
         <div class="panel-head">
           <h2 id="streams-title">Streams</h2>
-          <Search query={query} channel={channel} />
+          <Search query={search} channel={channel} onRepeat={query.refresh} />
         </div>
-        {listingError.value !== '' && connectionError.value === '' && (
-          <Notice kind="bad">
-            Could not list streams: <Text value={listingError.value} />
-          </Notice>
-        )}
-        {listingError.value !== '' && listingDenied.value && <TokenCommand />}
-        <FilterSummary query={query} channel={channel} />
-        {list && list.rows.length > 0 && <Table rows={sortRows(list.rows, order)} order={order} onSort={setOrder} />}
-        {!list && listingError.value === '' && (
-          <p class="empty">{tokenPrompt.value === '' ? 'Loading streams…' : 'Sign in to see the streams.'}</p>
-        )}
-        {list && <Pagination tokens={pageTokens} next={list.next} onChange={setPageTokens} />}
+        {rows && status}
+        <FilterSummary search={search} channel={channel} order={order} listing={listing} />
+        {showsTable && <Table rows={rows ?? []} order={order} onSort={setOrder} />}
+        {!rows && status}
+        {query.denied && <TokenCommand />}
+        {rows?.length === 0 && <EmptyPage pages={pages}>No match.</EmptyPage>}
+        <Pagination pages={pages} next={listing.next} />
       </section>
       {awaited}
     </>
   );
 }
 
-function Search({ query, channel }: { query: string; channel: string }) {
+function Search({ query, channel, onRepeat }: { query: string; channel: string; onRepeat: () => void }) {
   const submit = (event: Event) => {
     event.preventDefault();
     const text = String(new FormData(event.currentTarget as HTMLFormElement).get('q') ?? '').trim();
+    if (text === query && channel === '') {
+      onRepeat();
+    }
     replaceRoute(link('streams', text === '' ? {} : { q: text }));
   };
   return (
@@ -87,7 +73,7 @@ function Search({ query, channel }: { query: string; channel: string }) {
         type="search"
         key={query + channel}
         defaultValue={query || channel}
-        placeholder="channel or scope"
+        placeholder="channel/scope, or a part"
         spellcheck={false}
       />
       <button type="submit">Search</button>
@@ -100,51 +86,31 @@ function Search({ query, channel }: { query: string; channel: string }) {
   );
 }
 
-/** Describes the active search or channel filter. */
-function FilterSummary({ query, channel }: { query: string; channel: string }) {
-  const list = listing.value;
-  if (!list || (query === '' && channel === '')) {
+/** Describes the active search or channel filter, and the limit of a sorted list. */
+function FilterSummary(props: { search: string; channel: string; order: SortOrder; listing: Listing }) {
+  const { search, channel, order, listing } = props;
+  if (!listing.rows || (search === '' && channel === '' && !listing.limited)) {
     return null;
   }
-  let summary;
-  if (channel !== '') {
-    summary = (
-      <>
-        Streams in channel <Text value={channel} />.
-      </>
-    );
-  } else if (list.rows.length === 0) {
-    summary = (
-      <>
-        No match for “<Text value={query} />” in {pluralize(list.searched, 'stream')}.
-      </>
-    );
-  } else {
-    summary = (
-      <>
-        {pluralize(list.rows.length, 'stream')} with “<Text value={query} />” in the channel or scope.
-      </>
-    );
-  }
+  const limit = formatCount(maxPageSize);
   return (
     <p class="filter-summary" role="status">
-      {summary}
-      {list.truncated &&
-        ` Results are incomplete (${formatCount(list.searched)} streams scanned). Try a more specific search.`}
+      {channel !== '' && (
+        <>
+          Streams in channel <Text value={channel} />.{' '}
+        </>
+      )}
+      {search !== '' && (
+        <>
+          Streams with “<Text value={search} />” in their name.{' '}
+        </>
+      )}
+      {listing.limited &&
+        (order === 'rate'
+          ? `Ranking the ${limit} streams that were updated last.`
+          : `Showing the first ${limit} streams in this order.`)}
     </p>
   );
-}
-
-function sortRows(rows: Row[], order: SortOrder): Row[] {
-  const sortValues: Record<Exclude<SortOrder, 'name'>, (r: Row) => number> = {
-    rate: (r) => r.counter.rate() ?? 0,
-    subscribers: (r) => r.stream.subscribers ?? 0,
-    behind: (r) => Number(r.stream.behind ?? 0),
-  };
-  if (order === 'name') {
-    return rows;
-  }
-  return [...rows].sort((a, b) => sortValues[order](b) - sortValues[order](a));
 }
 
 function SortHeader(props: {

@@ -1,20 +1,29 @@
 // Renders a stream's most recent frames (the live tail) as expandable rows, newest first.
 import { useEffect, useMemo, useRef, useState } from 'preact/hooks';
-import { formatBytes, formatTime, pluralize } from './format';
+import { Notice } from './components';
+import { formatBytes, formatCount, formatTime, pluralize } from './format';
 import { formatFull, formatPreview } from './payload';
-import type { StreamName } from './protocol';
+import { backlogSize, sequenceOf, type Stream, type StreamName } from './protocol';
+import { connectionError } from './query';
 import { Tail, type Item, type Note, type FrameItem } from './tail';
-import type { Frame, SubscriptionStatus } from './fanfare-module';
+import type { SubscriptionStatus } from './fanfare-module';
 import { escapeText, Text } from './text';
 
 /** The minimum time between screen reader announcements, in milliseconds. */
 const announceInterval = 3000;
 
-export function TailView({ name, epoch }: { name: StreamName; epoch: string | undefined }) {
+export function TailView({ name, stream }: { name: StreamName; stream: Stream | undefined }) {
   const tail = useMemo(() => new Tail(name), [name.channel, name.scope]);
   useEffect(() => tail.watch(), [tail]);
-  useEffect(() => tail.resubscribeIfRecreated(epoch), [tail, epoch]);
+  useEffect(() => tail.resubscribeIfRecreated(stream?.head), [tail, stream]);
   const paused = tail.paused.value;
+  const list = useRef<HTMLOListElement>(null);
+  // Older frames are added below the visible part of the list, so scroll to where they begin.
+  const loadOlder = async () => {
+    const lastRow = list.current?.lastElementChild as HTMLElement | undefined;
+    await tail.loadOlder();
+    requestAnimationFrame(() => list.current?.scrollTo({ top: lastRow?.offsetTop }));
+  };
   return (
     <section class="panel tail" aria-labelledby="tail-title">
       <div class="panel-head">
@@ -26,39 +35,74 @@ export function TailView({ name, epoch }: { name: StreamName; epoch: string | un
           <button
             type="button"
             class={`small ${paused ? 'primary' : ''}`}
-            aria-pressed={paused}
+            name="pause"
             onClick={() => (paused ? tail.resume() : tail.pause())}
           >
-            Pause{paused && tail.pendingCount.value > 0 && ` (${tail.pendingCount.value} new)`}
+            {paused ? 'Resume' : 'Pause'}
+            {paused && tail.pendingCount.value > 0 && ` (${tail.pendingCount.value} new)`}
           </button>
         </div>
       </div>
       <p class="tail-state">
-        <StatusText status={tail.status.value} /> {paused ? 'Paused; new frames are buffered.' : 'Newest first.'}
+        <StatusText status={tail.status.value} /> {paused ? 'Paused; new frames are not shown.' : 'Newest first.'}
       </p>
       <Announcer tail={tail} />
       {tail.renderedItems.value.length === 0 ? (
-        <p class="empty">No frames yet. New frames appear here as they are published.</p>
+        <p class="empty">New frames appear here as they are published.</p>
       ) : (
-        <ol class="tail-list" tabIndex={0} aria-label="Frames, newest first" reversed>
+        <ol ref={list} class="tail-list" tabIndex={0} aria-label="Frames, newest first" reversed>
           {tail.renderedItems.value.map((item) => (
             <Row key={item.key} item={item} />
           ))}
         </ol>
       )}
+      {stream && !stream.closed && <OlderFrames tail={tail} stream={stream} onLoad={loadOlder} />}
     </section>
   );
+}
+
+/** Says what precedes the frames in the list, and offers to load it. */
+function OlderFrames({ tail, stream, onLoad }: { tail: Tail; stream: Stream; onLoad: () => void }) {
+  const { loading, error } = tail.olderFrames.value;
+  const position = tail.oldestPosition;
+  const oldestStored = BigInt(stream.oldest ?? 1);
+  const remaining = position ? sequenceOf(position) - oldestStored : 0n;
+  if (remaining > 0n) {
+    return (
+      <>
+        <p class="tail-state tail-older">
+          {formatCount(remaining)} older {remaining === 1n ? 'frame is' : 'frames are'} stored.{' '}
+          <button type="button" class="small" aria-disabled={loading} onClick={onLoad}>
+            {loading ? 'Loading…' : 'Load older frames'}
+          </button>
+        </p>
+        {error !== '' && (
+          <Notice kind="bad" reveal>
+            <Text value={error} />
+          </Notice>
+        )}
+      </>
+    );
+  }
+  const trimmed = position ? sequenceOf(position) > 1n : oldestStored > 1n && backlogSize(stream) === 0n;
+  return trimmed ? (
+    <p class="tail-state tail-older">Earlier frames were trimmed and can no longer be replayed.</p>
+  ) : null;
 }
 
 function StatusText({ status }: { status: SubscriptionStatus }) {
   switch (status.state) {
     case 'open':
-      return <>Live.</>;
+      // The health check notices a silent server sooner than the subscription does.
+      if (connectionError.value !== '') {
+        return <span class="age">Not live: the server does not respond.</span>;
+      }
+      return status.listening ? <>Live.</> : <span class="age">Not live: the server has lost its database.</span>;
     case 'waiting':
       return (
-        <>
+        <span class="age">
           Reconnecting: <Text value={status.error?.message ?? 'no response'} />.
-        </>
+        </span>
       );
     case 'paused':
       return <>Disconnected while the page is hidden.</>;
@@ -172,7 +216,7 @@ function FrameDetails({ item: { frame, payload } }: { item: FrameItem }) {
   );
 }
 
-function downloadPayload(frame: Frame, payload: Uint8Array) {
+function downloadPayload(frame: FrameItem['frame'], payload: Uint8Array) {
   const url = URL.createObjectURL(new Blob([payload as BlobPart]));
   const link = document.createElement('a');
   link.href = url;

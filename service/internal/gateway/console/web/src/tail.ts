@@ -1,16 +1,11 @@
 // The state of the view that shows a stream's frames as they arrive, like tail -f. The buffer
 // of frames is bounded, and rendering is throttled.
-import { batch, effect, signal, untracked } from '@preact/signals';
-import { token, promptForToken } from './api';
-import {
-  loadFanfare,
-  type Client,
-  type Frame,
-  type SubscribeOptions,
-  type Subscription,
-  type SubscriptionStatus,
-} from './fanfare-module';
-import type { StreamName } from './protocol';
+import { batch, signal } from '@preact/signals';
+import { failureMessage, withTimeout } from './api';
+import { loadFanfare, type Client, type Frame, type SubscribeOptions, type SubscriptionStatus } from './fanfare-module';
+import { framesBefore, positionAfterClose } from './history';
+import { epochOf, type Position, type StreamName } from './protocol';
+import { rejectToken, token } from './session';
 
 /** Buffer limits. The oldest items are dropped first. */
 const maxItems = 300;
@@ -21,6 +16,8 @@ const itemOverheadBytes = 1000;
 const renderInterval = 200;
 /** The number of recent frames to load initially. */
 const initialFrames = 50;
+/** The wait before another attempt to subscribe, in milliseconds. */
+const retryDelay = 2000;
 
 interface ItemBase {
   key: number;
@@ -29,7 +26,7 @@ interface ItemBase {
 
 export interface FrameItem extends ItemBase {
   kind: 'frame';
-  frame: Frame;
+  frame: Pick<Frame, 'position' | 'created' | 'contentType' | 'eventType' | 'headers'>;
   payload: Uint8Array;
 }
 
@@ -37,11 +34,13 @@ export interface Note extends ItemBase {
   kind: 'note' | 'gap' | 'error';
   text: string;
   at: Date;
+  /** True if the frames before this note are no longer in the stream. */
+  endsHistory: boolean;
 }
 
 export type Item = FrameItem | Note;
 
-type Start = Pick<SubscribeOptions, 'after' | 'last' | 'from'>;
+type Start = Pick<SubscribeOptions, 'after' | 'last'>;
 
 export class Tail {
   /** The rendered items, newest first. */
@@ -52,6 +51,7 @@ export class Tail {
   readonly status = signal<SubscriptionStatus>({ state: 'connecting', listening: true });
   /** The total number of frames rendered. */
   readonly renderedCount = signal(0);
+  readonly olderFrames = signal({ loading: false, error: '' });
 
   private items: Item[] = [];
   private bytes = 0;
@@ -59,43 +59,58 @@ export class Tail {
   private receivedCount = 0;
   private renderTimer = 0;
   private client: Client | undefined;
-  private subscription: Subscription | undefined;
-  /** Incremented by open() and unsubscribe(), so that an unfinished open() can tell that it is obsolete. */
-  private generation = 0;
-  /** Where the latest subscription started. Used to resubscribe if no position was received. */
-  private start: Start = { last: initialFrames };
-  /** If the subscription ended because the stream was sealed, the stream's epoch at that time. */
-  private sealedEpoch: string | undefined;
+  private readonly token = token.peek();
+  private stopped = false;
+  /** If the subscription ended because the stream was sealed, the stream's last position. */
+  private sealedAt: Position | undefined;
 
   constructor(private readonly name: StreamName) {}
 
-  /** Subscribes, and resubscribes whenever the auth token changes. Returns an unsubscribe function. */
+  /** Subscribes, and returns a function that unsubscribes for good. */
   watch(): () => void {
-    const dispose = effect(() => {
-      void token.value; // reading the signal makes the effect run again when the token changes
-      untracked(() => {
-        const after = this.subscription?.position;
-        this.unsubscribe();
-        void this.open(after ? { after } : this.start);
-      });
-    });
+    void this.open(async () => ({ last: initialFrames }));
     return () => {
-      dispose();
-      this.unsubscribe();
+      this.stopped = true;
+      this.client?.close();
       clearTimeout(this.renderTimer);
     };
   }
 
-  /**
-   * Subscribes again if a sealed stream has been replaced by a new stream with the same
-   * name. That is the case if `epoch`, the stream's current epoch, differs from
-   * sealedEpoch.
-   */
-  resubscribeIfRecreated(epoch: string | undefined) {
-    if (epoch && this.sealedEpoch && epoch !== this.sealedEpoch) {
-      this.unsubscribe();
-      void this.open({ last: initialFrames });
+  /** Subscribes again if `head` shows that a sealed stream has since been closed or replaced. */
+  resubscribeIfRecreated(head: Position | undefined) {
+    if (head && this.sealedAt && epochOf(head) !== epochOf(this.sealedAt)) {
+      this.followAfterClose(this.sealedAt);
+      this.sealedAt = undefined;
     }
+  }
+
+  /** The oldest durable frame that is rendered, unless the stream has been replaced since. */
+  get oldestPosition(): Position | undefined {
+    const items = this.renderedItems.value;
+    const index = items.findLastIndex((item) => item.kind === 'frame' && item.frame.position);
+    const replaced = items.slice(0, index).some((item) => item.kind !== 'frame' && item.endsHistory);
+    return replaced ? undefined : (items[index] as FrameItem | undefined)?.frame.position;
+  }
+
+  /** Adds older frames to the rendered items. That pauses the tail, because resuming discards them. */
+  async loadOlder() {
+    const position = this.oldestPosition;
+    if (!position || this.olderFrames.value.loading) {
+      return;
+    }
+    this.pause();
+    const shown = this.renderedItems.value;
+    this.olderFrames.value = { loading: true, error: '' };
+    let error = '';
+    try {
+      const frames = await withTimeout((signal) => framesBefore(this.name, position, signal));
+      if (this.renderedItems.value === shown) {
+        this.renderedItems.value = [...shown, ...frames.map((frame) => this.frameItem(frame, frame.payload))];
+      }
+    } catch (err) {
+      error = failureMessage('load older frames', err);
+    }
+    this.olderFrames.value = { loading: false, error };
   }
 
   pause() {
@@ -104,6 +119,7 @@ export class Tail {
 
   resume() {
     this.paused.value = false;
+    this.olderFrames.value = { ...this.olderFrames.value, error: '' };
     this.render();
   }
 
@@ -113,55 +129,57 @@ export class Tail {
     this.resume();
   }
 
-  private unsubscribe() {
-    this.generation++;
-    this.client?.close();
-    this.subscription = undefined;
+  /** Subscribes where `findStart` says, and keeps trying until that succeeds. */
+  private async open(findStart: (signal: AbortSignal) => Promise<Start>) {
+    this.status.value = { ...this.status.value, state: 'connecting' };
+    while (!this.stopped) {
+      try {
+        const [fanfare, start] = await Promise.all([loadFanfare(), withTimeout(findStart)]);
+        if (!this.stopped) {
+          this.client ??= new fanfare.Client(this.token === '' ? {} : { token: () => this.token });
+          this.client.subscribe(this.name, { ...start, ...this.options() });
+        }
+        return;
+      } catch {
+        this.status.value = { ...this.status.value, state: 'waiting' };
+        await new Promise((resolve) => setTimeout(resolve, retryDelay));
+      }
+    }
   }
 
-  private async open(start: Start) {
-    this.start = start;
-    this.sealedEpoch = undefined;
-    const generation = ++this.generation;
-    try {
-      const fanfare = await loadFanfare();
-      if (generation === this.generation) {
-        this.client = new fanfare.Client(token.value === '' ? {} : { token: () => token.value });
-        this.subscription = this.client.subscribe(this.name, { ...start, ...this.options() });
-      }
-    } catch {
-      this.addNote('error', 'Could not load fanfare.js. Reload the page.');
-    }
+  private followAfterClose(last: Position) {
+    void this.open(async (signal) => ({ after: await positionAfterClose(this.name, last, signal) }));
   }
 
   private options(): SubscribeOptions {
     return {
-      onsubscribed: ({ trimmed, resumed }) => {
-        if (trimmed && !resumed) {
-          this.addNote('note', 'The first frames of this stream were trimmed and can no longer be replayed.');
+      onframe: (frame) => {
+        this.receivedCount++;
+        this.add(this.frameItem(frame, frame.payload));
+      },
+      ongap: ({ reason, requested, resumeAfter }) => {
+        if (reason === 'EPHEMERAL_MAYBE_MISSED') {
+          this.addNote('gap', 'Ephemeral frames may have been missed here.');
+        } else if (reason === 'TRIMMED') {
+          this.addNote('gap', `The frames after ${requested}, up to ${resumeAfter}, were trimmed.`, true);
+        } else {
+          const cause = 'The stream was reopened or removed, or the database lost commits.';
+          this.addNote('gap', `${cause} Frames after ${requested} may be missing (${reason}).`, true);
         }
       },
-      onframe: (frame) => {
-        const payload = frame.payload;
-        this.receivedCount++;
-        this.add({ kind: 'frame', frame, payload, bytes: payload.length + itemOverheadBytes, key: this.nextKey++ });
-      },
-      ongap: (gap) =>
-        gap.reason === 'EPHEMERAL_MAYBE_MISSED'
-          ? this.addNote('gap', 'Ephemeral frames may have been missed here.')
-          : this.addNote('gap', `Frames are missing between ${gap.requested} and ${gap.resumeAfter}: ${gap.reason}.`),
       onclosed: ({ last, sealed }) => {
         if (sealed) {
-          this.sealedEpoch = last?.split('-')[0];
-          this.addNote('note', `The stream was sealed after ${last ?? 'its last frame'}.`);
-          return;
+          this.sealedAt = last;
+          this.addNote('note', `The stream was sealed after ${last}.`);
+        } else {
+          this.addNote('note', `The stream was closed after ${last}.`, true);
+          this.followAfterClose(last); // closing has ended the subscription
         }
-        this.addNote('note', `The stream was closed after ${last ?? 'its last frame'}. Waiting for it to reopen.`);
-        // Closing ends the subscription, so start a new one that waits for the stream to reopen.
-        this.unsubscribe();
-        void this.open({ from: 'live' });
       },
       onstatus: (status) => {
+        if (status.state === 'ended' && !status.error && !this.sealedAt) {
+          return; // another subscription follows
+        }
         if (status.listening !== this.status.value.listening) {
           this.addNote(
             'note',
@@ -174,15 +192,19 @@ export class Tail {
       },
       onerror: (error) => {
         this.addNote('error', error.message);
-        if (error.status === 401) {
-          promptForToken();
+        if (error.status === 401 && this.token === token.peek()) {
+          rejectToken(error.message);
         }
       },
     };
   }
 
-  private addNote(kind: Note['kind'], text: string) {
-    this.add({ kind, text, at: new Date(), bytes: itemOverheadBytes, key: this.nextKey++ });
+  private frameItem(frame: FrameItem['frame'], payload: Uint8Array): FrameItem {
+    return { kind: 'frame', frame, payload, bytes: payload.length + itemOverheadBytes, key: this.nextKey++ };
+  }
+
+  private addNote(kind: Note['kind'], text: string, endsHistory = false) {
+    this.add({ kind, text, endsHistory, at: new Date(), bytes: itemOverheadBytes, key: this.nextKey++ });
   }
 
   private add(item: Item) {

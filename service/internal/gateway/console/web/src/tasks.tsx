@@ -1,13 +1,15 @@
 // The view of task groups, retrying tasks and dead tasks (tasks that failed and will not be retried).
 import type { ComponentChildren } from 'preact';
 import { useState } from 'preact/hooks';
-import { errorMessage, post, token, tokenPrompt } from './api';
-import { Command, Notice, Pagination } from './components';
+import { failureMessage, get, post } from './api';
+import { RowButton } from './clicks';
+import { serverNow } from './clock';
+import { CliCommand } from './commands';
+import { EmptyPage, Notice, Pagination, usePages, type Pages } from './components';
 import { formatAgo, formatCount, formatDuration, pluralize } from './format';
-import { formatPreview } from './payload';
-import { connectionError, serverNow } from './replica';
+import { formatPreview, payloadBytes, type EncodedPayload } from './payload';
+import { QueryStatus, slowInterval, useQuery, type Query } from './query';
 import { link, route } from './route';
-import { useSlowQuery } from './slow-query';
 import { StreamText, Text } from './text';
 
 const states = [
@@ -27,13 +29,10 @@ interface GroupStats extends Record<(typeof states)[number][0], string> {
   oldest_waiting_age?: string;
 }
 
-interface Task {
+interface Task extends EncodedPayload {
   id: string;
   channel: string;
   group: string;
-  /** The payload, if it is UTF-8. Otherwise payload_base64 is set. */
-  payload?: string;
-  payload_base64?: string;
   state: string;
   attempt: number;
   max_attempts: number;
@@ -44,18 +43,46 @@ interface Task {
 
 const pageSize = 25;
 
+interface PagedList<T> {
+  query: Query<T & { next_page_token: string }>;
+  pages: Pages;
+}
+
+/** Polls one page of a list RPC. */
+function usePagedList<T>(path: string, filter: Record<string, string> = {}): PagedList<T> {
+  const pages = usePages(Object.values(filter));
+  const query = useQuery(
+    (signal) =>
+      get<T & { next_page_token: string }>(path, { ...filter, page_size: pageSize, page_token: pages.token }, signal),
+    [...Object.values(filter), pages.token],
+    slowInterval,
+  );
+  return { query, pages };
+}
+
+function ListPage<T>({
+  list: { query, pages },
+  children,
+}: {
+  list: PagedList<T>;
+  children: (page: T) => ComponentChildren;
+}) {
+  return (
+    <>
+      <QueryStatus query={query} subject="the tasks" />
+      {query.data && children(query.data)}
+      <Pagination pages={pages} next={query.data?.next_page_token ?? ''} />
+    </>
+  );
+}
+
 export function TasksView() {
   const channel = route.value.query.get('channel') ?? '';
   const group = route.value.query.get('group') ?? '';
-  const [requeueResult, setRequeueResult] = useState<{ kind: 'good' | 'bad'; message: string }>();
-  const requeue = async (taskId: string) => {
-    try {
-      await post('v1/tasks/requeue', { task_id: taskId });
-      setRequeueResult({ kind: 'good', message: `Task ${taskId} was requeued.` });
-    } catch (err) {
-      setRequeueResult({ kind: 'bad', message: `Could not requeue task ${taskId}: ${errorMessage(err)}` });
-    }
-  };
+  const groups = usePagedList<{ groups: GroupStats[] }>('v1/task-groups');
+  const retrying = usePagedList<{ tasks: Task[] }>('v1/tasks', { channel, group, retrying: 'true' });
+  const dead = usePagedList<{ tasks: Task[] }>('v1/tasks', { channel, group, state: 'TASK_STATE_DEAD' });
+  const refresh = () => [groups, dead].forEach((list) => list.query.refresh());
   const groupLabel = group !== '' && (
     <small>
       in <StreamText channel={channel} scope={group} />
@@ -65,24 +92,22 @@ export function TasksView() {
     <>
       <section class="panel" aria-labelledby="groups-title">
         <h2 id="groups-title">Task groups</h2>
-        <PagedList<{ groups: GroupStats[] }> key={token.value} path="v1/task-groups" refreshKey={requeueResult}>
-          {({ groups }) =>
-            groups.length > 0 ? (
-              <GroupTable groups={groups} />
+        <ListPage list={groups}>
+          {(page) =>
+            page.groups.length > 0 ? (
+              <GroupTable groups={page.groups} />
             ) : (
-              <Command label="No tasks found. Enqueue one:" text="fanfare task enqueue email receipts --data hello" />
+              <>
+                <EmptyPage pages={groups.pages}>No tasks found.</EmptyPage>
+                <CliCommand label="Enqueue a task" args="task enqueue email receipts --data hello" />
+              </>
             )
           }
-        </PagedList>
+        </ListPage>
       </section>
       <section class="panel" aria-labelledby="retrying-title">
         <h2 id="retrying-title">Retrying tasks {groupLabel}</h2>
-        <PagedList<{ tasks: Task[] }>
-          key={`${token.value}\0${channel}\0${group}`}
-          path="v1/tasks"
-          query={{ channel, group, retrying: 'true' }}
-          refreshKey={requeueResult}
-        >
+        <ListPage list={retrying}>
           {({ tasks }) =>
             tasks.length > 0 ? (
               <ul class="dead-tasks">
@@ -91,10 +116,10 @@ export function TasksView() {
                 ))}
               </ul>
             ) : (
-              <p class="empty">No retrying tasks.</p>
+              <EmptyPage pages={retrying.pages}>No retrying tasks.</EmptyPage>
             )
           }
-        </PagedList>
+        </ListPage>
       </section>
       <section class="panel" aria-labelledby="dead-title">
         <div class="panel-head">
@@ -105,63 +130,15 @@ export function TasksView() {
             </a>
           )}
         </div>
-        {requeueResult && (
-          <Notice kind={requeueResult.kind}>
-            <Text value={requeueResult.message} />
-          </Notice>
-        )}
-        <PagedList<{ tasks: Task[] }>
-          key={`${token.value}\0${channel}\0${group}`}
-          path="v1/tasks"
-          query={{ channel, group, state: 'TASK_STATE_DEAD' }}
-          refreshKey={requeueResult}
-        >
-          {({ tasks }) =>
-            tasks.length > 0 ? (
-              <ul class="dead-tasks">
-                {tasks.map((task) => (
-                  <DeadTask key={task.id} task={task} onRequeue={requeue} />
-                ))}
-              </ul>
-            ) : (
-              <p class="empty">No dead tasks.</p>
-            )
-          }
-        </PagedList>
+        <ListPage list={dead}>
+          {({ tasks }) => (
+            <>
+              <DeadTasks key={dead.query} tasks={tasks} onChange={refresh} />
+              {tasks.length === 0 && <EmptyPage pages={dead.pages}>No dead tasks.</EmptyPage>}
+            </>
+          )}
+        </ListPage>
       </section>
-    </>
-  );
-}
-
-/** Polls one page of a list RPC. Change the component's key when the query changes. */
-function PagedList<T>(props: {
-  path: string;
-  query?: Record<string, string>;
-  /** The page reloads when this value changes. */
-  refreshKey: unknown;
-  children: (page: T) => ComponentChildren;
-}) {
-  type Page = T & { next_page_token: string };
-  const [pageTokens, setPageTokens] = useState<string[]>([]);
-  const query = { ...props.query, page_size: pageSize, page_token: pageTokens.at(-1) };
-  const { data: page, error, clear } = useSlowQuery<Page>(props.path, query, [query.page_token, props.refreshKey]);
-  const changePage = (tokens: string[]) => {
-    clear();
-    setPageTokens(tokens);
-  };
-
-  if (tokenPrompt.value !== '') {
-    return <p class="empty">Sign in to see the tasks.</p>;
-  }
-  return (
-    <>
-      {error !== '' && connectionError.value === '' && (
-        <Notice kind="bad">
-          Could not list tasks: <Text value={error} />
-        </Notice>
-      )}
-      {page ? props.children(page) : error === '' && <p class="empty">Loading tasks…</p>}
-      <Pagination tokens={pageTokens} next={page?.next_page_token ?? ''} onChange={changePage} />
     </>
   );
 }
@@ -210,19 +187,65 @@ function GroupTable({ groups }: { groups: GroupStats[] }) {
   );
 }
 
-function DeadTask({ task, onRequeue }: { task: Task; onRequeue: (id: string) => Promise<void> }) {
-  const [busy, setBusy] = useState(false);
+/**
+ * A task that the user has tried to requeue keeps its row, so that the outcome stays in view and no
+ * other row slides under the pointer.
+ */
+function DeadTasks({ tasks, onChange }: { tasks: Task[]; onChange: () => void }) {
+  const [kept, setKept] = useState<Task[]>([]);
+  const rows = [...new Map([...kept, ...tasks].map((task) => [task.id, task])).values()];
+  rows.sort((a, b) => Number(BigInt(a.id) - BigInt(b.id)));
+  return rows.length === 0 ? null : (
+    <ul class="dead-tasks">
+      {rows.map((task) => (
+        // A task that dies again gets a new row.
+        <DeadTask
+          key={`${task.id} ${task.finished}`}
+          task={task}
+          stillDead={tasks.includes(task)}
+          onStart={() => setKept((others) => [...others, task])}
+          onDone={onChange}
+        />
+      ))}
+    </ul>
+  );
+}
+
+function DeadTask(props: { task: Task; stillDead: boolean; onStart: () => void; onDone: () => void }) {
+  const { task } = props;
+  const [label, setLabel] = useState<'Requeue' | 'Requeuing…' | 'Requeued'>('Requeue');
+  const [error, setError] = useState('');
   const requeue = async () => {
-    setBusy(true);
-    await onRequeue(task.id);
-    setBusy(false);
+    props.onStart();
+    setLabel('Requeuing…');
+    setError('');
+    try {
+      await post('v1/tasks/requeue', { task_id: task.id });
+      setLabel('Requeued');
+    } catch (err) {
+      setLabel('Requeue');
+      setError(failureMessage(`requeue task ${task.id}`, err));
+    }
+    props.onDone();
   };
   const summary = `Failed ${formatAgo(task.finished, serverNow())} after ${pluralize(task.attempt, 'attempt')}`;
+  const text = label === 'Requeue' && !props.stillDead ? 'No longer dead' : label;
+  const button = (
+    <RowButton
+      label={text === 'Requeue' ? `Requeue task ${task.id}` : `Task ${task.id}: ${text}`}
+      disabled={text !== 'Requeue'}
+      onClick={requeue}
+    >
+      <span aria-live="polite">{text}</span>
+    </RowButton>
+  );
   return (
-    <FailedTask task={task} summary={summary}>
-      <button type="button" class="small" aria-label={`Requeue task ${task.id}`} disabled={busy} onClick={requeue}>
-        Requeue
-      </button>
+    <FailedTask task={task} summary={summary} action={button}>
+      {error !== '' && (
+        <Notice kind="bad" reveal>
+          <Text value={error} />
+        </Notice>
+      )}
     </FailedTask>
   );
 }
@@ -236,13 +259,9 @@ function retrySummary(task: Task): string {
   return `Failed ${task.attempt} of ${task.max_attempts} attempts; ${next}`;
 }
 
-function FailedTask({ task, summary, children }: { task: Task; summary: string; children?: ComponentChildren }) {
-  // The preview needs only the start of the payload.
-  const preview = formatPreview(
-    task.payload_base64 === undefined
-      ? new TextEncoder().encode(task.payload?.slice(0, 1024))
-      : Uint8Array.from(atob(task.payload_base64.slice(0, 1024)), (c) => c.charCodeAt(0)),
-  );
+function FailedTask(props: { task: Task; summary: string; action?: ComponentChildren; children?: ComponentChildren }) {
+  const { task, summary, action, children } = props;
+  const preview = formatPreview(payloadBytes(task, 1024)); // the preview needs only the start
   return (
     <li>
       <div class="panel-head">
@@ -250,8 +269,9 @@ function FailedTask({ task, summary, children }: { task: Task; summary: string; 
           <b>Task {task.id}</b> in <StreamText channel={task.channel} scope={task.group} />
           <small>{summary}</small>
         </div>
-        {children}
+        {action}
       </div>
+      {children}
       <pre class="task-error">
         <Text value={task.last_error || 'No error message'} unescapedChars={'\n\t'} />
       </pre>

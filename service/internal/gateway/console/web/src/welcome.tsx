@@ -1,8 +1,8 @@
 // The welcome screen, which the console shows while the server has no streams.
-import { apiUrl, token } from './api';
-import { Command } from './components';
+import { CliCommand, CurlCommand } from './commands';
 import { PublishForm } from './publish';
 import { navigate, streamLink } from './route';
+import { token } from './session';
 
 const exampleStream = { channel: 'chat/messages', scope: 'lobby' };
 
@@ -25,13 +25,10 @@ export function Welcome() {
       <section class="panel">
         <h2>Or use a terminal</h2>
         <p>Subscribe in one terminal and publish from another. The stream will appear on this page.</p>
-        <Command label="Subscribe with the CLI" text="fanfare subscribe chat/messages lobby" />
-        <Command label="Subscribe with curl" text={`curl -N '${apiUrl('v1/events', { ...exampleStream })}'`} />
-        <Command label="Publish with the CLI" text="fanfare publish chat/messages lobby --data 'hello, world'" />
-        <Command
-          label="Publish with curl"
-          text={`curl '${apiUrl('v1/events', { ...exampleStream })}' -d 'hello, world'`}
-        />
+        <CliCommand label="Subscribe with the CLI" args="subscribe chat/messages lobby" />
+        <CurlCommand label="Subscribe with curl" path="v1/events" query={exampleStream} args="-N" />
+        <CliCommand label="Publish with the CLI" args="publish chat/messages lobby --data 'hello, world'" />
+        <CurlCommand label="Publish with curl" path="v1/events" query={exampleStream} args="-d 'hello, world'" />
       </section>
     </div>
   );
