@@ -200,7 +200,7 @@ func testEphemeralAfterRestart(h *harness) {
 	head := before[0].Head
 	_, err := h.tryPublish(withExpectedHead(durable(newStream, "x"), 0, head.Epoch^1))
 	expectHeadMismatch(h, "wrong epoch", err, backlog.Position{})
-	equal(h, "sequence", h.publish(withExpectedHead(durable(newStream, "1"), 0, head.Epoch)).Sequence, 1)
+	equal(h, "sequence", h.publish(withExpectedHead(durable(newStream, "1"), 0, 0)).Sequence, 1)
 }
 
 func testNeverStoredRetention(h *harness) {
@@ -270,7 +270,7 @@ func testEphemeralExpectations(h *harness) {
 	start := h.state(newStream).Head
 	for label, p := range map[string]backlog.Publication{
 		"sequence counting the ephemeral frame": withExpectedHead(durable(newStream, "x"), 1),
-		"wrong epoch":                           withExpectedHead(durable(newStream, "x"), 0, start.Epoch^1),
+		"an epoch that clients never see":       withExpectedHead(durable(newStream, "x"), 0, start.Epoch),
 	} {
 		_, err := h.tryPublish(p)
 		expectHeadMismatch(h, label, err, backlog.Position{})

@@ -196,6 +196,9 @@ func (r *modelRun) publish() {
 	if s != nil && !s.closed {
 		expected.Sequence = s.head()
 		expected.Epoch = new(s.position(s.head()).Epoch)
+		if s.head() == 0 && !s.everClosed { // see backlog.StreamState.NeverStored
+			*expected.Epoch = 0
+		}
 	}
 	if r.random.IntN(2) == 0 {
 		p.Expected = &expected

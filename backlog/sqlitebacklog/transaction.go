@@ -137,8 +137,7 @@ func (t *transaction) applyPublication(ctx context.Context, p *publication) (rej
 	}
 	head := row.headForExpectation()
 	if e := p.Expected; e != nil {
-		wrongEpoch := e.Epoch != nil && *e.Epoch != head.Epoch && (row.closed || !row.hasEpoch(*e.Epoch))
-		if e.Sequence != head.Sequence || wrongEpoch {
+		if e.Sequence != head.Sequence || e.Epoch != nil && *e.Epoch != head.Epoch {
 			return &backlog.ExpectationError{Head: head}, nil
 		}
 	}
@@ -314,7 +313,7 @@ func (t *transaction) applyClose(ctx context.Context, c *closeRequest) (rejectio
 	// The retry of a close that expected 0-0 finds an empty, closed stream.
 	isRetry := c.epoch != nil && *c.epoch == 0 && row.closed && row.head == 0
 	switch {
-	case row.exists && c.epoch != nil && !row.hasEpoch(*c.epoch) && !isRetry:
+	case row.exists && c.epoch != nil && *c.epoch != row.visibleHead().Epoch && !isRetry:
 		return &backlog.ExpectationError{Head: row.visibleHead()}, nil
 	case !row.exists || row.closed:
 		c.outcome = backlog.CloseOutcome{Last: last, AlreadyClosed: true}
@@ -534,12 +533,6 @@ func (r *streamRow) visibleHead() backlog.Position {
 		return backlog.Position{}
 	}
 	return r.position()
-}
-
-// hasEpoch reports whether an expected epoch is that of the head. The stored epoch is accepted as
-// well as the visible one, because 0.3.0 reported it.
-func (r *streamRow) hasEpoch(epoch uint64) bool {
-	return epoch == r.visibleHead().Epoch || epoch == r.position().Epoch
 }
 
 func (r *streamRow) create(origin, now int64) {

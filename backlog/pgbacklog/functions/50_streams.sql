@@ -186,10 +186,9 @@ create or replace function _visible_epoch(s streams) returns bigint language sql
   select case when s.head = 0 and not s.ever_closed and not s.sealed then 0 else s.epoch # s.head_origin end
 $$;
 
--- Reports whether an expected epoch differs from that of a stream's head. The stored epoch is
--- accepted as well as the visible one, because replicas of 0.3.0 report it.
+-- Reports whether an expected epoch differs from that of a stream's head.
 create or replace function _is_wrong_epoch(s streams, p_epoch bigint) returns boolean language sql immutable as $$
-  select p_epoch <> _visible_epoch(s) and p_epoch <> s.epoch # s.head_origin
+  select p_epoch <> _visible_epoch(s)
 $$;
 
 -- Undoes the creation of streams whose frames were all rejected.
