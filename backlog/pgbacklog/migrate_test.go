@@ -588,7 +588,7 @@ func TestMigrate_RepairsRenamedSchema(t *testing.T) {
 	t.Parallel()
 	cfg := Config{URL: newMigratedDatabase(t), Schema: "New name"}
 	execute(t, cfg.URL, `update fanfare.settings set max_frame_bytes = 5000; alter schema fanfare rename to "New name"`)
-	requireErrorContains(t, openError(t, cfg), `run fanfare migrate --schema "New name"`)
+	requireErrorContains(t, openError(t, cfg), `run fanfare migrate --schema 'New name'`)
 	migrate(t, cfg.URL, cfg.Schema)
 	require.Equal(t, 5000, exerciseStore(t, cfg).MaxFrameBytes())
 }

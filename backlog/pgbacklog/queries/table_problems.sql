@@ -105,7 +105,9 @@ problems(relation, channel, fatal, problem, remedy) as (
    group by 1, 2
   union all
   select relation, channel, true, 'PUBLIC cannot execute the functions that triggers call, so writes can fail',
-         format('run fanfare migrate%s as the schema''s owner', ' --schema ' || quote_ident(nullif($1::text, 'fanfare')))
+         format('run fanfare migrate%s as the schema''s owner',
+                ' --schema ' || case when $1::text ~ '^[A-Za-z0-9_]+$' then nullif($1::text, 'fanfare')
+                                     else $s$'$s$ || replace($1::text, $s$'$s$, $s$'\''$s$) || $s$'$s$ end) -- quoted for a shell
     from streamed
    where exists (select from pg_proc
                   where pronamespace = quote_ident($1::text)::regnamespace and not has_function_privilege('public', oid, 'execute')
