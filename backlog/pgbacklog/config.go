@@ -221,7 +221,7 @@ func (c Config) setsConnLifetime() bool {
 // poolConfig configures one pool. purpose becomes part of application_name. Every connection of the
 // package must come from here, because queries rely on searchpath.Pin.
 func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
-	if err := pgurl.CheckEscaping(c.URL); err != nil {
+	if err := cmp.Or(pgurl.CheckEscaping(c.URL), pgurl.CheckFiles(c.URL)); err != nil {
 		return nil, err
 	}
 	p, err := pgxpool.ParseConfig(c.URL)
@@ -244,7 +244,7 @@ func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 	if err := applyUserTimeout(&p.ConnConfig.Config); err != nil {
 		return nil, err
 	}
-	if err := pgurl.EnforceSecurityOptions(&p.ConnConfig.Config); err != nil {
+	if err := cmp.Or(pgurl.EnforceSecurityOptions(&p.ConnConfig.Config), pgurl.UsePasswordFile(&p.ConnConfig.Config, c.URL)); err != nil {
 		return nil, err
 	}
 	pgurl.RemoveClientOptions(p.ConnConfig.RuntimeParams)

@@ -1,4 +1,4 @@
-// Package pgurl handles the parameters of a PostgreSQL connection string.
+// Package pgurl handles the parameters of a PostgreSQL connection string, and the files that they name.
 //
 // This package is not part of the supported Go API and may change in any release.
 package pgurl
