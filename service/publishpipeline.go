@@ -3,6 +3,7 @@ package service
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"sync"
 	"sync/atomic"
@@ -52,6 +53,16 @@ func unreadAcksError() *rpcError {
 	}
 }
 
+// errWouldWaitForQuota rejects a frame that has a timeout. If it waited, the frames behind it would
+// time out unread, and their callers could not tell whether they were stored. The error is not
+// logged, because the Go client then makes a Publish call, which waits.
+var errWouldWaitForQuota = &rpcError{
+	code:    codes.ResourceExhausted,
+	reason:  fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED,
+	message: "the frame would have to wait for the quota of published bytes; retry later, or without a timeout",
+	retryIn: limitRetryDelay,
+}
+
 // publishPipeline is the state of one PublishPipeline. One goroutine reads requests and
 // submits them to the store in order. Another goroutine, the send loop, sends an ack as
 // each request completes.
@@ -68,8 +79,7 @@ type publishPipeline struct {
 	acks       chan ack
 	// combineAcks is set once the client has sent more_frames, and so understands more_responses.
 	combineAcks atomic.Bool
-	// confirmIndependent is set once the client has sent independent_frames.
-	confirmIndependent atomic.Bool
+	seals       sealGuard
 
 	mu sync.Mutex // guards the fields below
 	// admitted counts the requests accepted for processing. Each of them must get an ack.
@@ -108,7 +118,7 @@ func (p *publishPipeline) sendAcks(ctx context.Context, w *responseSender, close
 				a.response.MoreResponses = append(a.response.MoreResponses, next.response)
 				a.weight += next.weight
 			}
-			a.response.SupportsIndependentFrames = p.confirmIndependent.Load()
+			a.response.SupportsIndependentFrames = true
 			if err := w.send(a.response); err != nil {
 				return toRPCError(err)
 			}
@@ -163,9 +173,6 @@ func (p *publishPipeline) receive(ctx context.Context) error {
 		if len(request.GetMoreFrames()) > 0 {
 			p.combineAcks.Store(true)
 		}
-		if request.GetIndependentFrames() {
-			p.confirmIndependent.Store(true)
-		}
 		if err := p.submitMessage(ctx, publishCtx, request); err != nil {
 			return toRPCError(err)
 		}
@@ -175,15 +182,24 @@ func (p *publishPipeline) receive(ctx context.Context) error {
 // submitMessage submits the frames of one message. All of it stays in memory until the last frame
 // has been submitted, so all of it counts toward the identity's queue.
 func (p *publishPipeline) submitMessage(ctx, publishCtx context.Context, request *fanfarev1.PublishPipelineRequest) error {
+	count, timeouts := 1+len(request.GetMoreFrames()), request.GetTimeoutsMs()
+	if len(timeouts) > 0 && len(timeouts) != count {
+		return &backlog.LimitError{Field: "timeouts_ms", Message: fmt.Sprintf("has %d entries for %d frames", len(timeouts), count)}
+	}
 	// A quota error ends the call. Rejecting only this message would let later ones overtake it.
-	dequeue, err := p.quota.account.BeginQueue(1+len(request.GetMoreFrames()), proto.Size(request))
+	dequeue, err := p.quota.account.BeginQueue(count, proto.Size(request))
 	if err != nil {
 		return err
 	}
 	defer dequeue()
-	rejected := new(atomic.Bool)
-	for i, frame := range append([]*fanfarev1.FrameInput{request.GetFrame()}, request.GetMoreFrames()...) {
-		if err := p.submit(ctx, publishCtx, request.GetRequestId()+uint64(i), frame, rejected); err != nil {
+	receivedAt, rejected := time.Now(), new(atomic.Bool)
+	for i, input := range append([]*fanfarev1.FrameInput{request.GetFrame()}, request.GetMoreFrames()...) {
+		f := &pipelinedFrame{id: request.GetRequestId() + uint64(i), rejected: rejected}
+		f.guarded = newGuardedFrame(f.id, input, request.GetAllowIncompleteSeal())
+		if len(timeouts) > 0 && timeouts[i] > 0 {
+			f.deadline = receivedAt.Add(time.Duration(timeouts[i]) * time.Millisecond)
+		}
+		if err := p.submit(ctx, publishCtx, f, input); err != nil {
 			return err
 		}
 		if request.GetIndependentFrames() {
@@ -193,12 +209,24 @@ func (p *publishPipeline) submitMessage(ctx, publishCtx context.Context, request
 	return nil
 }
 
+// pipelinedFrame is the state of one frame until it has a result.
+type pipelinedFrame struct {
+	id uint64
+	// deadline is zero if the frame has no timeout.
+	deadline time.Time
+	// Unless they are independent, the frames of a message share rejected, so that they do not
+	// overtake a frame that is known to have failed.
+	rejected *atomic.Bool
+	guarded  *guardedFrame
+	// weight is the frame's share of publishPipeline.byteBudget.
+	weight       int64
+	releaseQuota func()
+}
+
 // submit waits for capacity, or for ctx to be canceled, and passes one frame to the
-// store. The store may discard the frame if publishCtx is canceled. Unless they are independent,
-// the frames of a message share rejected, so that they do not overtake a frame that is known to
-// have failed.
-func (p *publishPipeline) submit(ctx, publishCtx context.Context, id uint64, frame *fanfarev1.FrameInput, rejected *atomic.Bool) error {
-	publication, rejectErr := p.server.parseFrame("frame", frame)
+// store. The store may discard the frame if publishCtx is canceled.
+func (p *publishPipeline) submit(ctx, publishCtx context.Context, f *pipelinedFrame, input *fanfarev1.FrameInput) (err error) {
+	publication, rejectErr := p.server.parseFrame("frame", input)
 	caller := p.server.caller(p.stream.Context())
 	switch {
 	case caller.Expired(time.Now()):
@@ -206,8 +234,8 @@ func (p *publishPipeline) submit(ctx, publishCtx context.Context, id uint64, fra
 	case rejectErr == nil:
 		rejectErr = authorizePublish(caller, &publication)
 	}
-	weight := min(int64(publication.Size()), maxPipelinedBytes)
-	if err := p.byteBudget.Acquire(ctx, weight); err != nil {
+	f.weight = min(int64(publication.Size()), maxPipelinedBytes)
+	if err := p.byteBudget.Acquire(ctx, f.weight); err != nil {
 		return err
 	}
 	select {
@@ -215,45 +243,77 @@ func (p *publishPipeline) submit(ctx, publishCtx context.Context, id uint64, fra
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	count, size := p.quota.publishCost(ctx, frame)
-	releaseQuota, err := p.quota.account.BeginPublish(ctx, count, size)
-	if err != nil {
-		return err
+	count, size := p.quota.publishCost(ctx, input)
+	if f.deadline.IsZero() {
+		if f.releaseQuota, err = p.quota.account.BeginPublish(ctx, count, size); err != nil {
+			return err
+		}
+	} else if release, ok := p.quota.account.TryPublish(count, size); ok {
+		f.releaseQuota = release
+	} else {
+		f.releaseQuota, rejectErr = func() {}, errWouldWaitForQuota
 	}
 	if !p.admit() {
-		releaseQuota()
+		f.releaseQuota()
 		return context.Canceled
 	}
 	if rejectErr == nil && p.server.cfg.Revocations.Paused(caller.Subject, time.Now()) {
 		rejectErr = toAuthError(auth.ErrRevocationsStale)
 	}
-	if rejected.Load() {
+	if f.rejected.Load() {
 		rejectErr = &rpcError{code: codes.Aborted, message: "frame not published because an earlier frame of its message failed"}
 	}
 	if rejectErr != nil {
-		rejected.Store(true)
-		releaseQuota()
-		p.acks <- p.reject(id, weight, rejectErr)
-		return nil
+		// Even a rejection takes its turn, because it must not count against an earlier seal.
+		f.rejected.Store(true)
+		f.guarded.start = func(error) { p.finish(f, nil, toRPCError(rejectErr)) }
+	} else {
+		f.guarded.start = func(refusal error) { p.store(publishCtx, f, publication, refusal) }
 	}
-	p.server.store.Submit(publishCtx, publication, func(o backlog.Outcome, err error) {
-		releaseQuota()
-		if err != nil {
-			rejected.Store(true)
-			p.acks <- p.reject(id, weight, p.server.recordPublishError(err, publication))
-			return
-		}
-		p.acks <- ack{weight: weight, response: &fanfarev1.PublishPipelineResponse{
-			RequestId: id,
-			Outcome:   &fanfarev1.PublishPipelineResponse_Published{Published: p.server.recordPublish(o)},
-		}}
-	})
+	p.seals.add(f.guarded)
 	return nil
+}
+
+// store submits a valid frame to the store, unless refusal is set.
+func (p *publishPipeline) store(ctx context.Context, f *pipelinedFrame, publication backlog.Publication, refusal error) {
+	if refusal != nil {
+		p.finish(f, nil, toRPCError(refusal))
+		return
+	}
+	cancel := func() {}
+	if !f.deadline.IsZero() {
+		ctx, cancel = context.WithDeadline(ctx, f.deadline)
+	}
+	p.server.store.Submit(ctx, publication, func(o backlog.Outcome, err error) {
+		cancel()
+		if err != nil {
+			p.finish(f, nil, p.server.recordPublishError(err, publication))
+		} else {
+			p.finish(f, p.server.recordPublish(o), nil)
+		}
+	})
+}
+
+// finish queues the ack of a frame that was published, or that has failed with err.
+func (p *publishPipeline) finish(f *pipelinedFrame, published *fanfarev1.PublishResponse, err *rpcError) {
+	f.releaseQuota()
+	if err != nil {
+		f.rejected.Store(true)
+		p.acks <- p.reject(f.id, f.weight, err)
+	} else {
+		p.acks <- ack{weight: f.weight, response: &fanfarev1.PublishPipelineResponse{
+			RequestId: f.id,
+			Outcome:   &fanfarev1.PublishPipelineResponse_Published{Published: published},
+		}}
+	}
+	p.seals.finish(f.guarded, err)
 }
 
 func (p *publishPipeline) reject(id uint64, weight int64, err error) ack {
 	rpcErr := toRPCError(err)
-	p.server.callLog.logInBandError(p.stream.Context(), "PublishPipeline frame rejected", rpcErr)
+	if rpcErr != errWouldWaitForQuota {
+		p.server.callLog.logInBandError(p.stream.Context(), "PublishPipeline frame rejected", rpcErr)
+	}
 	return ack{weight: weight, response: &fanfarev1.PublishPipelineResponse{
 		RequestId: id,
 		Outcome:   &fanfarev1.PublishPipelineResponse_Error{Error: rpcErr.toProto()},

@@ -172,6 +172,33 @@ func TestPublishPipeline_IndependentFrames(t *testing.T) {
 	require.EqualValues(t, 2, responses[3].GetPublished().GetPosition().GetSequence())
 }
 
+func TestPublishPipeline_Timeouts(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		store := &fakeStore{}
+		store.onSubmit = func(ctx context.Context, _ backlog.Publication, done func(backlog.Outcome, error)) {
+			context.AfterFunc(ctx, func() { done(backlog.Outcome{}, ctx.Err()) })
+		}
+		call, start := startFakePublishCall(t, testServer(store)), time.Now()
+		request := publishRequest(0, "a")
+		request.MoreFrames, request.TimeoutsMs = []*fanfarev1.FrameInput{request.GetFrame(), request.GetFrame()}, []uint32{0, 2000, 1000}
+		call.requests <- request
+		for i, id := range []uint64{2, 1} {
+			response := <-call.responses
+			require.Equal(t, id, response.GetRequestId())
+			require.EqualValues(t, codes.DeadlineExceeded, response.GetError().GetCode())
+			require.Equal(t, time.Duration(i+1)*time.Second, time.Since(start))
+		}
+		time.Sleep(time.Hour)
+		call.requireOpenWithNoResponse()
+
+		call = startFakePublishCall(t, testServer(store))
+		request.TimeoutsMs = []uint32{1000}
+		call.requests <- request
+		requireReason(t, <-call.ended, "INVALID_FIELD")
+	})
+}
+
 func TestPublishPipeline_Backpressure(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -178,6 +178,27 @@ func TestQuota_PublishRate(t *testing.T) {
 	}
 }
 
+func TestQuota_PipelinedFramesWithTimeoutsDoNotWait(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newQuotaFixture(t, limits.Quota{PublishRate: 1 << 10})
+		call, err := fanfarev1.NewFanfareServiceClient(fx.conn).PublishPipeline(tenantContext(t, "alice"))
+		require.NoError(t, err)
+		// Each frame counts as 256 bytes, so four fit in a second. Refused frames must not count.
+		for range 2 {
+			start := time.Now()
+			for i := range 10 {
+				require.NoError(t, call.Send(&fanfarev1.PublishPipelineRequest{Frame: newLobbyFrame(), TimeoutsMs: []uint32{60_000}}))
+				response, err := call.Recv()
+				require.NoError(t, err)
+				require.Equal(t, i >= 4, response.GetError().GetReason() == fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED)
+			}
+			require.Zero(t, time.Since(start))
+			time.Sleep(time.Second)
+		}
+	})
+}
+
 func TestQuota_QueueCountsWholePipelineMessages(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -195,8 +216,12 @@ func TestQuota_QueueCountsWholePipelineMessages(t *testing.T) {
 			synctest.Wait()
 			require.NoError(t, call.Send(&fanfarev1.PublishPipelineRequest{Frame: frame, MoreFrames: slices.Repeat([]*fanfarev1.FrameInput{frame}, 1023)}))
 		}
+		// The refusal ends the call, so that a seal cannot follow the refused frames.
+		_ = calls[8].Send(&fanfarev1.PublishPipelineRequest{Frame: &fanfarev1.FrameInput{Channel: "chat", Seal: true}})
 		_, err := calls[8].Recv()
 		require.Equal(t, "LIMIT_REACHED", reasonOf(err))
+		time.Sleep(time.Minute)
+		require.False(t, slices.ContainsFunc(fx.store.submissions(), func(p backlog.Publication) bool { return p.Seal }))
 	})
 }
 

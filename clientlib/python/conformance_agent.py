@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 import urllib.request
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar, copy_context
 from datetime import datetime
 from functools import partial
@@ -149,9 +149,10 @@ class Agent:
         elif op in UNARY_OPS:
             self.executor.submit(copy_context().run, emit_outcome, command, lambda: call_client(self.client, command))
         elif op == "publish_pipelined":
-            future = self.publisher.publish(parse_frame(command))
-            if not command.get("ignore_result"):
-                future.add_done_callback(lambda _: emit_outcome(command, future.result))
+            try:
+                emit_when_done(command, self.publisher.publish(parse_frame(command)))
+            except FanfareError as error:
+                emit_error(error, id=id)
         elif op in ("subscribe", "watch_presence"):
             subscription = start_subscription(self.client, command)
             reader = threading.Thread(target=emit_events, args=(id, subscription))
@@ -184,6 +185,11 @@ def emit_outcome(command: Message, get_result: Callable[[], Any]) -> None:
     except Exception:
         logging.exception("%s", command["op"])
         emit("error", id=command["id"], code="INTERNAL", reason="")
+
+
+def emit_when_done(command: Message, future: Union[Future[Published], asyncio.Future[Published]]) -> None:
+    if not command.get("ignore_result"):
+        future.add_done_callback(lambda _: emit_outcome(command, future.result))
 
 
 def emit_events(id: str, subscription: Union[Subscription, PresenceWatch]) -> None:
@@ -236,9 +242,10 @@ class AioAgent:
         elif op in UNARY_OPS:
             self.tasks.append(asyncio.create_task(self.run_command(command)))
         elif op == "publish_pipelined":
-            future = await self.publisher.publish(parse_frame(command))
-            if not command.get("ignore_result"):
-                future.add_done_callback(lambda _: emit_outcome(command, future.result))
+            try:
+                emit_when_done(command, await self.publisher.publish(parse_frame(command)))
+            except FanfareError as error:
+                emit_error(error, id=id)
         elif op in ("subscribe", "watch_presence"):
             subscription = start_subscription(self.client, command)
             self.subscriptions[id] = subscription

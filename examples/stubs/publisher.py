@@ -48,10 +48,8 @@ class Publisher:
             frame.idempotency_key = f"frame-{number}"  # makes a resent frame a duplicate
             frame.expected_sequence = number - 1  # keeps the frame from overtaking a rejected one
             request = pb.PublishPipelineRequest(request_id=number, frame=frame)
-            # The seal waits for all earlier frames, in case another writer took the place of one.
-            limit = 1 if last else MAX_IN_FLIGHT
             async with self.changed:
-                while len(self.unconfirmed) >= limit:
+                while len(self.unconfirmed) >= MAX_IN_FLIGHT:
                     await self.changed.wait()
                 self.unconfirmed.append(request)
                 if self.call:

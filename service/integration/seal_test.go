@@ -1,6 +1,8 @@
 package integration
 
 import (
+	"errors"
+	"io"
 	"testing"
 	"time"
 
@@ -8,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 )
@@ -24,6 +27,49 @@ func (fx *fixture) sealStream(s backlog.StreamName) *fanfarev1.SealStreamRespons
 	response, err := fx.replicaA.Client.SealStream(fx.ctx, &fanfarev1.SealStreamRequest{Channel: s.Channel, Scope: s.Scope})
 	require.NoError(fx.t, err)
 	return response
+}
+
+// The frames of one message reach the store together, so the seal could share a commit with the
+// frame that fails.
+func TestSealStream_PipelineRefusesIncompleteStream(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newFixture(t, db)
+		// send makes a new call with one message, and returns the reason for each frame's error.
+		send := func(frames ...*fanfarev1.FrameInput) []string {
+			call, err := fx.replicaA.Client.PublishPipeline(fx.ctx)
+			require.NoError(t, err)
+			require.NoError(t, call.Send(&fanfarev1.PublishPipelineRequest{Frame: frames[0], MoreFrames: frames[1:], IndependentFrames: true}))
+			require.NoError(t, call.CloseSend())
+			reasons := make([]string, len(frames))
+			for response, err := call.Recv(); !errors.Is(err, io.EOF); response, err = call.Recv() {
+				require.NoError(t, err)
+				for _, r := range append(response.GetMoreResponses(), response) {
+					if e := r.GetError(); e != nil {
+						reasons[r.GetRequestId()] = clientlib.ReasonName(e.GetReason())
+					}
+				}
+			}
+			return reasons
+		}
+		for reason, spoil := range map[string]func(*fanfarev1.FrameInput){
+			"INVALID_FIELD":      func(f *fanfarev1.FrameInput) { f.EventType = "fanfare.gap" },
+			"EXPECTATION_FAILED": func(f *fanfarev1.FrameInput) { f.ExpectedSequence = new(uint64(7)) },
+			"KEY_CONFLICT":       func(f *fanfarev1.FrameInput) { f.IdempotencyKey = "1" },
+		} {
+			stream := backlog.StreamName{Channel: "answers", Scope: reason}
+			first, rejected, last := durable(stream, "1"), durable(stream, "2"), durable(stream, "3")
+			first.IdempotencyKey, last.Seal = "1", true
+			spoil(rejected)
+			require.Equal(t, []string{"", reason, "STREAM_INCOMPLETE"}, send(first, rejected, last))
+			require.Equal(t, []string{"", reason, "STREAM_INCOMPLETE"}, send(first, rejected, last), "a resend after lost responses")
+			require.False(t, fx.getStream(stream).GetSealed())
+
+			require.Equal(t, []string{"", ""}, send(durable(stream, "2"), last))
+			page := fx.readFrames(stream, nil)
+			require.Equal(t, []string{"1", "2", "3"}, payloads(page.GetFrames()))
+			require.True(t, page.GetSealed())
+		}
+	})
 }
 
 func TestSealStream_Lifecycle(t *testing.T) {

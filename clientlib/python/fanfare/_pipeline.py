@@ -157,7 +157,10 @@ class Call:
                 self._waiting[request_id] = (batch, index, done)
             more = (batch.frames[index] for index in batch.unpublished)
             if self._unsent is None:
-                self._unsent = pb.PublishPipelineRequest(request_id=self._frames, frame=next(more))
+                # Each publisher checks its own seal. The server would also count other publishers' failures.
+                self._unsent = pb.PublishPipelineRequest(
+                    request_id=self._frames, frame=next(more), allow_incomplete_seal=True
+                )
                 self.requests.put_nowait(self._unsent)
             self._unsent.more_frames.extend(more)
             self._frames, self._bytes = frames, size

@@ -90,7 +90,10 @@ class Call {
     const firstId = this.#frames;
     this.#frames += frames.length;
     this.#bytes += bytes;
-    const request = create(PublishPipelineRequestSchema, { requestId: BigInt(firstId), frame: frames[0]!, moreFrames: frames.slice(1) });
+    // Each publisher checks its own seal. The server would also count other publishers' failures.
+    const request = create(PublishPipelineRequestSchema, {
+      requestId: BigInt(firstId), frame: frames[0]!, moreFrames: frames.slice(1), allowIncompleteSeal: true,
+    });
     this.#requests.write(encode(PublishPipelineRequestSchema, request));
     let unregister: () => void;
     return new Promise<BatchOutcome>((resolve) => {

@@ -301,6 +301,12 @@ test('a publisher reports reordering after lost responses', async (t) => {
   assert.deepEqual(seen.requests, ['0', 'ab', 'ab']);
 });
 
+test('a new publisher can seal after another has failed', async (t) => {
+  const client = newClient(t, (await Server.start(t)).address);
+  await assert.rejects(client.publisher().publish({ channel: 'c', expected: { sequence: 7n } }), { reason: 'EXPECTATION_FAILED' });
+  await client.publisher().publish({ channel: 'c', seal: true });
+});
+
 test('publishers share calls', async (t) => {
   const { client, seen } = await servePipeline(t, '');
   await Promise.all(Array.from({ length: 300 }, () => client.publisher().publish({ channel: 'c' })));

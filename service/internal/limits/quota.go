@@ -279,14 +279,33 @@ func (a *Account) BeginPublish(ctx context.Context, count, size int) (done func(
 		return func() {}, nil
 	}
 	size = max(size, minPublishBytes)
-	bytesPerSecond := a.caller.Quota.PublishRate
 	if err := a.waitForRate(ctx, size); err != nil {
 		return nil, err
 	}
-	// Give each write a minimum weight, so that the semaphore limits their number too.
-	maxWrites := a.caller.Quota.maxQueuedWrites()
-	weight := max(size, min(count, maxWrites)*(bytesPerSecond/maxWrites))
-	return acquire(ctx, a.uncommittedBytes, int64(min(weight, bytesPerSecond)))
+	return acquire(ctx, a.uncommittedBytes, a.uncommittedWeight(count, size))
+}
+
+// TryPublish is like BeginPublish, but instead of waiting, it counts nothing and returns false.
+func (a *Account) TryPublish(count, size int) (done func(), ok bool) {
+	if a == nil {
+		return func() {}, true
+	}
+	size = max(size, minPublishBytes)
+	weight := a.uncommittedWeight(count, size)
+	if !a.uncommittedBytes.TryAcquire(weight) {
+		return nil, false
+	}
+	if !a.rate.AllowN(time.Now(), size) {
+		a.uncommittedBytes.Release(weight)
+		return nil, false
+	}
+	return func() { a.uncommittedBytes.Release(weight) }, true
+}
+
+// uncommittedWeight gives each write a minimum weight, so that the semaphore limits their number too.
+func (a *Account) uncommittedWeight(count, size int) int64 {
+	bytesPerSecond, maxWrites := a.caller.Quota.PublishRate, a.caller.Quota.maxQueuedWrites()
+	return int64(min(max(size, min(count, maxWrites)*(bytesPerSecond/maxWrites)), bytesPerSecond))
 }
 
 // TryJoin counts a join against the publish rate, or returns an [*Error] if the rate does not

@@ -54,6 +54,13 @@ func TestPublishLines_StopsWhileInputIsOpen(t *testing.T) {
 	}
 }
 
+func TestPublishLines_DoesNotSealAfterRejectedLine(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "--max-frame-bytes", "4096")
+	s.withInput("1\n"+strings.Repeat("x", 4097)+"\n3\n").run("publish c s --lines --seal").expect(exitFailed, "--seal skipped: line 2 was not stored")
+	s.mustRun("publish c s --data open")
+}
+
 func storedResponse(line uint64) *fanfarev1.PublishPipelineResponse {
 	return &fanfarev1.PublishPipelineResponse{RequestId: line, Outcome: &fanfarev1.PublishPipelineResponse_Published{
 		Published: &fanfarev1.PublishResponse{Position: positionAt(line)},

@@ -115,6 +115,9 @@ const (
 	// as the call could wait. Nothing was stored. The code is UNAVAILABLE instead if the
 	// call had no deadline.
 	ErrorReason_ERROR_REASON_STREAM_LOCKED ErrorReason = 26
+	// FAILED_PRECONDITION: PublishPipeline refused a sealing frame, because an earlier frame
+	// of its stream had failed. The sealing frame was not published.
+	ErrorReason_ERROR_REASON_STREAM_INCOMPLETE ErrorReason = 27
 )
 
 // Enum value maps for ErrorReason.
@@ -147,6 +150,7 @@ var (
 		24: "ERROR_REASON_TASK_NOT_REQUEUEABLE",
 		25: "ERROR_REASON_STREAM_SEALED",
 		26: "ERROR_REASON_STREAM_LOCKED",
+		27: "ERROR_REASON_STREAM_INCOMPLETE",
 	}
 	ErrorReason_value = map[string]int32{
 		"ERROR_REASON_UNSPECIFIED":             0,
@@ -176,6 +180,7 @@ var (
 		"ERROR_REASON_TASK_NOT_REQUEUEABLE":    24,
 		"ERROR_REASON_STREAM_SEALED":           25,
 		"ERROR_REASON_STREAM_LOCKED":           26,
+		"ERROR_REASON_STREAM_INCOMPLETE":       27,
 	}
 )
 
@@ -873,11 +878,20 @@ type PublishPipelineRequest struct {
 	// INVALID_FIELD, and none of its frames is stored.
 	MoreFrames []*FrameInput `protobuf:"bytes,3,rep,name=more_frames,json=moreFrames,proto3" json:"more_frames,omitempty"`
 	// If true, a rejected frame does not abort the later frames of this message, so they behave
-	// exactly as if each had its own message. The server confirms that it honors this field with
-	// supports_independent_frames.
+	// exactly as if each had its own message.
 	IndependentFrames bool `protobuf:"varint,4,opt,name=independent_frames,json=independentFrames,proto3" json:"independent_frames,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// If true, this message's sealing frames neither wait for earlier frames nor fail with
+	// STREAM_INCOMPLETE. It is for clients that keep track of failed frames themselves.
+	AllowIncompleteSeal bool `protobuf:"varint,5,opt,name=allow_incomplete_seal,json=allowIncompleteSeal,proto3" json:"allow_incomplete_seal,omitempty"`
+	// A timeout in milliseconds for each frame of this message, in order, which acts like the
+	// deadline of a Publish call. A frame can then time out while a later one of its stream is
+	// stored. The list is empty, or has one entry for each frame, where 0 means no timeout.
+	//
+	// A frame with a timeout never waits for the quota of published bytes, which would delay the
+	// frames behind it. It fails with LIMIT_REACHED instead.
+	TimeoutsMs    []uint32 `protobuf:"varint,6,rep,packed,name=timeouts_ms,json=timeoutsMs,proto3" json:"timeouts_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PublishPipelineRequest) Reset() {
@@ -938,6 +952,20 @@ func (x *PublishPipelineRequest) GetIndependentFrames() bool {
 	return false
 }
 
+func (x *PublishPipelineRequest) GetAllowIncompleteSeal() bool {
+	if x != nil {
+		return x.AllowIncompleteSeal
+	}
+	return false
+}
+
+func (x *PublishPipelineRequest) GetTimeoutsMs() []uint32 {
+	if x != nil {
+		return x.TimeoutsMs
+	}
+	return nil
+}
+
 // PublishPipelineResponse is the result of publishing one frame.
 type PublishPipelineResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -953,8 +981,7 @@ type PublishPipelineResponse struct {
 	// Further responses, which do not nest. Used only after the client has sent more_frames on
 	// this call.
 	MoreResponses []*PublishPipelineResponse `protobuf:"bytes,4,rep,name=more_responses,json=moreResponses,proto3" json:"more_responses,omitempty"`
-	// True if the client has set independent_frames on this call, and the server honors it. It
-	// is not set within more_responses.
+	// Always true, except within more_responses. Clients need not check it.
 	SupportsIndependentFrames bool `protobuf:"varint,5,opt,name=supports_independent_frames,json=supportsIndependentFrames,proto3" json:"supports_independent_frames,omitempty"`
 	unknownFields             protoimpl.UnknownFields
 	sizeCache                 protoimpl.SizeCache
@@ -4864,14 +4891,17 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x13PublishBatchRequest\x12.\n" +
 	"\x06frames\x18\x01 \x03(\v2\x16.fanfare.v1.FrameInputR\x06frames\"M\n" +
 	"\x14PublishBatchResponse\x125\n" +
-	"\aresults\x18\x01 \x03(\v2\x1b.fanfare.v1.PublishResponseR\aresults\"\xcd\x01\n" +
+	"\aresults\x18\x01 \x03(\v2\x1b.fanfare.v1.PublishResponseR\aresults\"\xa2\x02\n" +
 	"\x16PublishPipelineRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12,\n" +
 	"\x05frame\x18\x02 \x01(\v2\x16.fanfare.v1.FrameInputR\x05frame\x127\n" +
 	"\vmore_frames\x18\x03 \x03(\v2\x16.fanfare.v1.FrameInputR\n" +
 	"moreFrames\x12-\n" +
-	"\x12independent_frames\x18\x04 \x01(\bR\x11independentFrames\"\xb7\x02\n" +
+	"\x12independent_frames\x18\x04 \x01(\bR\x11independentFrames\x122\n" +
+	"\x15allow_incomplete_seal\x18\x05 \x01(\bR\x13allowIncompleteSeal\x12\x1f\n" +
+	"\vtimeouts_ms\x18\x06 \x03(\rR\n" +
+	"timeoutsMs\"\xb7\x02\n" +
 	"\x17PublishPipelineResponse\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12;\n" +
@@ -5115,7 +5145,7 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x06member\x18\x03 \x01(\v2\x12.fanfare.v1.MemberR\x06member\x12\x12\n" +
 	"\x04left\x18\x04 \x01(\bR\x04left\"4\n" +
 	"\x16ReportPresenceResponse\x12\x1a\n" +
-	"\brejected\x18\x01 \x03(\rR\brejected*\x98\a\n" +
+	"\brejected\x18\x01 \x03(\rR\brejected*\xbc\a\n" +
 	"\vErrorReason\x12\x1c\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x12\x1e\n" +
 	"\x1aERROR_REASON_INVALID_FIELD\x10\x01\x12\x1d\n" +
@@ -5144,7 +5174,8 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x1bERROR_REASON_TASK_NOT_FOUND\x10\x17\x12%\n" +
 	"!ERROR_REASON_TASK_NOT_REQUEUEABLE\x10\x18\x12\x1e\n" +
 	"\x1aERROR_REASON_STREAM_SEALED\x10\x19\x12\x1e\n" +
-	"\x1aERROR_REASON_STREAM_LOCKED\x10\x1a*\x9a\x01\n" +
+	"\x1aERROR_REASON_STREAM_LOCKED\x10\x1a\x12\"\n" +
+	"\x1eERROR_REASON_STREAM_INCOMPLETE\x10\x1b*\x9a\x01\n" +
 	"\tGapReason\x12\x1a\n" +
 	"\x16GAP_REASON_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12GAP_REASON_TRIMMED\x10\x01\x12\x1c\n" +

@@ -115,10 +115,15 @@ type FanfareServiceClient interface {
 	// half-closes, the server sends the remaining responses and ends the call with OK.
 	//
 	// A rejected frame is reported in its response. It neither ends the call nor stops later
-	// requests, even one that seals the stream, so send a seal only after all earlier frames
-	// have succeeded. To keep frames in order, a stream's only writer can set
-	// expected_sequence and idempotency_key on each, and after an error resend from the
-	// first frame that has not succeeded.
+	// requests, except one that seals its stream. A sealing frame waits for the results of
+	// the stream's earlier frames, and fails with FAILED_PRECONDITION (STREAM_INCOMPLETE) if
+	// a durable one has failed on this call and has not succeeded there since. The server
+	// recognizes a resent frame by its idempotency key, or else by its request_id and
+	// payload. After 4,096 such failures at a time, the call refuses every seal.
+	//
+	// To keep frames in order, a stream's only writer can set expected_sequence and
+	// idempotency_key on each, and after an error resend from the first frame that has not
+	// succeeded. Do that on a new call too, which knows nothing of earlier failures.
 	//
 	// The call has no heartbeats, and a proxy can keep a dead call open. After 60 seconds
 	// without a response while frames are in flight, cancel the call and resend them with
@@ -548,10 +553,15 @@ type FanfareServiceServer interface {
 	// half-closes, the server sends the remaining responses and ends the call with OK.
 	//
 	// A rejected frame is reported in its response. It neither ends the call nor stops later
-	// requests, even one that seals the stream, so send a seal only after all earlier frames
-	// have succeeded. To keep frames in order, a stream's only writer can set
-	// expected_sequence and idempotency_key on each, and after an error resend from the
-	// first frame that has not succeeded.
+	// requests, except one that seals its stream. A sealing frame waits for the results of
+	// the stream's earlier frames, and fails with FAILED_PRECONDITION (STREAM_INCOMPLETE) if
+	// a durable one has failed on this call and has not succeeded there since. The server
+	// recognizes a resent frame by its idempotency key, or else by its request_id and
+	// payload. After 4,096 such failures at a time, the call refuses every seal.
+	//
+	// To keep frames in order, a stream's only writer can set expected_sequence and
+	// idempotency_key on each, and after an error resend from the first frame that has not
+	// succeeded. Do that on a new call too, which knows nothing of earlier failures.
 	//
 	// The call has no heartbeats, and a proxy can keep a dead call open. After 60 seconds
 	// without a response while frames are in flight, cancel the call and resend them with

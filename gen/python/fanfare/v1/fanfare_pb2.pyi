@@ -41,6 +41,7 @@ class ErrorReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ERROR_REASON_TASK_NOT_REQUEUEABLE: _ClassVar[ErrorReason]
     ERROR_REASON_STREAM_SEALED: _ClassVar[ErrorReason]
     ERROR_REASON_STREAM_LOCKED: _ClassVar[ErrorReason]
+    ERROR_REASON_STREAM_INCOMPLETE: _ClassVar[ErrorReason]
 
 class GapReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -83,6 +84,7 @@ ERROR_REASON_TASK_NOT_FOUND: ErrorReason
 ERROR_REASON_TASK_NOT_REQUEUEABLE: ErrorReason
 ERROR_REASON_STREAM_SEALED: ErrorReason
 ERROR_REASON_STREAM_LOCKED: ErrorReason
+ERROR_REASON_STREAM_INCOMPLETE: ErrorReason
 GAP_REASON_UNSPECIFIED: GapReason
 GAP_REASON_TRIMMED: GapReason
 GAP_REASON_EPOCH_CHANGED: GapReason
@@ -188,16 +190,20 @@ class PublishBatchResponse(_message.Message):
     def __init__(self, results: _Optional[_Iterable[_Union[PublishResponse, _Mapping]]] = ...) -> None: ...
 
 class PublishPipelineRequest(_message.Message):
-    __slots__ = ("request_id", "frame", "more_frames", "independent_frames")
+    __slots__ = ("request_id", "frame", "more_frames", "independent_frames", "allow_incomplete_seal", "timeouts_ms")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     FRAME_FIELD_NUMBER: _ClassVar[int]
     MORE_FRAMES_FIELD_NUMBER: _ClassVar[int]
     INDEPENDENT_FRAMES_FIELD_NUMBER: _ClassVar[int]
+    ALLOW_INCOMPLETE_SEAL_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUTS_MS_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     frame: FrameInput
     more_frames: _containers.RepeatedCompositeFieldContainer[FrameInput]
     independent_frames: bool
-    def __init__(self, request_id: _Optional[int] = ..., frame: _Optional[_Union[FrameInput, _Mapping]] = ..., more_frames: _Optional[_Iterable[_Union[FrameInput, _Mapping]]] = ..., independent_frames: bool = ...) -> None: ...
+    allow_incomplete_seal: bool
+    timeouts_ms: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, request_id: _Optional[int] = ..., frame: _Optional[_Union[FrameInput, _Mapping]] = ..., more_frames: _Optional[_Iterable[_Union[FrameInput, _Mapping]]] = ..., independent_frames: bool = ..., allow_incomplete_seal: bool = ..., timeouts_ms: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PublishPipelineResponse(_message.Message):
     __slots__ = ("request_id", "published", "error", "more_responses", "supports_independent_frames")
