@@ -55,8 +55,11 @@ const (
 // network, rather than the database, limits publishing.
 func WithoutPublishAffinity() grpc.DialOption { return withBalancer(roundRobinBalancerName) }
 
+// balancerOption lets WithDialOptions recognize the option that selects a balancer.
+type balancerOption struct{ grpc.DialOption }
+
 func withBalancer(name string) grpc.DialOption {
-	return grpc.WithDefaultServiceConfig(`{"loadBalancingConfig": [{"` + name + `": {}}]}`)
+	return balancerOption{grpc.WithDefaultServiceConfig(`{"loadBalancingConfig": [{"` + name + `": {}}]}`)}
 }
 
 func init() {
@@ -266,7 +269,7 @@ type replicaPicker struct {
 }
 
 func (p *replicaPicker) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
-	route, _ := info.Ctx.Value(routeKey{}).(*route)
+	route := routeFromContext(info.Ctx)
 	var replica *readyReplica
 	switch {
 	case p.replicas.publishAffinity && isPublish(info.FullMethodName):
@@ -324,6 +327,12 @@ type routeKey struct{}
 // attach returns the context for an RPC that uses the route.
 func (r *route) attach(ctx context.Context) context.Context {
 	return context.WithValue(ctx, routeKey{}, r)
+}
+
+// routeFromContext returns the route that is attached to ctx, or nil.
+func routeFromContext(ctx context.Context) *route {
+	r, _ := ctx.Value(routeKey{}).(*route)
+	return r
 }
 
 func (r *route) reachedTarget() bool {

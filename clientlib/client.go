@@ -24,6 +24,7 @@ type Client struct {
 	tokenCache tokenCache
 	session    *session // nil without WithSession
 	searches   replicaSearches
+	groups     publishGroups
 
 	// goroutines tracks the goroutines that Close waits for.
 	goroutines sync.WaitGroup
@@ -44,7 +45,7 @@ type Client struct {
 //
 // New panics if given [WithTLS] or [WithDialOptions], which cannot change conn.
 func New(conn grpc.ClientConnInterface, options ...Option) *Client {
-	cfg := newConfig(options)
+	cfg := newConfig(append([]Option{withoutGroups}, options...))
 	if len(cfg.dialOptions) > 0 {
 		panic("clientlib: WithTLS and WithDialOptions apply only to Dial, not to New")
 	}
@@ -58,6 +59,7 @@ func newClient(conn grpc.ClientConnInterface, cfg config) *Client {
 		closing:  make(chan struct{}), cancels: map[uint64]context.CancelCauseFunc{},
 	}
 	c.tokenCache = newTokenCache(c.tokenSource, min(maxTokenWait, c.idleTimeout))
+	c.tokenCache.fixed = c.fixedToken
 	if c.multiplexed {
 		c.session = newSession(c)
 	}

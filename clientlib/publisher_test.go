@@ -36,6 +36,8 @@ type publishCall struct {
 	// unread holds the rest of the latest message, whose next frame has the ID nextID.
 	unread []*fanfarev1.FrameInput
 	nextID uint64
+	// timeouts has the timeouts_ms of all messages so far.
+	timeouts []uint32
 }
 
 func (s *fakeServer) PublishPipeline(stream fanfarev1.FanfareService_PublishPipelineServer) error {
@@ -54,6 +56,7 @@ func (c *publishCall) expect(payloads ...string) {
 			r, err := c.stream.Recv()
 			require.NoError(c.t, err)
 			c.unread, c.nextID = append([]*fanfarev1.FrameInput{r.GetFrame()}, r.GetMoreFrames()...), r.GetRequestId()
+			c.timeouts = append(c.timeouts, r.GetTimeoutsMs()...)
 		}
 		require.Equal(c.t, payload, string(c.unread[0].GetPayload()))
 		c.requestIDs[payload] = c.nextID

@@ -47,6 +47,7 @@ func TestStreamChaos(t *testing.T) {
 	c.startReplicas()
 	c.startWorkload()
 	c.startSharedPublisher()
+	c.startGroupedPublishers()
 	c.startLifecycles()
 	c.causeRequiredEvents()
 	presence := c.startPresence()

@@ -14,6 +14,8 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
@@ -249,14 +251,66 @@ func (p *chaosPublisher) publishStreaming(ctx context.Context) error {
 // startSharedPublisher starts several callers that share one Publisher of the Go client, which
 // combines their frames and retries them on either replica.
 func (c *chaosRun) startSharedPublisher() {
-	var addresses []string
-	for _, r := range c.replicas {
-		addresses = append(addresses, r.clientProxy.Addr())
-	}
-	shared := clienttest.FromConn(c.t, clienttest.Connect(c.t, addresses)).NewPublisher(c.trafficCtx)
+	shared := clienttest.FromConn(c.t, clienttest.Connect(c.t, c.clientAddresses())).NewPublisher(c.trafficCtx)
 	for i := range 3 {
 		c.startPublisher("shared", i, func(p *chaosPublisher, ctx context.Context) error { return p.publishShared(ctx, shared) })
 	}
+}
+
+func (c *chaosRun) clientAddresses() (addresses []string) {
+	for _, r := range c.replicas {
+		addresses = append(addresses, r.clientProxy.Addr())
+	}
+	return addresses
+}
+
+// startGroupedPublishers starts bursts of concurrent Publish calls, which the Go client sends in
+// shared RPCs. Some calls of each burst go to streams that may be locked, and some give up early.
+func (c *chaosRun) startGroupedPublishers() {
+	const burst = 48
+	client, err := clientlib.Dial(strings.Join(c.clientAddresses(), ","), clientlib.WithBackoff(5*time.Millisecond, 100*time.Millisecond))
+	require.NoError(c.t, err)
+	c.t.Cleanup(func() { _ = client.Close() })
+	var callers []*chaosPublisher
+	for i := range burst {
+		callers = append(callers, c.newPublisher("grouped", i))
+	}
+	c.startPublisher("grouped bursts", 0, func(_ *chaosPublisher, ctx context.Context) error {
+		var calls errgroup.Group
+		for _, p := range callers {
+			calls.Go(func() error { return p.publishGrouped(ctx, client) })
+		}
+		sleepContext(ctx, time.Second)
+		return calls.Wait()
+	})
+}
+
+func (p *chaosPublisher) publishGrouped(ctx context.Context, client *clientlib.Client) error {
+	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
+	defer cancel()
+	s := chaosStream("chat", p.rng.IntN(chatStreams))
+	switch p.rng.IntN(8) {
+	case 0:
+		s = chaosStream("locked", p.rng.IntN(lockedStreams))
+	case 1: // not recorded, because it may fail at any time
+		ctx, cancel := context.WithTimeout(ctx, p.randomDelay(10*time.Millisecond))
+		defer cancel()
+		_, _ = client.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "hurried"}})
+		return nil
+	}
+	f := p.frame(s, false)
+	attempt := p.Recorder.BeginPublish(p.Name, f)
+	published, err := client.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream(s), Payload: f.GetPayload()})
+	switch {
+	case err == nil:
+		attempt.Confirmed(backlog.Position(published.Position), false)
+	case errors.Is(err, clientlib.ErrOutcomeUnknown):
+	case ctx.Err() != nil:
+		attempt.Rejected() // the validators check that the frame never appears
+	default:
+		return err
+	}
+	return nil
 }
 
 // publishShared queues a few durable frames and waits for their results. A frame that fails stays
