@@ -151,7 +151,7 @@ func dial(b *testing.B, target string, options ...clientlib.Option) *clientlib.C
 	return client
 }
 
-// overGRPC makes one Publish RPC for each message.
+// overGRPC calls Client.Publish for each message.
 func (r replica) overGRPC() server {
 	return server{
 		pids:     r.pids,
