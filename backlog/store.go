@@ -103,6 +103,7 @@ type Reader interface {
 	ReadPage(ctx context.Context, origin uint64, request PageRequest) (Page, error)
 
 	Lister
+	HeadReader
 
 	// Policies returns all policies in the order of [ComparePolicies].
 	Policies(ctx context.Context) ([]Policy, error)

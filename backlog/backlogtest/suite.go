@@ -67,7 +67,7 @@ func Run(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) {
 		{"Idempotency", idempotencyTests}, {"Expectations", expectationTests}, {"Batches", batchTests},
 		{"Closing", closingTests}, {"Bounds", retentionLimitTests}, {"Policies", policyTests}, {"Loads", loadTests}, {"Changes", changedTests},
 		{"Sealing", sealingTests}, {"Pages", pageTests}, {"Lists", listTests}, {"Deadlines", deadlineTests},
-		{"Revocations", revocationTests},
+		{"Revocations", revocationTests}, {"Heads", headTests},
 		{"Presence", presenceTests},
 	} {
 		runGroup(t, group.name, group.tests, open, hooks)

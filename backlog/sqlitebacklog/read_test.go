@@ -72,6 +72,8 @@ func TestQueries_AvoidScansAndSorts(t *testing.T) {
 		"framesSQL":              framesSQL,
 		"listChannelsSQL":        listChannelsSQL,
 		"listStreamsSQL":         listStreamsSQL,
+		"headPositionsSQL":       headPositionsSQL,
+		"headFramesSQL":          headFramesSQL,
 		"dueStreamsSQL":          dueStreamsSQL,
 		"rescanPageSQL":          rescanPageSQL,
 		"sweepKeysSQL":           sweepKeysSQL,

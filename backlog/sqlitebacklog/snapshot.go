@@ -23,6 +23,7 @@ type readStatements struct {
 	streams, retired, oldestUnexpired, origins       *sql.Stmt
 	newestSizes, oldestSizes, frames, nextEpoch      *sql.Stmt
 	listChannels, listStreams, retentionLag, ping    *sql.Stmt
+	headPositions, headFrames                        *sql.Stmt
 	taskGroup, listTasks, listGroupTasks, listGroups *sql.Stmt
 	nextGroupDue, lastDeadTaskTime, members          *sql.Stmt
 }
@@ -38,6 +39,7 @@ func (s *Store) initReads(ctx context.Context) error {
 		{&r.streams, streamsSQL}, {&r.retired, retiredSQL}, {&r.oldestUnexpired, oldestUnexpiredSQL}, {&r.origins, originsSQL},
 		{&r.newestSizes, newestSizesSQL}, {&r.oldestSizes, oldestSizesSQL}, {&r.frames, framesSQL}, {&r.nextEpoch, nextEpochSQL},
 		{&r.listChannels, listChannelsSQL}, {&r.listStreams, listStreamsSQL}, {&r.retentionLag, oldestCleanupSQL}, {&r.ping, pingSQL},
+		{&r.headPositions, headPositionsSQL}, {&r.headFrames, headFramesSQL},
 		{&r.taskGroup, taskGroupSQL}, {&r.listTasks, listTasksSQL}, {&r.listGroupTasks, listGroupTasksSQL}, {&r.listGroups, listGroupsSQL},
 		{&r.nextGroupDue, nextGroupDueSQL}, {&r.lastDeadTaskTime, lastDeadTaskTimeSQL}, {&r.members, membersSQL},
 	} {
@@ -153,7 +155,7 @@ func (s *Store) checkOrigin(origin uint64) error {
 // order. For such a database, each of the four limits is 1, so that a write competes with
 // at most four reads for the connection.
 type readLimits struct {
-	bulkReads   semaphore // ReadPage, task lists and the scan for expired data
+	bulkReads   semaphore // ReadPage, ReadHeads, task lists and the scan for expired data
 	shortReads  semaphore // Load, Changed, stream lists and TaskGroup
 	pings       semaphore
 	revocations semaphore // Load and ReadPage of the revocations
