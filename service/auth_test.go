@@ -79,6 +79,8 @@ var validRequests = map[string]proto.Message{
 	fanfarev1.FanfareService_Session_FullMethodName: &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
 		Subscribe: &fanfarev1.SessionSubscribe{SubscriptionId: 1, Request: &fanfarev1.SubscribeRequest{Channel: "chat", Scope: "lobby"}},
 	}},
+	fanfarev1.FanfareService_Watch_FullMethodName:          &fanfarev1.WatchRequest{Channel: "chat", ScopePrefix: "lobby"},
+	fanfarev1.FanfareService_ConfirmWatch_FullMethodName:   &fanfarev1.ConfirmWatchRequest{},
 	fanfarev1.FanfareService_GetOutbox_FullMethodName:      &fanfarev1.GetOutboxRequest{},
 	fanfarev1.FanfareService_GetReplica_FullMethodName:     &fanfarev1.GetReplicaRequest{},
 	fanfarev1.FanfareService_Revoke_FullMethodName:         &fanfarev1.RevokeRequest{Subject: "mallory"},
@@ -218,6 +220,8 @@ func TestAuth_RejectsBadCredentials(t *testing.T) {
 					want = "ok"
 				case m == fanfarev1.FanfareService_ListStreams_FullMethodName && name == "other streams only":
 					want = "ok" // lists the permitted streams
+				case m == fanfarev1.FanfareService_ConfirmWatch_FullMethodName && name == "other streams only":
+					want = "ok" // names no stream
 				}
 				assert.Equal(t, want, fx.callOutcome(t, withAuthorization(t.Context(), c.headers...), m), m)
 			}
@@ -243,7 +247,7 @@ func TestAuth_PermissionMatrix(t *testing.T) {
 		"Check": "public", "List": "public", "Watch": "public", "ServerReflectionInfo": "any token",
 		"Publish": "publish", "PublishBatch": "publish", "PublishPipeline": "publish",
 		"Subscribe": "read", "Session": "read", "ReadFrames": "read", "GetStream": "read",
-		"ListStreams": "list", "SealStream": "seal",
+		"ListStreams": "list", "ConfirmWatch": "list", "SealStream": "seal",
 		"GetPresence": "members", "ReportPresence": "edge",
 		"Enqueue": "enqueue", "Work": "work", "ClaimTask": "work", "CompleteTask": "work", "FailTask": "work", "ExtendTask": "work",
 	}
@@ -271,14 +275,14 @@ func TestAuth_PermissionMatrix(t *testing.T) {
 		"work on another group":     {auth.Permissions{Work: permit("chat", "kitchen")}, ""},
 		"work on another channel":   {auth.Permissions{Work: permit("orders", "lobby")}, ""},
 		"admin":                     {auth.Permissions{Admin: true}, "admin"},
-		"all permissions":           {auth.Permissions{Subscribe: permit("*", "*"), Publish: permit("*", "*"), Admin: true}, "publish read list admin"},
+		"all permissions":           {auth.Permissions{Subscribe: permit("*", "*"), Publish: permit("*", "*"), Admin: true}, "publish read watch list admin"},
 		"another scope":             {auth.Permissions{Publish: permit("chat", "kitchen"), Subscribe: permit("chat", "kitchen")}, "list"},
 		"another channel":           {auth.Permissions{Publish: permit("orders", "lobby"), Subscribe: permit("orders", "lobby")}, "list"},
 		"no scope":                  {auth.Permissions{Publish: permit("chat", ""), Subscribe: permit("chat", "")}, "list"},
 		"no channel":                {auth.Permissions{Publish: permit("", "lobby"), Subscribe: permit("", "lobby")}, "list"},
-		"every scope":               {auth.Permissions{Publish: permit("chat", "*"), Subscribe: permit("chat", "*")}, "publish read list"},
+		"every scope":               {auth.Permissions{Publish: permit("chat", "*"), Subscribe: permit("chat", "*")}, "publish read watch list"},
 		"every channel":             {auth.Permissions{Publish: permit("*", "lobby"), Subscribe: permit("*", "lobby")}, "publish read list"},
-		"matching prefixes":         {auth.Permissions{Publish: permit("ch*", "lob*"), Subscribe: permit("ch*", "lob*")}, "publish read list"},
+		"matching prefixes":         {auth.Permissions{Publish: permit("ch*", "lob*"), Subscribe: permit("ch*", "lob*")}, "publish read watch list"},
 		"other prefixes":            {auth.Permissions{Publish: permit("chat/*", "*"), Subscribe: permit("*", "lobby/*")}, "list"},
 		"wildcard in the middle":    {auth.Permissions{Publish: permit("c*t", "*"), Subscribe: permit("c*t", "lobby")}, "list"},
 		"channel and scope swapped": {auth.Permissions{Publish: permit("lobby", "chat"), Subscribe: permit("lobby", "chat")}, "list"},
@@ -289,7 +293,11 @@ func TestAuth_PermissionMatrix(t *testing.T) {
 			ctx := withAuthorization(t.Context(), "Bearer "+signToken(t, auth.Grant{Lifetime: testLifetime, Permissions: c.permissions}))
 			for m := range methods {
 				want := "PERMISSION_DENIED"
-				if kind := cmp.Or(kinds[path.Base(m)], "admin"); kind == "public" || kind == "any token" || strings.Contains(c.allowed, kind) {
+				kind := cmp.Or(kinds[path.Base(m)], "admin")
+				if m == fanfarev1.FanfareService_Watch_FullMethodName { // the health service has a Watch too
+					kind = "watch"
+				}
+				if kind == "public" || kind == "any token" || strings.Contains(c.allowed, kind) {
 					want = "ok"
 				}
 				assert.Equal(t, want, fx.callOutcome(t, ctx, m), m)

@@ -36,7 +36,7 @@ type callLog struct {
 }
 
 func newCallLog(logger *slog.Logger, onError func(fanfarev1.ErrorReason), rejections *limits.Recorder) *callLog {
-	rejections.Declare(limitSubscriptions, limitPublishQueue)
+	rejections.Declare(limitSubscriptions, limitPublishQueue, limits.WatchSize, limits.WatchMemory)
 	return &callLog{logger: logger, onError: onError, rejections: rejections, errors: logsample.Sampler{Burst: errorLogBurst}}
 }
 

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/livemap"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
@@ -51,7 +52,7 @@ type Config struct {
 	// it below the process's open file limit. At the limit, new connections replace idle
 	// ones. Default: MaxSubscriptions plus [SpareConnections].
 	MaxConnections int
-	// MaxSubscriptions limits the number of streaming calls (Subscribe, PublishPipeline, Work
+	// MaxSubscriptions limits the number of streaming calls (Subscribe, Watch, PublishPipeline, Work
 	// and Session) on the server. Each subscription within a Session call also counts.
 	// Requests over the limit fail with LIMIT_REACHED. Health checks do not count. Default:
 	// 100,000.
@@ -97,6 +98,8 @@ type Config struct {
 	// Presence configures the holder of the server's members. Its Logger and Loops are replaced
 	// by those above.
 	Presence presence.Config
+	// Watch configures the copies of watched prefixes. Its Logger and Loops are replaced too.
+	Watch livemap.StoreConfig
 	// Announcements returns the number of announcements received since startup, for any stream,
 	// for /healthz. It must not block. Nil means that the number is not reported.
 	Announcements func() uint64
@@ -151,6 +154,7 @@ func (c Config) withDefaults() Config {
 	c.Logger = cmp.Or(c.Logger, slog.Default())
 	c.Presence.Logger = c.Logger
 	c.Presence.Loops = c.Loops
+	c.Watch.Logger, c.Watch.Loops = c.Logger, c.Loops
 	c.Quotas = cmp.Or(c.Quotas, limits.NewQuotas(limits.Quota{}))
 	c.Rejections = cmp.Or(c.Rejections, limits.NewRecorder(c.Logger))
 	c.Budgets = cmp.Or(c.Budgets, limits.NewBudgets(c.Rejections))

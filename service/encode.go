@@ -44,7 +44,10 @@ const (
 // preceding durable frame.
 func EncodeFrame(f backlog.Frame) []byte {
 	frameSize := sizeFrame(f)
-	b := make([]byte, 0, sizeBytesField(responseFrames, frameSize))
+	return appendFrame(make([]byte, 0, sizeBytesField(responseFrames, frameSize)), f, frameSize)
+}
+
+func appendFrame(b []byte, f backlog.Frame, frameSize int) []byte {
 	b = appendTagAndLength(b, responseFrames, frameSize)
 
 	if !f.Ephemeral {

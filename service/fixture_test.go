@@ -86,6 +86,19 @@ func (s *payloadStore) ReadPage(ctx context.Context, origin uint64, r backlog.Pa
 	return page, err
 }
 
+// ReadHeads returns one page of all streams under the first scope.
+func (s *payloadStore) ReadHeads(_ context.Context, _ uint64, r backlog.HeadsRequest) (page backlog.HeadsPage, err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for stream, head := range s.heads {
+		if (backlog.Prefix{Channel: r.Channel, ScopePrefix: r.Scopes[0].First}).Contains(stream) || len(r.Scopes) > 1 {
+			frame := backlog.Frame{Position: backlog.Position{Epoch: 1, Sequence: head}, Payload: s.payload(head)}
+			page.Heads = append(page.Heads, backlog.Head{Scope: stream.Scope, StreamEpoch: 1, Frame: frame})
+		}
+	}
+	return page, nil
+}
+
 // fixture is a Server with a real hub (the fan-out component), a fake store and a fake bus
 // (the source of notifications). Tests call its streaming handlers directly with fake
 // streams, usually under synctest.
@@ -141,6 +154,7 @@ func newFixtureWithHub(t *testing.T, hubConfig hub.Config, configure func(*Confi
 		cancel()
 		fx.goroutines.Wait()
 		fx.server.goroutines.Wait()
+		fx.server.watches.Wait()
 		fx.server.tasks.Close()
 	})
 	return fx
@@ -159,6 +173,7 @@ func encodeOrPanic(f backlog.Frame) []byte {
 func (fx *fixture) listen(id uint64) {
 	fx.bus.setSessionID(id)
 	fx.hub.OnListen(backlog.ListenSession{ID: id})
+	fx.server.watches.OnListen(backlog.ListenSession{ID: id})
 }
 
 // pauseSends waits for the send pool to become idle and stops it until resume is called.

@@ -42,7 +42,7 @@ type Method struct {
 	handlesDrainAndExpiry bool
 }
 
-// subscribes reports whether the RPC is Subscribe or Session.
+// subscribes reports whether the RPC is Subscribe, Session or Watch.
 func (m Method) subscribes() bool { return m.Streaming && m.action == auth.Subscribe }
 
 // methods describes every RPC that the server registers. Add new RPCs here: when
@@ -53,6 +53,8 @@ var methods = map[string]Method{
 	fanfarev1.FanfareService_PublishPipeline_FullMethodName: {action: auth.Ephemeral, Publishes: true, Streaming: true, GRPCOnly: true, handlesDrainAndExpiry: true},
 	fanfarev1.FanfareService_Subscribe_FullMethodName:       {action: auth.Subscribe, Streaming: true, handlesDrainAndExpiry: true},
 	fanfarev1.FanfareService_Session_FullMethodName:         {action: auth.Subscribe, Streaming: true, GRPCOnly: true, handlesDrainAndExpiry: true},
+	fanfarev1.FanfareService_Watch_FullMethodName:           {action: auth.Subscribe, Streaming: true, handlesDrainAndExpiry: true},
+	fanfarev1.FanfareService_ConfirmWatch_FullMethodName:    {action: auth.Subscribe},
 	fanfarev1.FanfareService_ReadFrames_FullMethodName:      {action: auth.Subscribe, largeResponse: true},
 	fanfarev1.FanfareService_GetStream_FullMethodName:       {action: auth.Subscribe, largeResponse: true},
 	fanfarev1.FanfareService_ListStreams_FullMethodName:     {action: auth.Subscribe, largeResponse: true},

@@ -68,7 +68,7 @@ func TestQuota_CoversEveryMethod(t *testing.T) {
 			}
 		}
 		// The subscription quota rejected two methods: Subscribe and Session.
-		require.EqualValues(t, 2, fx.cfg.Rejections.Counts()[limits.QuotaSubscriptions])
+		require.EqualValues(t, 3, fx.cfg.Rejections.Counts()[limits.QuotaSubscriptions])
 		require.Contains(t, fx.log.String(), "sub:alice")
 		cancel()
 		for method := range methods {

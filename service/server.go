@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/reflection"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/livemap"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 	"github.com/fanfare-io/fanfare/service/internal/hub"
@@ -30,6 +31,7 @@ type Server struct {
 	bus      hub.Bus
 	tasks    *work.Dispatcher
 	presence *presence.Holder
+	watches  *livemap.StoreFeed
 	cfg      Config
 	logger   *slog.Logger
 	callLog  *callLog
@@ -42,6 +44,8 @@ type Server struct {
 	// usedSlots counts streaming calls and session subscriptions against
 	// MaxSubscriptions.
 	usedSlots atomic.Int64
+	// watchers maps the ID of each Watch call to its *livemap.Watcher.
+	watchers sync.Map
 	// publishes counts the frames published through this server.
 	publishes atomic.Uint64
 	// lastPublishFailure is the latest publish that failed because of the store. /healthz
@@ -52,7 +56,7 @@ type Server struct {
 	// goroutines tracks the goroutines started by streaming calls, which can outlive
 	// their handlers.
 	goroutines sync.WaitGroup
-	// sendPool sends the messages of all Subscribe and Session calls.
+	// sendPool sends the messages of all Subscribe, Session and Watch calls.
 	sendPool grpcsend.Pool
 }
 
@@ -66,6 +70,7 @@ func New(store backlog.Store, h *hub.Hub, bus hub.Bus, tasks *work.Dispatcher, c
 		bus:      bus,
 		tasks:    tasks,
 		presence: presence.New(store, cfg.Presence),
+		watches:  livemap.NewStoreFeed(store, encodeWatchChange, cfg.Watch),
 		cfg:      cfg,
 		logger:   cfg.Logger,
 		callLog:  newCallLog(cfg.Logger, cfg.OnError, cfg.Rejections),
@@ -77,7 +82,10 @@ func New(store backlog.Store, h *hub.Hub, bus hub.Bus, tasks *work.Dispatcher, c
 	s.health.revocations = cfg.Revocations
 	s.health.verifier = cfg.Verifier
 	if h != nil {
-		s.health.onPing = h.SetStoreFailing
+		s.health.onPing = func(storeFailing bool) {
+			h.SetStoreFailing(storeFailing)
+			s.watches.SetStoreFailing(storeFailing)
+		}
 	}
 	return s
 }

@@ -33,8 +33,8 @@ func (s *Server) newLogEntryFor(ctx context.Context, subject string, stream back
 	return subscriptionlog.New(s.cfg.SubscriptionLogger, subscriptionlog.Client{Subject: subject, Protocol: "grpc", Address: address}, stream)
 }
 
-// logRejectedCall logs a Subscribe or Session call that failed before it named a stream. It ignores
-// other methods.
+// logRejectedCall logs a Subscribe, Session or Watch call that failed before it named a stream. It
+// ignores other methods.
 func (s *Server) logRejectedCall(ctx context.Context, method string, err error) {
 	if methods[method].subscribes() {
 		endLogEntry(s.newLogEntryFor(ctx, subjectOfCall(ctx, err), backlog.StreamName{}), err)

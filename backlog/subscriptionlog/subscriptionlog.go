@@ -7,6 +7,7 @@ package subscriptionlog
 import (
 	"context"
 	"log/slog"
+	"slices"
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -39,6 +40,7 @@ type Entry struct {
 	stream         backlog.StreamName
 	requested      time.Time
 	started, ended bool
+	watch          bool
 	start, sent    backlog.Position
 }
 
@@ -49,6 +51,15 @@ func New(logger *slog.Logger, client Client, stream backlog.StreamName) *Entry {
 		return nil
 	}
 	return &Entry{logger: logger, client: client, stream: stream, requested: time.Now()}
+}
+
+// ForWatch makes e describe a watch, whose prefix is the scope of e's stream, and returns e. A watch
+// has no positions.
+func (e *Entry) ForWatch() *Entry {
+	if e != nil {
+		e.watch = true
+	}
+	return e
 }
 
 // Advance records the client's position after a message was sent. The first call is for the
@@ -95,8 +106,13 @@ func (e *Entry) End(reason string, err error) {
 
 func (e *Entry) log(message string, details ...slog.Attr) {
 	attrs := []slog.Attr{slog.String("subject", e.client.Subject)}
+	scopeKey := "scope"
+	if e.watch {
+		scopeKey = "prefix"
+		details = slices.DeleteFunc(details, func(a slog.Attr) bool { return a.Key == "position" || a.Key == "from" })
+	}
 	if e.stream != (backlog.StreamName{}) {
-		attrs = append(attrs, slog.String("channel", e.stream.Channel), slog.String("scope", e.stream.Scope))
+		attrs = append(attrs, slog.String("channel", e.stream.Channel), slog.String(scopeKey, e.stream.Scope))
 	}
 	attrs = append(attrs, details...)
 	attrs = append(attrs, slog.String("protocol", e.client.Protocol), slog.String("peer.address", e.client.Address))

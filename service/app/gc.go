@@ -17,6 +17,9 @@ func cacheBytes() int64 {
 	return 0
 }
 
+// watchBytes is like cacheBytes, for the service's and the SSE handler's copies of watched prefixes.
+func watchBytes() int64 { return cacheBytes() / 2 }
+
 // ballastBytes is the minimum amount of allocation between garbage collections. It also
 // adds to the memory that a flood of anonymous requests can make the process use.
 const ballastBytes = 16 << 20

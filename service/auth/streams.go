@@ -1,6 +1,7 @@
 package auth
 
 import (
+	"fmt"
 	"strings"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -52,4 +53,20 @@ func nameRange(pattern string, exact bool) backlog.NameRange {
 		return backlog.NamesWithPrefix(prefix)
 	}
 	return backlog.ExactName(pattern)
+}
+
+// AllowsPrefix reports whether one subscribe pattern matches every stream that prefix could select.
+func (i *Identity) AllowsPrefix(prefix backlog.Prefix) bool {
+	for _, p := range i.patternsFor(Subscribe) {
+		granted, isWildcard := strings.CutSuffix(p.Scope, "*")
+		if isWildcard && !p.exactScope && strings.HasPrefix(prefix.ScopePrefix, granted) && i.matchesChannel(p, prefix.Channel) {
+			return !backlog.IsReserved(prefix.Channel)
+		}
+	}
+	return false
+}
+
+// PrefixDeniedMessage tells a client why [Identity.AllowsPrefix] has refused a prefix.
+func PrefixDeniedMessage(prefix backlog.Prefix) string {
+	return fmt.Sprintf(`permission denied: token lacks "subscribe" on channel %q, scope %q`, prefix.Channel, prefix.ScopePrefix+"*")
 }

@@ -105,8 +105,8 @@ type ackTimer struct {
 	isSessionRPC bool
 
 	mu sync.Mutex // guards the fields below
-	// pending holds the IDs of unacknowledged subscriptions. The Subscribe and Work RPCs
-	// have no subscription IDs, so they use 0.
+	// pending holds the IDs of unacknowledged subscriptions. The Subscribe, Watch and Work
+	// RPCs have no subscription IDs, so they use 0.
 	pending map[uint32]struct{}
 	// waiting is true while the client waits for a message.
 	waiting bool
@@ -118,11 +118,11 @@ type ackTimer struct {
 	timerStart time.Time
 }
 
-// newAckTimer returns nil for methods other than Subscribe, Work and Session.
+// newAckTimer returns nil for methods other than Subscribe, Watch, Work and Session.
 func newAckTimer(method string, timeout time.Duration, onTimeout func()) *ackTimer {
 	a := &ackTimer{timeout: timeout, onTimeout: onTimeout, pending: map[uint32]struct{}{}}
 	switch method {
-	case fanfarev1.FanfareService_Subscribe_FullMethodName, fanfarev1.TaskService_Work_FullMethodName:
+	case fanfarev1.FanfareService_Subscribe_FullMethodName, fanfarev1.FanfareService_Watch_FullMethodName, fanfarev1.TaskService_Work_FullMethodName:
 		a.pending[0] = struct{}{}
 	case fanfarev1.FanfareService_Session_FullMethodName:
 		a.isSessionRPC = true

@@ -33,6 +33,8 @@ const (
 	AnonymousMemory      Limit = "anonymous_memory"
 	RequestMemory        Limit = "request_memory"
 	ResponseMemory       Limit = "response_memory"
+	WatchSize            Limit = "watch_size"
+	WatchMemory          Limit = "watch_memory"
 )
 
 // Recorder counts and logs rejections. It is safe for concurrent use. A nil Recorder

@@ -7,6 +7,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
+	"github.com/fanfare-io/fanfare/backlog/livemap"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/auth"
@@ -48,12 +49,13 @@ func NewServer(cfg *service.Config, readStats func() service.Stats) *Server {
 // the OnGroupCommit hook in the store's configuration.
 func (m *Server) ObserveGroupCommit(frames int) { m.batchFrames.Observe(float64(frames)) }
 
-// AddReplica exports the statistics of the hub, the task dispatcher and the presence holder.
+// AddReplica exports the statistics of the hub, the watches, the task dispatcher and the presence holder.
 func (m *Server) AddReplica(r *replica.Replica) {
 	m.AddRevocations(r.Server.Revocations())
 	m.AddPresence(r.Server.Presence())
 	m.add(func(s sampleWriter) {
 		s.reportHub(r.Hub.Stats())
+		s.reportWatches("fanfare", r.Server.Watches().Stats())
 		tasks := r.Tasks.Stats()
 		s.gauge("fanfare_task_workers", "Open work subscriptions.", float64(tasks.Subscriptions))
 		s.counter("fanfare_task_claim_queries_total", "Claim queries for work subscriptions.", tasks.ClaimQueries)
@@ -93,6 +95,12 @@ func (s sampleWriter) reportService(stats service.Stats) {
 	s.counter("fanfare_published_frames_total", "Frames published through this server, without duplicates.", stats.Published)
 	s.gauge("fanfare_subscription_slots_used", "Streaming RPCs and session subscriptions.", float64(stats.UsedSlots))
 	s.gauge("fanfare_subscription_slots_max", "Limit on streaming RPCs and session subscriptions.", float64(stats.MaxSlots))
+}
+
+func (s sampleWriter) reportWatches(namespace string, stats livemap.Stats) {
+	s.gauge(namespace+"_watches", "Open watches.", float64(stats.Watchers))
+	s.gauge(namespace+"_watch_prefixes", "Watched prefixes, each of which has one copy in memory.", float64(stats.Prefixes))
+	s.gauge(namespace+"_watch_bytes", "Memory used by the copies of watched prefixes.", float64(stats.Bytes))
 }
 
 func (s sampleWriter) reportHub(stats hub.Stats) {

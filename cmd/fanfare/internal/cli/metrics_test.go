@@ -51,7 +51,7 @@ func TestMetrics_CountActivity(t *testing.T) {
 				`grpc_server_handled_total{grpc_code="NotFound",grpc_method="CancelTask",grpc_service="fanfare.v1.TaskService",grpc_type="unary"} 1`,
 				`grpc_server_started_total{grpc_method="Subscribe",grpc_service="fanfare.v1.FanfareService",grpc_type="server_stream"} 1`,
 				`fanfare_task_events_total{event="enqueued"} 1`, "fanfare_task_last_dead_timestamp_seconds 0")
-			for _, loop := range strings.Fields("committer dispatcher janitor lease_expiry loader metrics page_reader presence presence_expiry refresher sse_relay") {
+			for _, loop := range strings.Fields("committer dispatcher janitor lease_expiry loader metrics page_reader presence presence_expiry refresher sse_relay watch_reader") {
 				require.Contains(t, body, `fanfare_loop_stalled_seconds{loop="`+loop+`"}`)
 			}
 			require.NotContains(t, body, "private-channel", "metrics must not reveal channel names")

@@ -2804,6 +2804,398 @@ func (x *Ended) GetError() *Error {
 	return nil
 }
 
+// WatchRequest is the request for Watch.
+type WatchRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1 to 255 bytes of UTF-8 without control characters, not beginning with "fanfare.".
+	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
+	// 0 to 255 bytes of UTF-8 without control characters. No character is special, not even "*".
+	// Empty selects every stream of the channel.
+	ScopePrefix   string `protobuf:"bytes,2,opt,name=scope_prefix,json=scopePrefix,proto3" json:"scope_prefix,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchRequest) Reset() {
+	*x = WatchRequest{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchRequest) ProtoMessage() {}
+
+func (x *WatchRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
+func (*WatchRequest) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *WatchRequest) GetChannel() string {
+	if x != nil {
+		return x.Channel
+	}
+	return ""
+}
+
+func (x *WatchRequest) GetScopePrefix() string {
+	if x != nil {
+		return x.ScopePrefix
+	}
+	return ""
+}
+
+// WatchResponse holds changes, a notice or both. The changes come first. Clients must ignore a
+// notice that they do not know.
+type WatchResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Changes to apply in order.
+	Changes []*WatchChange `protobuf:"bytes,1,rep,name=changes,proto3" json:"changes,omitempty"`
+	// A change in the watch's state.
+	//
+	// Types that are valid to be assigned to Notice:
+	//
+	//	*WatchResponse_Synced
+	//	*WatchResponse_Heartbeat
+	//	*WatchResponse_Status
+	//	*WatchResponse_Reconnect
+	Notice        isWatchResponse_Notice `protobuf_oneof:"notice"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchResponse) Reset() {
+	*x = WatchResponse{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchResponse) ProtoMessage() {}
+
+func (x *WatchResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
+func (*WatchResponse) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *WatchResponse) GetChanges() []*WatchChange {
+	if x != nil {
+		return x.Changes
+	}
+	return nil
+}
+
+func (x *WatchResponse) GetNotice() isWatchResponse_Notice {
+	if x != nil {
+		return x.Notice
+	}
+	return nil
+}
+
+func (x *WatchResponse) GetSynced() *Synced {
+	if x != nil {
+		if x, ok := x.Notice.(*WatchResponse_Synced); ok {
+			return x.Synced
+		}
+	}
+	return nil
+}
+
+func (x *WatchResponse) GetHeartbeat() *Heartbeat {
+	if x != nil {
+		if x, ok := x.Notice.(*WatchResponse_Heartbeat); ok {
+			return x.Heartbeat
+		}
+	}
+	return nil
+}
+
+func (x *WatchResponse) GetStatus() *Status {
+	if x != nil {
+		if x, ok := x.Notice.(*WatchResponse_Status); ok {
+			return x.Status
+		}
+	}
+	return nil
+}
+
+func (x *WatchResponse) GetReconnect() *Reconnect {
+	if x != nil {
+		if x, ok := x.Notice.(*WatchResponse_Reconnect); ok {
+			return x.Reconnect
+		}
+	}
+	return nil
+}
+
+type isWatchResponse_Notice interface {
+	isWatchResponse_Notice()
+}
+
+type WatchResponse_Synced struct {
+	// The set is complete. It precedes all other notices, and is repeated only for ConfirmWatch.
+	Synced *Synced `protobuf:"bytes,2,opt,name=synced,proto3,oneof"`
+}
+
+type WatchResponse_Heartbeat struct {
+	// Sent while the watch is idle. It has no position.
+	Heartbeat *Heartbeat `protobuf:"bytes,3,opt,name=heartbeat,proto3,oneof"`
+}
+
+type WatchResponse_Status struct {
+	// The map may be out of date, or is current again.
+	Status *Status `protobuf:"bytes,4,opt,name=status,proto3,oneof"`
+}
+
+type WatchResponse_Reconnect struct {
+	// The server is about to end the call. It has no position, and may come before Synced.
+	Reconnect *Reconnect `protobuf:"bytes,5,opt,name=reconnect,proto3,oneof"`
+}
+
+func (*WatchResponse_Synced) isWatchResponse_Notice() {}
+
+func (*WatchResponse_Heartbeat) isWatchResponse_Notice() {}
+
+func (*WatchResponse_Status) isWatchResponse_Notice() {}
+
+func (*WatchResponse_Reconnect) isWatchResponse_Notice() {}
+
+// WatchChange sets or removes the entry of one stream.
+type WatchChange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The stream's newest frame. If it is unset, remove the entry.
+	Frame *Frame `protobuf:"bytes,1,opt,name=frame,proto3" json:"frame,omitempty"`
+	// The stream's whole scope, including the prefix.
+	Scope string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
+	// An opaque number below 2^63, or 0 for a removal. It changes when the stream is reopened or
+	// created again, which restarts its sequence numbers. Unlike Position.epoch, it survives a
+	// restart of the database. Within one stream epoch, the difference between two sequence numbers
+	// is the number of frames published in between, such as an unread count.
+	StreamEpoch   uint64 `protobuf:"fixed64,3,opt,name=stream_epoch,json=streamEpoch,proto3" json:"stream_epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchChange) Reset() {
+	*x = WatchChange{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchChange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchChange) ProtoMessage() {}
+
+func (x *WatchChange) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchChange.ProtoReflect.Descriptor instead.
+func (*WatchChange) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *WatchChange) GetFrame() *Frame {
+	if x != nil {
+		return x.Frame
+	}
+	return nil
+}
+
+func (x *WatchChange) GetScope() string {
+	if x != nil {
+		return x.Scope
+	}
+	return ""
+}
+
+func (x *WatchChange) GetStreamEpoch() uint64 {
+	if x != nil {
+		return x.StreamEpoch
+	}
+	return 0
+}
+
+// Synced reports that a watch has sent the whole set.
+type Synced struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A secret that identifies the call in ConfirmWatch.
+	WatchId       string `protobuf:"bytes,1,opt,name=watch_id,json=watchId,proto3" json:"watch_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Synced) Reset() {
+	*x = Synced{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Synced) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Synced) ProtoMessage() {}
+
+func (x *Synced) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Synced.ProtoReflect.Descriptor instead.
+func (*Synced) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *Synced) GetWatchId() string {
+	if x != nil {
+		return x.WatchId
+	}
+	return ""
+}
+
+// ConfirmWatchRequest is the request for ConfirmWatch.
+type ConfirmWatchRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// From Synced.
+	WatchId       string `protobuf:"bytes,1,opt,name=watch_id,json=watchId,proto3" json:"watch_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConfirmWatchRequest) Reset() {
+	*x = ConfirmWatchRequest{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConfirmWatchRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConfirmWatchRequest) ProtoMessage() {}
+
+func (x *ConfirmWatchRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConfirmWatchRequest.ProtoReflect.Descriptor instead.
+func (*ConfirmWatchRequest) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *ConfirmWatchRequest) GetWatchId() string {
+	if x != nil {
+		return x.WatchId
+	}
+	return ""
+}
+
+// ConfirmWatchResponse is the response from ConfirmWatch.
+type ConfirmWatchResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// False if the Watch call has ended or runs on another replica. Start a new one instead.
+	Found         bool `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConfirmWatchResponse) Reset() {
+	*x = ConfirmWatchResponse{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConfirmWatchResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConfirmWatchResponse) ProtoMessage() {}
+
+func (x *ConfirmWatchResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConfirmWatchResponse.ProtoReflect.Descriptor instead.
+func (*ConfirmWatchResponse) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *ConfirmWatchResponse) GetFound() bool {
+	if x != nil {
+		return x.Found
+	}
+	return false
+}
+
 // ReadFramesRequest is the request for ReadFrames.
 type ReadFramesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2822,7 +3214,7 @@ type ReadFramesRequest struct {
 
 func (x *ReadFramesRequest) Reset() {
 	*x = ReadFramesRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[29]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2834,7 +3226,7 @@ func (x *ReadFramesRequest) String() string {
 func (*ReadFramesRequest) ProtoMessage() {}
 
 func (x *ReadFramesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[29]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2847,7 +3239,7 @@ func (x *ReadFramesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadFramesRequest.ProtoReflect.Descriptor instead.
 func (*ReadFramesRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{29}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ReadFramesRequest) GetChannel() string {
@@ -2903,7 +3295,7 @@ type ReadFramesResponse struct {
 
 func (x *ReadFramesResponse) Reset() {
 	*x = ReadFramesResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[30]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2915,7 +3307,7 @@ func (x *ReadFramesResponse) String() string {
 func (*ReadFramesResponse) ProtoMessage() {}
 
 func (x *ReadFramesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[30]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2928,7 +3320,7 @@ func (x *ReadFramesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadFramesResponse.ProtoReflect.Descriptor instead.
 func (*ReadFramesResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{30}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ReadFramesResponse) GetFrames() []*Frame {
@@ -2987,7 +3379,7 @@ type GetStreamRequest struct {
 
 func (x *GetStreamRequest) Reset() {
 	*x = GetStreamRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[31]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2999,7 +3391,7 @@ func (x *GetStreamRequest) String() string {
 func (*GetStreamRequest) ProtoMessage() {}
 
 func (x *GetStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[31]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3012,7 +3404,7 @@ func (x *GetStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStreamRequest.ProtoReflect.Descriptor instead.
 func (*GetStreamRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{31}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *GetStreamRequest) GetChannel() string {
@@ -3040,7 +3432,7 @@ type GetStreamResponse struct {
 
 func (x *GetStreamResponse) Reset() {
 	*x = GetStreamResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[32]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3052,7 +3444,7 @@ func (x *GetStreamResponse) String() string {
 func (*GetStreamResponse) ProtoMessage() {}
 
 func (x *GetStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[32]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3065,7 +3457,7 @@ func (x *GetStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStreamResponse.ProtoReflect.Descriptor instead.
 func (*GetStreamResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{32}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *GetStreamResponse) GetStream() *Stream {
@@ -3110,7 +3502,7 @@ type Stream struct {
 
 func (x *Stream) Reset() {
 	*x = Stream{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[33]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3122,7 +3514,7 @@ func (x *Stream) String() string {
 func (*Stream) ProtoMessage() {}
 
 func (x *Stream) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[33]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3135,7 +3527,7 @@ func (x *Stream) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stream.ProtoReflect.Descriptor instead.
 func (*Stream) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{33}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Stream) GetChannel() string {
@@ -3229,7 +3621,7 @@ type ListStreamsRequest struct {
 
 func (x *ListStreamsRequest) Reset() {
 	*x = ListStreamsRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[34]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3241,7 +3633,7 @@ func (x *ListStreamsRequest) String() string {
 func (*ListStreamsRequest) ProtoMessage() {}
 
 func (x *ListStreamsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[34]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3254,7 +3646,7 @@ func (x *ListStreamsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStreamsRequest.ProtoReflect.Descriptor instead.
 func (*ListStreamsRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{34}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ListStreamsRequest) GetChannel() string {
@@ -3305,7 +3697,7 @@ type ListStreamsResponse struct {
 
 func (x *ListStreamsResponse) Reset() {
 	*x = ListStreamsResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[35]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3317,7 +3709,7 @@ func (x *ListStreamsResponse) String() string {
 func (*ListStreamsResponse) ProtoMessage() {}
 
 func (x *ListStreamsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[35]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3330,7 +3722,7 @@ func (x *ListStreamsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStreamsResponse.ProtoReflect.Descriptor instead.
 func (*ListStreamsResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{35}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ListStreamsResponse) GetStreams() []*Stream {
@@ -3363,7 +3755,7 @@ type CloseStreamRequest struct {
 
 func (x *CloseStreamRequest) Reset() {
 	*x = CloseStreamRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[36]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3375,7 +3767,7 @@ func (x *CloseStreamRequest) String() string {
 func (*CloseStreamRequest) ProtoMessage() {}
 
 func (x *CloseStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[36]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3388,7 +3780,7 @@ func (x *CloseStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseStreamRequest.ProtoReflect.Descriptor instead.
 func (*CloseStreamRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{36}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *CloseStreamRequest) GetChannel() string {
@@ -3425,7 +3817,7 @@ type CloseStreamResponse struct {
 
 func (x *CloseStreamResponse) Reset() {
 	*x = CloseStreamResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[37]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3437,7 +3829,7 @@ func (x *CloseStreamResponse) String() string {
 func (*CloseStreamResponse) ProtoMessage() {}
 
 func (x *CloseStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[37]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3450,7 +3842,7 @@ func (x *CloseStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseStreamResponse.ProtoReflect.Descriptor instead.
 func (*CloseStreamResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{37}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *CloseStreamResponse) GetLast() *Position {
@@ -3480,7 +3872,7 @@ type SealStreamRequest struct {
 
 func (x *SealStreamRequest) Reset() {
 	*x = SealStreamRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[38]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3492,7 +3884,7 @@ func (x *SealStreamRequest) String() string {
 func (*SealStreamRequest) ProtoMessage() {}
 
 func (x *SealStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[38]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3505,7 +3897,7 @@ func (x *SealStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealStreamRequest.ProtoReflect.Descriptor instead.
 func (*SealStreamRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{38}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *SealStreamRequest) GetChannel() string {
@@ -3535,7 +3927,7 @@ type SealStreamResponse struct {
 
 func (x *SealStreamResponse) Reset() {
 	*x = SealStreamResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[39]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3547,7 +3939,7 @@ func (x *SealStreamResponse) String() string {
 func (*SealStreamResponse) ProtoMessage() {}
 
 func (x *SealStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[39]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3560,7 +3952,7 @@ func (x *SealStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealStreamResponse.ProtoReflect.Descriptor instead.
 func (*SealStreamResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{39}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *SealStreamResponse) GetLast() *Position {
@@ -3609,7 +4001,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[40]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3621,7 +4013,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[40]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3634,7 +4026,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{40}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *Policy) GetChannel() string {
@@ -3694,7 +4086,7 @@ type Bounds struct {
 
 func (x *Bounds) Reset() {
 	*x = Bounds{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[41]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3706,7 +4098,7 @@ func (x *Bounds) String() string {
 func (*Bounds) ProtoMessage() {}
 
 func (x *Bounds) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[41]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3719,7 +4111,7 @@ func (x *Bounds) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Bounds.ProtoReflect.Descriptor instead.
 func (*Bounds) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{41}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Bounds) GetBacklog() uint64 {
@@ -3756,7 +4148,7 @@ type GetPolicyRequest struct {
 
 func (x *GetPolicyRequest) Reset() {
 	*x = GetPolicyRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[42]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3768,7 +4160,7 @@ func (x *GetPolicyRequest) String() string {
 func (*GetPolicyRequest) ProtoMessage() {}
 
 func (x *GetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[42]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3781,7 +4173,7 @@ func (x *GetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*GetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{42}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *GetPolicyRequest) GetChannel() string {
@@ -3813,7 +4205,7 @@ type GetPolicyResponse struct {
 
 func (x *GetPolicyResponse) Reset() {
 	*x = GetPolicyResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[43]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3825,7 +4217,7 @@ func (x *GetPolicyResponse) String() string {
 func (*GetPolicyResponse) ProtoMessage() {}
 
 func (x *GetPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[43]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3838,7 +4230,7 @@ func (x *GetPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPolicyResponse.ProtoReflect.Descriptor instead.
 func (*GetPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{43}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *GetPolicyResponse) GetPolicy() *Policy {
@@ -3864,7 +4256,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[44]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3876,7 +4268,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[44]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3889,7 +4281,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{44}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{50}
 }
 
 // ListPoliciesResponse is the response from ListPolicies.
@@ -3906,7 +4298,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[45]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3918,7 +4310,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[45]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3931,7 +4323,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{45}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*Policy {
@@ -3970,7 +4362,7 @@ type SetPolicyRequest struct {
 
 func (x *SetPolicyRequest) Reset() {
 	*x = SetPolicyRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[46]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3982,7 +4374,7 @@ func (x *SetPolicyRequest) String() string {
 func (*SetPolicyRequest) ProtoMessage() {}
 
 func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[46]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3995,7 +4387,7 @@ func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*SetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{46}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *SetPolicyRequest) GetPolicy() *Policy {
@@ -4023,7 +4415,7 @@ type SetPolicyResponse struct {
 
 func (x *SetPolicyResponse) Reset() {
 	*x = SetPolicyResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[47]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4035,7 +4427,7 @@ func (x *SetPolicyResponse) String() string {
 func (*SetPolicyResponse) ProtoMessage() {}
 
 func (x *SetPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[47]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4048,7 +4440,7 @@ func (x *SetPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyResponse.ProtoReflect.Descriptor instead.
 func (*SetPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{47}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *SetPolicyResponse) GetEffective() *Bounds {
@@ -4069,7 +4461,7 @@ type GetOutboxRequest struct {
 
 func (x *GetOutboxRequest) Reset() {
 	*x = GetOutboxRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[48]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4081,7 +4473,7 @@ func (x *GetOutboxRequest) String() string {
 func (*GetOutboxRequest) ProtoMessage() {}
 
 func (x *GetOutboxRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[48]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4094,7 +4486,7 @@ func (x *GetOutboxRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOutboxRequest.ProtoReflect.Descriptor instead.
 func (*GetOutboxRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{48}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *GetOutboxRequest) GetPageToken() string {
@@ -4123,7 +4515,7 @@ type GetOutboxResponse struct {
 
 func (x *GetOutboxResponse) Reset() {
 	*x = GetOutboxResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[49]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4135,7 +4527,7 @@ func (x *GetOutboxResponse) String() string {
 func (*GetOutboxResponse) ProtoMessage() {}
 
 func (x *GetOutboxResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[49]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4148,7 +4540,7 @@ func (x *GetOutboxResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOutboxResponse.ProtoReflect.Descriptor instead.
 func (*GetOutboxResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{49}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *GetOutboxResponse) GetPending() uint64 {
@@ -4208,7 +4600,7 @@ type DeadLetter struct {
 
 func (x *DeadLetter) Reset() {
 	*x = DeadLetter{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[50]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4220,7 +4612,7 @@ func (x *DeadLetter) String() string {
 func (*DeadLetter) ProtoMessage() {}
 
 func (x *DeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[50]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4233,7 +4625,7 @@ func (x *DeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetter.ProtoReflect.Descriptor instead.
 func (*DeadLetter) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{50}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *DeadLetter) GetId() int64 {
@@ -4289,7 +4681,7 @@ type GetReplicaRequest struct {
 
 func (x *GetReplicaRequest) Reset() {
 	*x = GetReplicaRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[51]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4301,7 +4693,7 @@ func (x *GetReplicaRequest) String() string {
 func (*GetReplicaRequest) ProtoMessage() {}
 
 func (x *GetReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[51]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4314,7 +4706,7 @@ func (x *GetReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetReplicaRequest.ProtoReflect.Descriptor instead.
 func (*GetReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{51}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *GetReplicaRequest) GetSearch() string {
@@ -4341,7 +4733,7 @@ type GetReplicaResponse struct {
 
 func (x *GetReplicaResponse) Reset() {
 	*x = GetReplicaResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[52]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4353,7 +4745,7 @@ func (x *GetReplicaResponse) String() string {
 func (*GetReplicaResponse) ProtoMessage() {}
 
 func (x *GetReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[52]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4366,7 +4758,7 @@ func (x *GetReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetReplicaResponse.ProtoReflect.Descriptor instead.
 func (*GetReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{52}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *GetReplicaResponse) GetDatabase() string {
@@ -4406,7 +4798,7 @@ type AwaitedStream struct {
 
 func (x *AwaitedStream) Reset() {
 	*x = AwaitedStream{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[53]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4418,7 +4810,7 @@ func (x *AwaitedStream) String() string {
 func (*AwaitedStream) ProtoMessage() {}
 
 func (x *AwaitedStream) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[53]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4431,7 +4823,7 @@ func (x *AwaitedStream) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitedStream.ProtoReflect.Descriptor instead.
 func (*AwaitedStream) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{53}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *AwaitedStream) GetChannel() string {
@@ -4466,7 +4858,7 @@ type RevokeRequest struct {
 
 func (x *RevokeRequest) Reset() {
 	*x = RevokeRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[54]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4478,7 +4870,7 @@ func (x *RevokeRequest) String() string {
 func (*RevokeRequest) ProtoMessage() {}
 
 func (x *RevokeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[54]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4491,7 +4883,7 @@ func (x *RevokeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeRequest.ProtoReflect.Descriptor instead.
 func (*RevokeRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{54}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *RevokeRequest) GetSubject() string {
@@ -4513,7 +4905,7 @@ type RevokeResponse struct {
 
 func (x *RevokeResponse) Reset() {
 	*x = RevokeResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[55]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4525,7 +4917,7 @@ func (x *RevokeResponse) String() string {
 func (*RevokeResponse) ProtoMessage() {}
 
 func (x *RevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[55]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4538,7 +4930,7 @@ func (x *RevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeResponse.ProtoReflect.Descriptor instead.
 func (*RevokeResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{55}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *RevokeResponse) GetUntil() *timestamppb.Timestamp {
@@ -4561,7 +4953,7 @@ type GetPresenceRequest struct {
 
 func (x *GetPresenceRequest) Reset() {
 	*x = GetPresenceRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[56]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4573,7 +4965,7 @@ func (x *GetPresenceRequest) String() string {
 func (*GetPresenceRequest) ProtoMessage() {}
 
 func (x *GetPresenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[56]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4586,7 +4978,7 @@ func (x *GetPresenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPresenceRequest.ProtoReflect.Descriptor instead.
 func (*GetPresenceRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{56}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *GetPresenceRequest) GetChannel() string {
@@ -4616,7 +5008,7 @@ type GetPresenceResponse struct {
 
 func (x *GetPresenceResponse) Reset() {
 	*x = GetPresenceResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[57]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4628,7 +5020,7 @@ func (x *GetPresenceResponse) String() string {
 func (*GetPresenceResponse) ProtoMessage() {}
 
 func (x *GetPresenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[57]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4641,7 +5033,7 @@ func (x *GetPresenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPresenceResponse.ProtoReflect.Descriptor instead.
 func (*GetPresenceResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{57}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *GetPresenceResponse) GetMembers() []*Member {
@@ -4673,7 +5065,7 @@ type ReportPresenceRequest struct {
 
 func (x *ReportPresenceRequest) Reset() {
 	*x = ReportPresenceRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[58]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4685,7 +5077,7 @@ func (x *ReportPresenceRequest) String() string {
 func (*ReportPresenceRequest) ProtoMessage() {}
 
 func (x *ReportPresenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[58]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4698,7 +5090,7 @@ func (x *ReportPresenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportPresenceRequest.ProtoReflect.Descriptor instead.
 func (*ReportPresenceRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{58}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ReportPresenceRequest) GetHolder() uint64 {
@@ -4739,7 +5131,7 @@ type PresenceChange struct {
 
 func (x *PresenceChange) Reset() {
 	*x = PresenceChange{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[59]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4751,7 +5143,7 @@ func (x *PresenceChange) String() string {
 func (*PresenceChange) ProtoMessage() {}
 
 func (x *PresenceChange) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[59]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4764,7 +5156,7 @@ func (x *PresenceChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PresenceChange.ProtoReflect.Descriptor instead.
 func (*PresenceChange) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{59}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *PresenceChange) GetChannel() string {
@@ -4806,7 +5198,7 @@ type ReportPresenceResponse struct {
 
 func (x *ReportPresenceResponse) Reset() {
 	*x = ReportPresenceResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[60]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4818,7 +5210,7 @@ func (x *ReportPresenceResponse) String() string {
 func (*ReportPresenceResponse) ProtoMessage() {}
 
 func (x *ReportPresenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[60]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4831,7 +5223,7 @@ func (x *ReportPresenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportPresenceResponse.ProtoReflect.Descriptor instead.
 func (*ReportPresenceResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{60}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ReportPresenceResponse) GetRejected() []uint32 {
@@ -5012,7 +5404,27 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\rAuthenticated\x124\n" +
 	"\aexpires\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\aexpires\"0\n" +
 	"\x05Ended\x12'\n" +
-	"\x05error\x18\x01 \x01(\v2\x11.fanfare.v1.ErrorR\x05error\"\x85\x01\n" +
+	"\x05error\x18\x01 \x01(\v2\x11.fanfare.v1.ErrorR\x05error\"K\n" +
+	"\fWatchRequest\x12\x18\n" +
+	"\achannel\x18\x01 \x01(\tR\achannel\x12!\n" +
+	"\fscope_prefix\x18\x02 \x01(\tR\vscopePrefix\"\x96\x02\n" +
+	"\rWatchResponse\x121\n" +
+	"\achanges\x18\x01 \x03(\v2\x17.fanfare.v1.WatchChangeR\achanges\x12,\n" +
+	"\x06synced\x18\x02 \x01(\v2\x12.fanfare.v1.SyncedH\x00R\x06synced\x125\n" +
+	"\theartbeat\x18\x03 \x01(\v2\x15.fanfare.v1.HeartbeatH\x00R\theartbeat\x12,\n" +
+	"\x06status\x18\x04 \x01(\v2\x12.fanfare.v1.StatusH\x00R\x06status\x125\n" +
+	"\treconnect\x18\x05 \x01(\v2\x15.fanfare.v1.ReconnectH\x00R\treconnectB\b\n" +
+	"\x06notice\"o\n" +
+	"\vWatchChange\x12'\n" +
+	"\x05frame\x18\x01 \x01(\v2\x11.fanfare.v1.FrameR\x05frame\x12\x14\n" +
+	"\x05scope\x18\x02 \x01(\tR\x05scope\x12!\n" +
+	"\fstream_epoch\x18\x03 \x01(\x06R\vstreamEpoch\"#\n" +
+	"\x06Synced\x12\x19\n" +
+	"\bwatch_id\x18\x01 \x01(\tR\awatchId\"0\n" +
+	"\x13ConfirmWatchRequest\x12\x19\n" +
+	"\bwatch_id\x18\x01 \x01(\tR\awatchId\",\n" +
+	"\x14ConfirmWatchResponse\x12\x14\n" +
+	"\x05found\x18\x01 \x01(\bR\x05found\"\x85\x01\n" +
 	"\x11ReadFramesRequest\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
 	"\x05scope\x18\x02 \x01(\tR\x05scope\x12*\n" +
@@ -5186,13 +5598,15 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x18STREAM_ORDER_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14STREAM_ORDER_UPDATED\x10\x01\x12\x1c\n" +
 	"\x18STREAM_ORDER_SUBSCRIBERS\x10\x02\x12\x17\n" +
-	"\x13STREAM_ORDER_BEHIND\x10\x032\x87\v\n" +
+	"\x13STREAM_ORDER_BEHIND\x10\x032\x9a\f\n" +
 	"\x0eFanfareService\x12B\n" +
 	"\aPublish\x12\x1a.fanfare.v1.PublishRequest\x1a\x1b.fanfare.v1.PublishResponse\x12Q\n" +
 	"\fPublishBatch\x12\x1f.fanfare.v1.PublishBatchRequest\x1a .fanfare.v1.PublishBatchResponse\x12^\n" +
 	"\x0fPublishPipeline\x12\".fanfare.v1.PublishPipelineRequest\x1a#.fanfare.v1.PublishPipelineResponse(\x010\x01\x12J\n" +
 	"\tSubscribe\x12\x1c.fanfare.v1.SubscribeRequest\x1a\x1d.fanfare.v1.SubscribeResponse0\x01\x12F\n" +
-	"\aSession\x12\x1a.fanfare.v1.SessionRequest\x1a\x1b.fanfare.v1.SessionResponse(\x010\x01\x12K\n" +
+	"\aSession\x12\x1a.fanfare.v1.SessionRequest\x1a\x1b.fanfare.v1.SessionResponse(\x010\x01\x12>\n" +
+	"\x05Watch\x12\x18.fanfare.v1.WatchRequest\x1a\x19.fanfare.v1.WatchResponse0\x01\x12Q\n" +
+	"\fConfirmWatch\x12\x1f.fanfare.v1.ConfirmWatchRequest\x1a .fanfare.v1.ConfirmWatchResponse\x12K\n" +
 	"\n" +
 	"ReadFrames\x12\x1d.fanfare.v1.ReadFramesRequest\x1a\x1e.fanfare.v1.ReadFramesResponse\x12H\n" +
 	"\tGetStream\x12\x1c.fanfare.v1.GetStreamRequest\x1a\x1d.fanfare.v1.GetStreamResponse\x12N\n" +
@@ -5225,7 +5639,7 @@ func file_fanfare_v1_fanfare_proto_rawDescGZIP() []byte {
 }
 
 var file_fanfare_v1_fanfare_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_fanfare_v1_fanfare_proto_msgTypes = make([]protoimpl.MessageInfo, 63)
+var file_fanfare_v1_fanfare_proto_msgTypes = make([]protoimpl.MessageInfo, 69)
 var file_fanfare_v1_fanfare_proto_goTypes = []any{
 	(ErrorReason)(0),                // 0: fanfare.v1.ErrorReason
 	(GapReason)(0),                  // 1: fanfare.v1.GapReason
@@ -5259,49 +5673,55 @@ var file_fanfare_v1_fanfare_proto_goTypes = []any{
 	(*Unsubscribed)(nil),            // 29: fanfare.v1.Unsubscribed
 	(*Authenticated)(nil),           // 30: fanfare.v1.Authenticated
 	(*Ended)(nil),                   // 31: fanfare.v1.Ended
-	(*ReadFramesRequest)(nil),       // 32: fanfare.v1.ReadFramesRequest
-	(*ReadFramesResponse)(nil),      // 33: fanfare.v1.ReadFramesResponse
-	(*GetStreamRequest)(nil),        // 34: fanfare.v1.GetStreamRequest
-	(*GetStreamResponse)(nil),       // 35: fanfare.v1.GetStreamResponse
-	(*Stream)(nil),                  // 36: fanfare.v1.Stream
-	(*ListStreamsRequest)(nil),      // 37: fanfare.v1.ListStreamsRequest
-	(*ListStreamsResponse)(nil),     // 38: fanfare.v1.ListStreamsResponse
-	(*CloseStreamRequest)(nil),      // 39: fanfare.v1.CloseStreamRequest
-	(*CloseStreamResponse)(nil),     // 40: fanfare.v1.CloseStreamResponse
-	(*SealStreamRequest)(nil),       // 41: fanfare.v1.SealStreamRequest
-	(*SealStreamResponse)(nil),      // 42: fanfare.v1.SealStreamResponse
-	(*Policy)(nil),                  // 43: fanfare.v1.Policy
-	(*Bounds)(nil),                  // 44: fanfare.v1.Bounds
-	(*GetPolicyRequest)(nil),        // 45: fanfare.v1.GetPolicyRequest
-	(*GetPolicyResponse)(nil),       // 46: fanfare.v1.GetPolicyResponse
-	(*ListPoliciesRequest)(nil),     // 47: fanfare.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),    // 48: fanfare.v1.ListPoliciesResponse
-	(*SetPolicyRequest)(nil),        // 49: fanfare.v1.SetPolicyRequest
-	(*SetPolicyResponse)(nil),       // 50: fanfare.v1.SetPolicyResponse
-	(*GetOutboxRequest)(nil),        // 51: fanfare.v1.GetOutboxRequest
-	(*GetOutboxResponse)(nil),       // 52: fanfare.v1.GetOutboxResponse
-	(*DeadLetter)(nil),              // 53: fanfare.v1.DeadLetter
-	(*GetReplicaRequest)(nil),       // 54: fanfare.v1.GetReplicaRequest
-	(*GetReplicaResponse)(nil),      // 55: fanfare.v1.GetReplicaResponse
-	(*AwaitedStream)(nil),           // 56: fanfare.v1.AwaitedStream
-	(*RevokeRequest)(nil),           // 57: fanfare.v1.RevokeRequest
-	(*RevokeResponse)(nil),          // 58: fanfare.v1.RevokeResponse
-	(*GetPresenceRequest)(nil),      // 59: fanfare.v1.GetPresenceRequest
-	(*GetPresenceResponse)(nil),     // 60: fanfare.v1.GetPresenceResponse
-	(*ReportPresenceRequest)(nil),   // 61: fanfare.v1.ReportPresenceRequest
-	(*PresenceChange)(nil),          // 62: fanfare.v1.PresenceChange
-	(*ReportPresenceResponse)(nil),  // 63: fanfare.v1.ReportPresenceResponse
-	nil,                             // 64: fanfare.v1.Frame.HeadersEntry
-	nil,                             // 65: fanfare.v1.FrameInput.HeadersEntry
-	(*timestamppb.Timestamp)(nil),   // 66: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),     // 67: google.protobuf.Duration
-	(*fieldmaskpb.FieldMask)(nil),   // 68: google.protobuf.FieldMask
+	(*WatchRequest)(nil),            // 32: fanfare.v1.WatchRequest
+	(*WatchResponse)(nil),           // 33: fanfare.v1.WatchResponse
+	(*WatchChange)(nil),             // 34: fanfare.v1.WatchChange
+	(*Synced)(nil),                  // 35: fanfare.v1.Synced
+	(*ConfirmWatchRequest)(nil),     // 36: fanfare.v1.ConfirmWatchRequest
+	(*ConfirmWatchResponse)(nil),    // 37: fanfare.v1.ConfirmWatchResponse
+	(*ReadFramesRequest)(nil),       // 38: fanfare.v1.ReadFramesRequest
+	(*ReadFramesResponse)(nil),      // 39: fanfare.v1.ReadFramesResponse
+	(*GetStreamRequest)(nil),        // 40: fanfare.v1.GetStreamRequest
+	(*GetStreamResponse)(nil),       // 41: fanfare.v1.GetStreamResponse
+	(*Stream)(nil),                  // 42: fanfare.v1.Stream
+	(*ListStreamsRequest)(nil),      // 43: fanfare.v1.ListStreamsRequest
+	(*ListStreamsResponse)(nil),     // 44: fanfare.v1.ListStreamsResponse
+	(*CloseStreamRequest)(nil),      // 45: fanfare.v1.CloseStreamRequest
+	(*CloseStreamResponse)(nil),     // 46: fanfare.v1.CloseStreamResponse
+	(*SealStreamRequest)(nil),       // 47: fanfare.v1.SealStreamRequest
+	(*SealStreamResponse)(nil),      // 48: fanfare.v1.SealStreamResponse
+	(*Policy)(nil),                  // 49: fanfare.v1.Policy
+	(*Bounds)(nil),                  // 50: fanfare.v1.Bounds
+	(*GetPolicyRequest)(nil),        // 51: fanfare.v1.GetPolicyRequest
+	(*GetPolicyResponse)(nil),       // 52: fanfare.v1.GetPolicyResponse
+	(*ListPoliciesRequest)(nil),     // 53: fanfare.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),    // 54: fanfare.v1.ListPoliciesResponse
+	(*SetPolicyRequest)(nil),        // 55: fanfare.v1.SetPolicyRequest
+	(*SetPolicyResponse)(nil),       // 56: fanfare.v1.SetPolicyResponse
+	(*GetOutboxRequest)(nil),        // 57: fanfare.v1.GetOutboxRequest
+	(*GetOutboxResponse)(nil),       // 58: fanfare.v1.GetOutboxResponse
+	(*DeadLetter)(nil),              // 59: fanfare.v1.DeadLetter
+	(*GetReplicaRequest)(nil),       // 60: fanfare.v1.GetReplicaRequest
+	(*GetReplicaResponse)(nil),      // 61: fanfare.v1.GetReplicaResponse
+	(*AwaitedStream)(nil),           // 62: fanfare.v1.AwaitedStream
+	(*RevokeRequest)(nil),           // 63: fanfare.v1.RevokeRequest
+	(*RevokeResponse)(nil),          // 64: fanfare.v1.RevokeResponse
+	(*GetPresenceRequest)(nil),      // 65: fanfare.v1.GetPresenceRequest
+	(*GetPresenceResponse)(nil),     // 66: fanfare.v1.GetPresenceResponse
+	(*ReportPresenceRequest)(nil),   // 67: fanfare.v1.ReportPresenceRequest
+	(*PresenceChange)(nil),          // 68: fanfare.v1.PresenceChange
+	(*ReportPresenceResponse)(nil),  // 69: fanfare.v1.ReportPresenceResponse
+	nil,                             // 70: fanfare.v1.Frame.HeadersEntry
+	nil,                             // 71: fanfare.v1.FrameInput.HeadersEntry
+	(*timestamppb.Timestamp)(nil),   // 72: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),     // 73: google.protobuf.Duration
+	(*fieldmaskpb.FieldMask)(nil),   // 74: google.protobuf.FieldMask
 }
 var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	3,   // 0: fanfare.v1.Frame.position:type_name -> fanfare.v1.Position
-	64,  // 1: fanfare.v1.Frame.headers:type_name -> fanfare.v1.Frame.HeadersEntry
-	66,  // 2: fanfare.v1.Frame.created:type_name -> google.protobuf.Timestamp
-	65,  // 3: fanfare.v1.FrameInput.headers:type_name -> fanfare.v1.FrameInput.HeadersEntry
+	70,  // 1: fanfare.v1.Frame.headers:type_name -> fanfare.v1.Frame.HeadersEntry
+	72,  // 2: fanfare.v1.Frame.created:type_name -> google.protobuf.Timestamp
+	71,  // 3: fanfare.v1.FrameInput.headers:type_name -> fanfare.v1.FrameInput.HeadersEntry
 	5,   // 4: fanfare.v1.PublishRequest.frame:type_name -> fanfare.v1.FrameInput
 	3,   // 5: fanfare.v1.PublishResponse.position:type_name -> fanfare.v1.Position
 	5,   // 6: fanfare.v1.PublishBatchRequest.frames:type_name -> fanfare.v1.FrameInput
@@ -5313,7 +5733,7 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	11,  // 12: fanfare.v1.PublishPipelineResponse.more_responses:type_name -> fanfare.v1.PublishPipelineResponse
 	0,   // 13: fanfare.v1.Error.reason:type_name -> fanfare.v1.ErrorReason
 	3,   // 14: fanfare.v1.Error.position:type_name -> fanfare.v1.Position
-	67,  // 15: fanfare.v1.Error.retry_in:type_name -> google.protobuf.Duration
+	73,  // 15: fanfare.v1.Error.retry_in:type_name -> google.protobuf.Duration
 	3,   // 16: fanfare.v1.SubscribeRequest.after:type_name -> fanfare.v1.Position
 	14,  // 17: fanfare.v1.SubscribeRequest.join:type_name -> fanfare.v1.Member
 	4,   // 18: fanfare.v1.SubscribeResponse.frames:type_name -> fanfare.v1.Frame
@@ -5334,7 +5754,7 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	3,   // 33: fanfare.v1.Heartbeat.position:type_name -> fanfare.v1.Position
 	3,   // 34: fanfare.v1.Closed.last:type_name -> fanfare.v1.Position
 	3,   // 35: fanfare.v1.Reconnect.resume_after:type_name -> fanfare.v1.Position
-	67,  // 36: fanfare.v1.Reconnect.retry_in:type_name -> google.protobuf.Duration
+	73,  // 36: fanfare.v1.Reconnect.retry_in:type_name -> google.protobuf.Duration
 	24,  // 37: fanfare.v1.SessionRequest.subscribe:type_name -> fanfare.v1.SessionSubscribe
 	25,  // 38: fanfare.v1.SessionRequest.unsubscribe:type_name -> fanfare.v1.SessionUnsubscribe
 	26,  // 39: fanfare.v1.SessionRequest.credit:type_name -> fanfare.v1.SessionCredit
@@ -5351,82 +5771,92 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	29,  // 50: fanfare.v1.SessionResponse.unsubscribed:type_name -> fanfare.v1.Unsubscribed
 	31,  // 51: fanfare.v1.SessionResponse.ended:type_name -> fanfare.v1.Ended
 	30,  // 52: fanfare.v1.SessionResponse.authenticated:type_name -> fanfare.v1.Authenticated
-	66,  // 53: fanfare.v1.Authenticated.expires:type_name -> google.protobuf.Timestamp
+	72,  // 53: fanfare.v1.Authenticated.expires:type_name -> google.protobuf.Timestamp
 	12,  // 54: fanfare.v1.Ended.error:type_name -> fanfare.v1.Error
-	3,   // 55: fanfare.v1.ReadFramesRequest.after:type_name -> fanfare.v1.Position
-	4,   // 56: fanfare.v1.ReadFramesResponse.frames:type_name -> fanfare.v1.Frame
-	18,  // 57: fanfare.v1.ReadFramesResponse.gap:type_name -> fanfare.v1.Gap
-	3,   // 58: fanfare.v1.ReadFramesResponse.next:type_name -> fanfare.v1.Position
-	3,   // 59: fanfare.v1.ReadFramesResponse.head:type_name -> fanfare.v1.Position
-	36,  // 60: fanfare.v1.GetStreamResponse.stream:type_name -> fanfare.v1.Stream
-	3,   // 61: fanfare.v1.Stream.head:type_name -> fanfare.v1.Position
-	66,  // 62: fanfare.v1.Stream.created:type_name -> google.protobuf.Timestamp
-	66,  // 63: fanfare.v1.Stream.updated:type_name -> google.protobuf.Timestamp
-	2,   // 64: fanfare.v1.ListStreamsRequest.order:type_name -> fanfare.v1.StreamOrder
-	36,  // 65: fanfare.v1.ListStreamsResponse.streams:type_name -> fanfare.v1.Stream
-	3,   // 66: fanfare.v1.CloseStreamResponse.last:type_name -> fanfare.v1.Position
-	3,   // 67: fanfare.v1.SealStreamResponse.last:type_name -> fanfare.v1.Position
-	67,  // 68: fanfare.v1.Policy.retention_age:type_name -> google.protobuf.Duration
-	67,  // 69: fanfare.v1.Policy.stream_retention:type_name -> google.protobuf.Duration
-	67,  // 70: fanfare.v1.Bounds.retention_age:type_name -> google.protobuf.Duration
-	67,  // 71: fanfare.v1.Bounds.stream_retention:type_name -> google.protobuf.Duration
-	43,  // 72: fanfare.v1.GetPolicyResponse.policy:type_name -> fanfare.v1.Policy
-	44,  // 73: fanfare.v1.GetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
-	43,  // 74: fanfare.v1.ListPoliciesResponse.policies:type_name -> fanfare.v1.Policy
-	44,  // 75: fanfare.v1.ListPoliciesResponse.built_in:type_name -> fanfare.v1.Bounds
-	43,  // 76: fanfare.v1.SetPolicyRequest.policy:type_name -> fanfare.v1.Policy
-	68,  // 77: fanfare.v1.SetPolicyRequest.update_mask:type_name -> google.protobuf.FieldMask
-	44,  // 78: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
-	67,  // 79: fanfare.v1.GetOutboxResponse.lag:type_name -> google.protobuf.Duration
-	53,  // 80: fanfare.v1.GetOutboxResponse.dead_letters:type_name -> fanfare.v1.DeadLetter
-	66,  // 81: fanfare.v1.DeadLetter.rejected:type_name -> google.protobuf.Timestamp
-	56,  // 82: fanfare.v1.GetReplicaResponse.awaited_streams:type_name -> fanfare.v1.AwaitedStream
-	66,  // 83: fanfare.v1.RevokeResponse.until:type_name -> google.protobuf.Timestamp
-	14,  // 84: fanfare.v1.GetPresenceResponse.members:type_name -> fanfare.v1.Member
-	3,   // 85: fanfare.v1.GetPresenceResponse.position:type_name -> fanfare.v1.Position
-	62,  // 86: fanfare.v1.ReportPresenceRequest.changes:type_name -> fanfare.v1.PresenceChange
-	14,  // 87: fanfare.v1.PresenceChange.member:type_name -> fanfare.v1.Member
-	6,   // 88: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
-	8,   // 89: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
-	10,  // 90: fanfare.v1.FanfareService.PublishPipeline:input_type -> fanfare.v1.PublishPipelineRequest
-	13,  // 91: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
-	23,  // 92: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
-	32,  // 93: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
-	34,  // 94: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
-	37,  // 95: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
-	51,  // 96: fanfare.v1.FanfareService.GetOutbox:input_type -> fanfare.v1.GetOutboxRequest
-	54,  // 97: fanfare.v1.FanfareService.GetReplica:input_type -> fanfare.v1.GetReplicaRequest
-	39,  // 98: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
-	41,  // 99: fanfare.v1.FanfareService.SealStream:input_type -> fanfare.v1.SealStreamRequest
-	45,  // 100: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
-	47,  // 101: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
-	49,  // 102: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
-	57,  // 103: fanfare.v1.FanfareService.Revoke:input_type -> fanfare.v1.RevokeRequest
-	59,  // 104: fanfare.v1.FanfareService.GetPresence:input_type -> fanfare.v1.GetPresenceRequest
-	61,  // 105: fanfare.v1.FanfareService.ReportPresence:input_type -> fanfare.v1.ReportPresenceRequest
-	7,   // 106: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
-	9,   // 107: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
-	11,  // 108: fanfare.v1.FanfareService.PublishPipeline:output_type -> fanfare.v1.PublishPipelineResponse
-	15,  // 109: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
-	28,  // 110: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
-	33,  // 111: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
-	35,  // 112: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
-	38,  // 113: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
-	52,  // 114: fanfare.v1.FanfareService.GetOutbox:output_type -> fanfare.v1.GetOutboxResponse
-	55,  // 115: fanfare.v1.FanfareService.GetReplica:output_type -> fanfare.v1.GetReplicaResponse
-	40,  // 116: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
-	42,  // 117: fanfare.v1.FanfareService.SealStream:output_type -> fanfare.v1.SealStreamResponse
-	46,  // 118: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
-	48,  // 119: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
-	50,  // 120: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
-	58,  // 121: fanfare.v1.FanfareService.Revoke:output_type -> fanfare.v1.RevokeResponse
-	60,  // 122: fanfare.v1.FanfareService.GetPresence:output_type -> fanfare.v1.GetPresenceResponse
-	63,  // 123: fanfare.v1.FanfareService.ReportPresence:output_type -> fanfare.v1.ReportPresenceResponse
-	106, // [106:124] is the sub-list for method output_type
-	88,  // [88:106] is the sub-list for method input_type
-	88,  // [88:88] is the sub-list for extension type_name
-	88,  // [88:88] is the sub-list for extension extendee
-	0,   // [0:88] is the sub-list for field type_name
+	34,  // 55: fanfare.v1.WatchResponse.changes:type_name -> fanfare.v1.WatchChange
+	35,  // 56: fanfare.v1.WatchResponse.synced:type_name -> fanfare.v1.Synced
+	19,  // 57: fanfare.v1.WatchResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
+	20,  // 58: fanfare.v1.WatchResponse.status:type_name -> fanfare.v1.Status
+	22,  // 59: fanfare.v1.WatchResponse.reconnect:type_name -> fanfare.v1.Reconnect
+	4,   // 60: fanfare.v1.WatchChange.frame:type_name -> fanfare.v1.Frame
+	3,   // 61: fanfare.v1.ReadFramesRequest.after:type_name -> fanfare.v1.Position
+	4,   // 62: fanfare.v1.ReadFramesResponse.frames:type_name -> fanfare.v1.Frame
+	18,  // 63: fanfare.v1.ReadFramesResponse.gap:type_name -> fanfare.v1.Gap
+	3,   // 64: fanfare.v1.ReadFramesResponse.next:type_name -> fanfare.v1.Position
+	3,   // 65: fanfare.v1.ReadFramesResponse.head:type_name -> fanfare.v1.Position
+	42,  // 66: fanfare.v1.GetStreamResponse.stream:type_name -> fanfare.v1.Stream
+	3,   // 67: fanfare.v1.Stream.head:type_name -> fanfare.v1.Position
+	72,  // 68: fanfare.v1.Stream.created:type_name -> google.protobuf.Timestamp
+	72,  // 69: fanfare.v1.Stream.updated:type_name -> google.protobuf.Timestamp
+	2,   // 70: fanfare.v1.ListStreamsRequest.order:type_name -> fanfare.v1.StreamOrder
+	42,  // 71: fanfare.v1.ListStreamsResponse.streams:type_name -> fanfare.v1.Stream
+	3,   // 72: fanfare.v1.CloseStreamResponse.last:type_name -> fanfare.v1.Position
+	3,   // 73: fanfare.v1.SealStreamResponse.last:type_name -> fanfare.v1.Position
+	73,  // 74: fanfare.v1.Policy.retention_age:type_name -> google.protobuf.Duration
+	73,  // 75: fanfare.v1.Policy.stream_retention:type_name -> google.protobuf.Duration
+	73,  // 76: fanfare.v1.Bounds.retention_age:type_name -> google.protobuf.Duration
+	73,  // 77: fanfare.v1.Bounds.stream_retention:type_name -> google.protobuf.Duration
+	49,  // 78: fanfare.v1.GetPolicyResponse.policy:type_name -> fanfare.v1.Policy
+	50,  // 79: fanfare.v1.GetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
+	49,  // 80: fanfare.v1.ListPoliciesResponse.policies:type_name -> fanfare.v1.Policy
+	50,  // 81: fanfare.v1.ListPoliciesResponse.built_in:type_name -> fanfare.v1.Bounds
+	49,  // 82: fanfare.v1.SetPolicyRequest.policy:type_name -> fanfare.v1.Policy
+	74,  // 83: fanfare.v1.SetPolicyRequest.update_mask:type_name -> google.protobuf.FieldMask
+	50,  // 84: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
+	73,  // 85: fanfare.v1.GetOutboxResponse.lag:type_name -> google.protobuf.Duration
+	59,  // 86: fanfare.v1.GetOutboxResponse.dead_letters:type_name -> fanfare.v1.DeadLetter
+	72,  // 87: fanfare.v1.DeadLetter.rejected:type_name -> google.protobuf.Timestamp
+	62,  // 88: fanfare.v1.GetReplicaResponse.awaited_streams:type_name -> fanfare.v1.AwaitedStream
+	72,  // 89: fanfare.v1.RevokeResponse.until:type_name -> google.protobuf.Timestamp
+	14,  // 90: fanfare.v1.GetPresenceResponse.members:type_name -> fanfare.v1.Member
+	3,   // 91: fanfare.v1.GetPresenceResponse.position:type_name -> fanfare.v1.Position
+	68,  // 92: fanfare.v1.ReportPresenceRequest.changes:type_name -> fanfare.v1.PresenceChange
+	14,  // 93: fanfare.v1.PresenceChange.member:type_name -> fanfare.v1.Member
+	6,   // 94: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
+	8,   // 95: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
+	10,  // 96: fanfare.v1.FanfareService.PublishPipeline:input_type -> fanfare.v1.PublishPipelineRequest
+	13,  // 97: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
+	23,  // 98: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
+	32,  // 99: fanfare.v1.FanfareService.Watch:input_type -> fanfare.v1.WatchRequest
+	36,  // 100: fanfare.v1.FanfareService.ConfirmWatch:input_type -> fanfare.v1.ConfirmWatchRequest
+	38,  // 101: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
+	40,  // 102: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
+	43,  // 103: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
+	57,  // 104: fanfare.v1.FanfareService.GetOutbox:input_type -> fanfare.v1.GetOutboxRequest
+	60,  // 105: fanfare.v1.FanfareService.GetReplica:input_type -> fanfare.v1.GetReplicaRequest
+	45,  // 106: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
+	47,  // 107: fanfare.v1.FanfareService.SealStream:input_type -> fanfare.v1.SealStreamRequest
+	51,  // 108: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
+	53,  // 109: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
+	55,  // 110: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
+	63,  // 111: fanfare.v1.FanfareService.Revoke:input_type -> fanfare.v1.RevokeRequest
+	65,  // 112: fanfare.v1.FanfareService.GetPresence:input_type -> fanfare.v1.GetPresenceRequest
+	67,  // 113: fanfare.v1.FanfareService.ReportPresence:input_type -> fanfare.v1.ReportPresenceRequest
+	7,   // 114: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
+	9,   // 115: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
+	11,  // 116: fanfare.v1.FanfareService.PublishPipeline:output_type -> fanfare.v1.PublishPipelineResponse
+	15,  // 117: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
+	28,  // 118: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
+	33,  // 119: fanfare.v1.FanfareService.Watch:output_type -> fanfare.v1.WatchResponse
+	37,  // 120: fanfare.v1.FanfareService.ConfirmWatch:output_type -> fanfare.v1.ConfirmWatchResponse
+	39,  // 121: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
+	41,  // 122: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
+	44,  // 123: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
+	58,  // 124: fanfare.v1.FanfareService.GetOutbox:output_type -> fanfare.v1.GetOutboxResponse
+	61,  // 125: fanfare.v1.FanfareService.GetReplica:output_type -> fanfare.v1.GetReplicaResponse
+	46,  // 126: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
+	48,  // 127: fanfare.v1.FanfareService.SealStream:output_type -> fanfare.v1.SealStreamResponse
+	52,  // 128: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
+	54,  // 129: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
+	56,  // 130: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
+	64,  // 131: fanfare.v1.FanfareService.Revoke:output_type -> fanfare.v1.RevokeResponse
+	66,  // 132: fanfare.v1.FanfareService.GetPresence:output_type -> fanfare.v1.GetPresenceResponse
+	69,  // 133: fanfare.v1.FanfareService.ReportPresence:output_type -> fanfare.v1.ReportPresenceResponse
+	114, // [114:134] is the sub-list for method output_type
+	94,  // [94:114] is the sub-list for method input_type
+	94,  // [94:94] is the sub-list for extension type_name
+	94,  // [94:94] is the sub-list for extension extendee
+	0,   // [0:94] is the sub-list for field type_name
 }
 
 func init() { file_fanfare_v1_fanfare_proto_init() }
@@ -5474,15 +5904,21 @@ func file_fanfare_v1_fanfare_proto_init() {
 		(*SessionResponse_Ended)(nil),
 		(*SessionResponse_Authenticated)(nil),
 	}
-	file_fanfare_v1_fanfare_proto_msgTypes[36].OneofWrappers = []any{}
-	file_fanfare_v1_fanfare_proto_msgTypes[40].OneofWrappers = []any{}
+	file_fanfare_v1_fanfare_proto_msgTypes[30].OneofWrappers = []any{
+		(*WatchResponse_Synced)(nil),
+		(*WatchResponse_Heartbeat)(nil),
+		(*WatchResponse_Status)(nil),
+		(*WatchResponse_Reconnect)(nil),
+	}
+	file_fanfare_v1_fanfare_proto_msgTypes[42].OneofWrappers = []any{}
+	file_fanfare_v1_fanfare_proto_msgTypes[46].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fanfare_v1_fanfare_proto_rawDesc), len(file_fanfare_v1_fanfare_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   63,
+			NumMessages:   69,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -27,6 +27,8 @@ const (
 	FanfareService_PublishPipeline_FullMethodName = "/fanfare.v1.FanfareService/PublishPipeline"
 	FanfareService_Subscribe_FullMethodName       = "/fanfare.v1.FanfareService/Subscribe"
 	FanfareService_Session_FullMethodName         = "/fanfare.v1.FanfareService/Session"
+	FanfareService_Watch_FullMethodName           = "/fanfare.v1.FanfareService/Watch"
+	FanfareService_ConfirmWatch_FullMethodName    = "/fanfare.v1.FanfareService/ConfirmWatch"
 	FanfareService_ReadFrames_FullMethodName      = "/fanfare.v1.FanfareService/ReadFrames"
 	FanfareService_GetStream_FullMethodName       = "/fanfare.v1.FanfareService/GetStream"
 	FanfareService_ListStreams_FullMethodName     = "/fanfare.v1.FanfareService/ListStreams"
@@ -189,6 +191,33 @@ type FanfareServiceClient interface {
 	//   - RESOURCE_EXHAUSTED (SLOW_SUBSCRIBER): the client stopped reading.
 	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
 	Session(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[SessionRequest, SessionResponse], error)
+	// Watch follows the newest stored frame of every stream whose scope starts with a prefix. It
+	// sends the whole set, then Synced, and then changes. Once writes stop, the client holds the
+	// frame of each stream that a new Subscribe would replay last. The first set reflects every
+	// publish, close and trim that was acknowledged before the call.
+	//
+	// Apply each call's changes in order to an empty map, and show that map from the first Synced
+	// on. There is no resume token and no Gap: after an error, keep the old map until the next
+	// call's Synced. Status, heartbeats, Reconnect, token expiry and retries work as in Subscribe.
+	//
+	// A watch may skip frames, above all if its client is slow, and it does not order the changes of
+	// different streams. A stream's sequence never decreases within a stream epoch, unless a
+	// failover has lost commits. A closed stream is removed. So is a stream that has expired or has
+	// no frame left to replay, within 30 seconds. A sealed stream keeps its last frame. Ephemeral
+	// frames are ignored.
+	//
+	// One of the token's subscribe patterns must cover the whole prefix: "acme/*" covers "acme/" and
+	// "acme/north/", but not "acme". An exact scope covers no prefix.
+	//
+	// Errors, besides those of Subscribe, come at the start or later:
+	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED) without RetryInfo: more than 10,000 of the streams
+	//     have a frame, or those frames exceed 16 MiB. Do not retry.
+	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED) with RetryInfo: the memory for watches is full.
+	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
+	// ConfirmWatch lets a relay, such as an edge, serve a new client from a running Watch call. That
+	// call sends another Synced once it reflects everything that was acknowledged before this call.
+	// Several calls may share one Synced. Other clients do not need it.
+	ConfirmWatch(ctx context.Context, in *ConfirmWatchRequest, opts ...grpc.CallOption) (*ConfirmWatchResponse, error)
 	// ReadFrames returns one page of a stream's backlog without subscribing.
 	//
 	// A page holds up to 1 MiB of durable frames, or a single larger frame. Errors:
@@ -349,6 +378,35 @@ func (c *fanfareServiceClient) Session(ctx context.Context, opts ...grpc.CallOpt
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type FanfareService_SessionClient = grpc.BidiStreamingClient[SessionRequest, SessionResponse]
+
+func (c *fanfareServiceClient) Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &FanfareService_ServiceDesc.Streams[3], FanfareService_Watch_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[WatchRequest, WatchResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type FanfareService_WatchClient = grpc.ServerStreamingClient[WatchResponse]
+
+func (c *fanfareServiceClient) ConfirmWatch(ctx context.Context, in *ConfirmWatchRequest, opts ...grpc.CallOption) (*ConfirmWatchResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ConfirmWatchResponse)
+	err := c.cc.Invoke(ctx, FanfareService_ConfirmWatch_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
 
 func (c *fanfareServiceClient) ReadFrames(ctx context.Context, in *ReadFramesRequest, opts ...grpc.CallOption) (*ReadFramesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -627,6 +685,33 @@ type FanfareServiceServer interface {
 	//   - RESOURCE_EXHAUSTED (SLOW_SUBSCRIBER): the client stopped reading.
 	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
 	Session(grpc.BidiStreamingServer[SessionRequest, SessionResponse]) error
+	// Watch follows the newest stored frame of every stream whose scope starts with a prefix. It
+	// sends the whole set, then Synced, and then changes. Once writes stop, the client holds the
+	// frame of each stream that a new Subscribe would replay last. The first set reflects every
+	// publish, close and trim that was acknowledged before the call.
+	//
+	// Apply each call's changes in order to an empty map, and show that map from the first Synced
+	// on. There is no resume token and no Gap: after an error, keep the old map until the next
+	// call's Synced. Status, heartbeats, Reconnect, token expiry and retries work as in Subscribe.
+	//
+	// A watch may skip frames, above all if its client is slow, and it does not order the changes of
+	// different streams. A stream's sequence never decreases within a stream epoch, unless a
+	// failover has lost commits. A closed stream is removed. So is a stream that has expired or has
+	// no frame left to replay, within 30 seconds. A sealed stream keeps its last frame. Ephemeral
+	// frames are ignored.
+	//
+	// One of the token's subscribe patterns must cover the whole prefix: "acme/*" covers "acme/" and
+	// "acme/north/", but not "acme". An exact scope covers no prefix.
+	//
+	// Errors, besides those of Subscribe, come at the start or later:
+	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED) without RetryInfo: more than 10,000 of the streams
+	//     have a frame, or those frames exceed 16 MiB. Do not retry.
+	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED) with RetryInfo: the memory for watches is full.
+	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
+	// ConfirmWatch lets a relay, such as an edge, serve a new client from a running Watch call. That
+	// call sends another Synced once it reflects everything that was acknowledged before this call.
+	// Several calls may share one Synced. Other clients do not need it.
+	ConfirmWatch(context.Context, *ConfirmWatchRequest) (*ConfirmWatchResponse, error)
 	// ReadFrames returns one page of a stream's backlog without subscribing.
 	//
 	// A page holds up to 1 MiB of durable frames, or a single larger frame. Errors:
@@ -737,6 +822,12 @@ func (UnimplementedFanfareServiceServer) Subscribe(*SubscribeRequest, grpc.Serve
 }
 func (UnimplementedFanfareServiceServer) Session(grpc.BidiStreamingServer[SessionRequest, SessionResponse]) error {
 	return status.Error(codes.Unimplemented, "method Session not implemented")
+}
+func (UnimplementedFanfareServiceServer) Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error {
+	return status.Error(codes.Unimplemented, "method Watch not implemented")
+}
+func (UnimplementedFanfareServiceServer) ConfirmWatch(context.Context, *ConfirmWatchRequest) (*ConfirmWatchResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ConfirmWatch not implemented")
 }
 func (UnimplementedFanfareServiceServer) ReadFrames(context.Context, *ReadFramesRequest) (*ReadFramesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReadFrames not implemented")
@@ -858,6 +949,35 @@ func _FanfareService_Session_Handler(srv interface{}, stream grpc.ServerStream) 
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type FanfareService_SessionServer = grpc.BidiStreamingServer[SessionRequest, SessionResponse]
+
+func _FanfareService_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(WatchRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(FanfareServiceServer).Watch(m, &grpc.GenericServerStream[WatchRequest, WatchResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type FanfareService_WatchServer = grpc.ServerStreamingServer[WatchResponse]
+
+func _FanfareService_ConfirmWatch_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ConfirmWatchRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FanfareServiceServer).ConfirmWatch(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: FanfareService_ConfirmWatch_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FanfareServiceServer).ConfirmWatch(ctx, req.(*ConfirmWatchRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
 
 func _FanfareService_ReadFrames_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReadFramesRequest)
@@ -1109,6 +1229,10 @@ var FanfareService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _FanfareService_PublishBatch_Handler,
 		},
 		{
+			MethodName: "ConfirmWatch",
+			Handler:    _FanfareService_ConfirmWatch_Handler,
+		},
+		{
 			MethodName: "ReadFrames",
 			Handler:    _FanfareService_ReadFrames_Handler,
 		},
@@ -1178,6 +1302,11 @@ var FanfareService_ServiceDesc = grpc.ServiceDesc{
 			Handler:       _FanfareService_Session_Handler,
 			ServerStreams: true,
 			ClientStreams: true,
+		},
+		{
+			StreamName:    "Watch",
+			Handler:       _FanfareService_Watch_Handler,
+			ServerStreams: true,
 		},
 	},
 	Metadata: "fanfare/v1/fanfare.proto",

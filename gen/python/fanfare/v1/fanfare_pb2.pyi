@@ -441,6 +441,56 @@ class Ended(_message.Message):
     error: Error
     def __init__(self, error: _Optional[_Union[Error, _Mapping]] = ...) -> None: ...
 
+class WatchRequest(_message.Message):
+    __slots__ = ("channel", "scope_prefix")
+    CHANNEL_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_PREFIX_FIELD_NUMBER: _ClassVar[int]
+    channel: str
+    scope_prefix: str
+    def __init__(self, channel: _Optional[str] = ..., scope_prefix: _Optional[str] = ...) -> None: ...
+
+class WatchResponse(_message.Message):
+    __slots__ = ("changes", "synced", "heartbeat", "status", "reconnect")
+    CHANGES_FIELD_NUMBER: _ClassVar[int]
+    SYNCED_FIELD_NUMBER: _ClassVar[int]
+    HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    RECONNECT_FIELD_NUMBER: _ClassVar[int]
+    changes: _containers.RepeatedCompositeFieldContainer[WatchChange]
+    synced: Synced
+    heartbeat: Heartbeat
+    status: Status
+    reconnect: Reconnect
+    def __init__(self, changes: _Optional[_Iterable[_Union[WatchChange, _Mapping]]] = ..., synced: _Optional[_Union[Synced, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., reconnect: _Optional[_Union[Reconnect, _Mapping]] = ...) -> None: ...
+
+class WatchChange(_message.Message):
+    __slots__ = ("frame", "scope", "stream_epoch")
+    FRAME_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
+    STREAM_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    frame: Frame
+    scope: str
+    stream_epoch: int
+    def __init__(self, frame: _Optional[_Union[Frame, _Mapping]] = ..., scope: _Optional[str] = ..., stream_epoch: _Optional[int] = ...) -> None: ...
+
+class Synced(_message.Message):
+    __slots__ = ("watch_id",)
+    WATCH_ID_FIELD_NUMBER: _ClassVar[int]
+    watch_id: str
+    def __init__(self, watch_id: _Optional[str] = ...) -> None: ...
+
+class ConfirmWatchRequest(_message.Message):
+    __slots__ = ("watch_id",)
+    WATCH_ID_FIELD_NUMBER: _ClassVar[int]
+    watch_id: str
+    def __init__(self, watch_id: _Optional[str] = ...) -> None: ...
+
+class ConfirmWatchResponse(_message.Message):
+    __slots__ = ("found",)
+    FOUND_FIELD_NUMBER: _ClassVar[int]
+    found: bool
+    def __init__(self, found: bool = ...) -> None: ...
+
 class ReadFramesRequest(_message.Message):
     __slots__ = ("channel", "scope", "after", "limit")
     CHANNEL_FIELD_NUMBER: _ClassVar[int]

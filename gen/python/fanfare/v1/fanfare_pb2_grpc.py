@@ -96,6 +96,16 @@ class FanfareServiceStub(object):
                 request_serializer=fanfare_dot_v1_dot_fanfare__pb2.SessionRequest.SerializeToString,
                 response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.SessionResponse.FromString,
                 _registered_method=True)
+        self.Watch = channel.unary_stream(
+                '/fanfare.v1.FanfareService/Watch',
+                request_serializer=fanfare_dot_v1_dot_fanfare__pb2.WatchRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.WatchResponse.FromString,
+                _registered_method=True)
+        self.ConfirmWatch = channel.unary_unary(
+                '/fanfare.v1.FanfareService/ConfirmWatch',
+                request_serializer=fanfare_dot_v1_dot_fanfare__pb2.ConfirmWatchRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.ConfirmWatchResponse.FromString,
+                _registered_method=True)
         self.ReadFrames = channel.unary_unary(
                 '/fanfare.v1.FanfareService/ReadFrames',
                 request_serializer=fanfare_dot_v1_dot_fanfare__pb2.ReadFramesRequest.SerializeToString,
@@ -333,6 +343,43 @@ class FanfareServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Watch(self, request, context):
+        """Watch follows the newest stored frame of every stream whose scope starts with a prefix. It
+        sends the whole set, then Synced, and then changes. Once writes stop, the client holds the
+        frame of each stream that a new Subscribe would replay last. The first set reflects every
+        publish, close and trim that was acknowledged before the call.
+
+        Apply each call's changes in order to an empty map, and show that map from the first Synced
+        on. There is no resume token and no Gap: after an error, keep the old map until the next
+        call's Synced. Status, heartbeats, Reconnect, token expiry and retries work as in Subscribe.
+
+        A watch may skip frames, above all if its client is slow, and it does not order the changes of
+        different streams. A stream's sequence never decreases within a stream epoch, unless a
+        failover has lost commits. A closed stream is removed. So is a stream that has expired or has
+        no frame left to replay, within 30 seconds. A sealed stream keeps its last frame. Ephemeral
+        frames are ignored.
+
+        One of the token's subscribe patterns must cover the whole prefix: "acme/*" covers "acme/" and
+        "acme/north/", but not "acme". An exact scope covers no prefix.
+
+        Errors, besides those of Subscribe, come at the start or later:
+        - RESOURCE_EXHAUSTED (LIMIT_REACHED) without RetryInfo: more than 10,000 of the streams
+        have a frame, or those frames exceed 16 MiB. Do not retry.
+        - RESOURCE_EXHAUSTED (LIMIT_REACHED) with RetryInfo: the memory for watches is full.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ConfirmWatch(self, request, context):
+        """ConfirmWatch lets a relay, such as an edge, serve a new client from a running Watch call. That
+        call sends another Synced once it reflects everything that was acknowledged before this call.
+        Several calls may share one Synced. Other clients do not need it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReadFrames(self, request, context):
         """ReadFrames returns one page of a stream's backlog without subscribing.
 
@@ -511,6 +558,16 @@ def add_FanfareServiceServicer_to_server(servicer, server):
                     servicer.Session,
                     request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.SessionRequest.FromString,
                     response_serializer=fanfare_dot_v1_dot_fanfare__pb2.SessionResponse.SerializeToString,
+            ),
+            'Watch': grpc.unary_stream_rpc_method_handler(
+                    servicer.Watch,
+                    request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.WatchRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_fanfare__pb2.WatchResponse.SerializeToString,
+            ),
+            'ConfirmWatch': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConfirmWatch,
+                    request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.ConfirmWatchRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_fanfare__pb2.ConfirmWatchResponse.SerializeToString,
             ),
             'ReadFrames': grpc.unary_unary_rpc_method_handler(
                     servicer.ReadFrames,
@@ -750,6 +807,60 @@ class FanfareService(object):
             '/fanfare.v1.FanfareService/Session',
             fanfare_dot_v1_dot_fanfare__pb2.SessionRequest.SerializeToString,
             fanfare_dot_v1_dot_fanfare__pb2.SessionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Watch(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/fanfare.v1.FanfareService/Watch',
+            fanfare_dot_v1_dot_fanfare__pb2.WatchRequest.SerializeToString,
+            fanfare_dot_v1_dot_fanfare__pb2.WatchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ConfirmWatch(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/fanfare.v1.FanfareService/ConfirmWatch',
+            fanfare_dot_v1_dot_fanfare__pb2.ConfirmWatchRequest.SerializeToString,
+            fanfare_dot_v1_dot_fanfare__pb2.ConfirmWatchResponse.FromString,
             options,
             channel_credentials,
             insecure,
