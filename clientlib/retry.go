@@ -68,7 +68,7 @@ type retryPolicy struct {
 	resumeOn string
 	// refusedBy lists the replicas that tryOtherReplica has left since the last delay.
 	refusedBy []string
-	// background is true for workers and publishers, which log an outage even without WithLogger.
+	// background is true for workers, publishers and watches, which log an outage even without WithLogger.
 	background bool
 }
 

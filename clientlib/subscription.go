@@ -227,8 +227,29 @@ func (s *Subscription) reportInterruption(retry *retryPolicy, e *Error, delay ti
 
 // runCall runs one Subscribe RPC and returns the error that ended it. The error is
 // meaningless if s.resume.closed is set.
-func (s *Subscription) runCall(ctx context.Context, retry *retryPolicy) error {
-	parent := ctx
+func (s *Subscription) runCall(ctx context.Context, retry *retryPolicy) (err error) {
+	s.replica, err = runServerStream(ctx, retry, s.client.stub.Subscribe, s.resume.beginCall(),
+		func(ctx context.Context, call *movableCall, response *fanfarev1.SubscribeResponse) error {
+			if status := response.GetStatus(); status != nil {
+				call.setHealthy(status.GetListening())
+			}
+			items, err := s.resume.handle(response)
+			s.deliver(retry, items)
+			if err == nil {
+				s.queue.waitForSpace(ctx)
+			}
+			return err
+		})
+	return err
+}
+
+// runServerStream runs one server-streaming RPC and passes each response to handle. It returns the
+// RPC's replica, if known, and the error that ended it.
+func runServerStream[Request, Response any](
+	parent context.Context, retry *retryPolicy,
+	method func(context.Context, *Request, ...grpc.CallOption) (grpc.ServerStreamingClient[Response], error), request *Request,
+	handle func(context.Context, *movableCall, *Response) error,
+) (*readyReplica, error) {
 	// Propagate cancellation but not the deadline. The server could enforce the deadline
 	// slightly before the client does, which would look like an interruption.
 	ctx, cancel := context.WithCancelCause(context.WithoutCancel(parent))
@@ -236,34 +257,24 @@ func (s *Subscription) runCall(ctx context.Context, retry *retryPolicy) error {
 	defer context.AfterFunc(parent, func() { cancel(context.Cause(parent)) })()
 	ctx, err := retry.auth.authorize(ctx)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	idleTimer := newWatchdog(s.client.idleTimeout, func() { cancel(errIdle) })
+	idleTimer := newWatchdog(retry.client.idleTimeout, func() { cancel(errIdle) })
 	defer idleTimer.stop()
-	ctx, movable := s.client.newMovableCall(ctx, cancel, retry.resumeOn)
+	ctx, movable := retry.client.newMovableCall(ctx, cancel, retry.resumeOn)
 	defer movable.close()
-	defer func() { s.replica = movable.route.replica.Load() }()
-	call, err := openCall(ctx, cancel, s.client, func() (fanfarev1.FanfareService_SubscribeClient, error) {
-		return s.client.stub.Subscribe(ctx, s.resume.beginCall(), grpc.MaxCallRecvMsgSize(maxMessageBytes))
+	call, err := openCall(ctx, cancel, retry.client, func() (grpc.ServerStreamingClient[Response], error) {
+		return method(ctx, request, grpc.MaxCallRecvMsgSize(maxMessageBytes))
 	})
-	if err != nil {
-		return err
+	for err == nil {
+		var response *Response
+		if response, err = recvWithin(idleTimer, call.Recv); err != nil {
+			err = recvError(ctx, err)
+		} else {
+			err = handle(ctx, movable, response)
+		}
 	}
-	for {
-		response, err := recvWithin(idleTimer, call.Recv)
-		if err != nil {
-			return recvError(ctx, err)
-		}
-		if status := response.GetStatus(); status != nil {
-			movable.setHealthy(status.GetListening())
-		}
-		items, err := s.resume.handle(response)
-		s.deliver(retry, items)
-		if err != nil {
-			return err
-		}
-		s.queue.waitForSpace(ctx)
-	}
+	return movable.route.replica.Load(), err
 }
 
 // deliver queues received events and updates the retry policy and metrics.
@@ -291,6 +302,8 @@ func recvError(ctx context.Context, err error) error {
 		return move
 	}
 	switch {
+	case errors.Is(context.Cause(ctx), errUnconfirmed):
+		return errUnconfirmed
 	case errors.Is(context.Cause(ctx), errIdle):
 		return &Error{Code: codes.Unavailable, Message: errIdle.Error(), cause: errIdle}
 	case errors.Is(err, io.EOF):
