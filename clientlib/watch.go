@@ -244,8 +244,8 @@ func (w *watchCall) handle(_ context.Context, call *movableCall, response *fanfa
 
 // confirmWatch asks the call's replica for another Synced. If a proxy has chosen another replica, or
 // the request fails, it restarts the call, whose first Synced then serves the same purpose.
-func (c *Client) confirmWatch(ctx context.Context, call *movableCall, id string) {
-	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
+func (c *Client) confirmWatch(parent context.Context, call *movableCall, id string) {
+	ctx, cancel := context.WithTimeout(parent, confirmTimeout)
 	defer cancel()
 	route := &route{}
 	if replica := call.route.replica.Load(); replica != nil {
@@ -256,7 +256,7 @@ func (c *Client) confirmWatch(ctx context.Context, call *movableCall, id string)
 	if ctx, err := auth.authorize(ctx); err == nil {
 		response, _ = c.stub.ConfirmWatch(route.attach(ctx), &fanfarev1.ConfirmWatchRequest{WatchId: id})
 	}
-	if !response.GetFound() {
+	if !response.GetFound() && parent.Err() == nil {
 		call.cancel(errUnconfirmed)
 	}
 }

@@ -14,8 +14,12 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/wait"
 )
 
-// MemoryRetryDelay is how long a client should wait after a [MemoryError].
-const MemoryRetryDelay = 10 * time.Second
+const (
+	// DefaultMaxBytes is the default of [Config.MaxBytes].
+	DefaultMaxBytes = 256 << 20
+	// MemoryRetryDelay is how long a client should wait after a [MemoryError].
+	MemoryRetryDelay = 10 * time.Second
+)
 
 // Config configures a [Set].
 type Config struct {
@@ -23,7 +27,7 @@ type Config struct {
 	Feed func(ctx context.Context, c *Copy) error
 	// EncodeRemoval returns the bytes that tell a watcher to remove a stream.
 	EncodeRemoval func(backlog.StreamName) []byte
-	// MaxBytes limits the memory of all copies. One identity may use half. Default: 256 MiB.
+	// MaxBytes limits the memory of all copies. One identity may use half.
 	MaxBytes int64
 	// FeedBytes is the memory that each running Feed uses.
 	FeedBytes int64
@@ -75,7 +79,7 @@ type account struct {
 
 // NewSet returns an empty Set.
 func NewSet(cfg Config) *Set {
-	cfg.MaxBytes = cmp.Or(cfg.MaxBytes, 256<<20)
+	cfg.MaxBytes = cmp.Or(cfg.MaxBytes, DefaultMaxBytes)
 	cfg.StartTimeout = cmp.Or(cfg.StartTimeout, 10*time.Second)
 	return &Set{cfg: cfg, wakeToken: turns.NewToken(), copies: map[backlog.Prefix]*Copy{}, accounts: map[string]*account{}}
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/livemap"
 	"github.com/fanfare-io/fanfare/backlog/subscriptionlog"
 	"github.com/fanfare-io/fanfare/clientlib"
 )
@@ -48,6 +49,10 @@ type Config struct {
 	// Authorize is called concurrently, should honor the request's context, and must not
 	// retain the slice.
 	Authorize func(r *http.Request, streams []clientlib.Stream) (Grant, error)
+	// AuthorizeWatch is like Authorize, for /v1/watch. Allow a prefix only if the user may read every
+	// stream whose scope starts with it: "user/1" also selects "user/12", and the empty prefix selects
+	// the whole channel. If AuthorizeWatch is nil, every watch is refused.
+	AuthorizeWatch func(r *http.Request, prefixes []clientlib.Prefix) (Grant, error)
 	// Parameters lists extra query parameters that Authorize reads. The parameters that
 	// a [Signer] adds are always allowed. Unknown parameters are rejected with 400.
 	Parameters []string
@@ -88,7 +93,7 @@ type Config struct {
 	// reconnect later. One user can take all of them, unless [Grant.Begin] limits each user.
 	// Default: 20,000.
 	MaxConnections int
-	// MaxStreams limits the streams in one request. Default: 50.
+	// MaxStreams limits the streams or watches in one request. Default: 50.
 	MaxStreams int
 	// MaxRelays limits the number of relays. The handler keeps one relay per stream: an
 	// upstream subscription and an event cache that the stream's clients share. At the
@@ -105,6 +110,9 @@ type Config struct {
 	// MaxRelayBytes limits the total size of all streams' caches. Even below this limit, they drop
 	// an event once no client has needed it for 30 to 60 seconds. Default: 256 MiB.
 	MaxRelayBytes int
+	// MaxWatchBytes limits the memory of the watched prefixes, each of which has one copy and counts
+	// as at least 34 KiB. One [Grant.Identity] may use half. Default: 256 MiB.
+	MaxWatchBytes int
 	// MaxReplays limits how many replay pages are read from the server at once. Further
 	// reads wait. A replay page is a batch of stored frames, read for a client that needs
 	// events older than the cached ones. Default: 32.
@@ -145,6 +153,10 @@ type Config struct {
 	//
 	// Experimental: this field may change in any release.
 	OnMaxRelays func(ctx context.Context, limit int)
+	// OnWatchMemory is like OnMaxRelays, for MaxWatchBytes or for an identity's half of it.
+	//
+	// Experimental: this field may change in any release.
+	OnWatchMemory func(limit int64, identity string)
 	// Unavailable, if not nil, reports whether the server refuses subscriptions. While it returns
 	// true, new requests are told at once to reconnect later, instead of after SubscribeTimeout. It
 	// is called concurrently and must not block.
@@ -267,6 +279,7 @@ func (c Config) withDefaults() Config {
 	setDefault(&c.MaxRelays, defaultMaxRelays)
 	setDefault(&c.RelayBytes, defaultRelayBytes)
 	setDefault(&c.MaxRelayBytes, defaultMaxRelayBytes)
+	setDefault(&c.MaxWatchBytes, livemap.DefaultMaxBytes)
 	setDefault(&c.MaxReplays, defaultMaxReplays)
 	setDefault(&c.MaxReplayBytes, defaultMaxReplayBytes)
 	if c.Logger == nil {

@@ -65,6 +65,7 @@ type conn struct {
 	webKit  webKitWorkaround
 	wakeup  chan struct{}
 	cursors []*cursor
+	watches []*watch
 	// memberships has one element per requested stream, which is nil unless it is joined.
 	memberships []Membership
 	// errorEvents holds the fanfare.error events that have not been written yet.
@@ -202,6 +203,9 @@ func (c *conn) release() {
 // begin waits until all streams are subscribed and starts the response. If it returns
 // false, the response is complete.
 func (c *conn) begin(ctx context.Context) bool {
+	if c.request.watch {
+		return c.beginWatches()
+	}
 	defer c.admission.release()
 	if !c.admit(ctx) {
 		return false
@@ -375,9 +379,7 @@ func (c *conn) open() bool {
 		return false
 	}
 	c.writeHeader()
-	if age := c.handler.config.MaxAge; age > 0 {
-		c.closeAt = time.Now().Add(age - rand.N(age/10+1))
-	}
+	c.startMaxAge()
 	c.retry = c.handler.retryDelay()
 	b := appendRetry(nil, c.retry)
 	for i, cursor := range c.cursors {
@@ -393,6 +395,12 @@ func (c *conn) open() bool {
 	b = append(b, c.errorEvents...)
 	c.errorEvents = nil
 	return c.writeAndFlush(c.appendHeartbeatEvent(b))
+}
+
+func (c *conn) startMaxAge() {
+	if age := c.handler.config.MaxAge; age > 0 {
+		c.closeAt = time.Now().Add(age - rand.N(age/10+1))
+	}
 }
 
 // appendHeartbeatEvent appends a fanfare.heartbeat event if the client asked for them.
@@ -518,7 +526,8 @@ func (c *conn) reachedMaxAge(paused bool) bool {
 	if c.closeAt.IsZero() || time.Now().Before(c.closeAt) {
 		return false
 	}
-	if paused || slices.ContainsFunc(c.cursors, func(cursor *cursor) bool { return cursor.relay.isInterrupted() }) {
+	if paused || slices.ContainsFunc(c.cursors, func(cursor *cursor) bool { return cursor.relay.isInterrupted() }) ||
+		slices.ContainsFunc(c.watches, func(w *watch) bool { return !w.live }) {
 		c.closeAt = time.Now().Add(time.Second + rand.N(c.handler.config.MaxAge/10+1))
 		return false
 	}
@@ -528,8 +537,8 @@ func (c *conn) reachedMaxAge(paused bool) bool {
 // collect fills an empty batch. For fairness, each call starts with a different stream.
 // done is true once all cursors have finished.
 func (c *conn) collect(b *batch) (done bool, err error) {
-	done = true
 	c.rotation++
+	done = c.collectChanges(b)
 	for i := range c.cursors {
 		cursor := c.cursors[(i+c.rotation)%len(c.cursors)]
 		cursor.advance(b)
@@ -619,7 +628,10 @@ func (c *conn) reconnectDelay(reason string) time.Duration {
 func (c *conn) sendReconnect(reason string) bool {
 	c.logReconnect(reason)
 	b := appendReconnect(nil, reason, "", c.reconnectDelay(reason))
-	c.writeAndFlush(insertID(b, c.id))
+	if !c.request.watch {
+		b = insertID(b, c.id)
+	}
+	c.writeAndFlush(b)
 	return false
 }
 
@@ -633,7 +645,7 @@ func (c *conn) writeBatch(b *batch) bool {
 		// A stream that never stored a frame gains an epoch when it is closed.
 		movedByClose := o.kind == outClosed && o.after != c.id[o.stream].position
 		switch o.kind {
-		case outFrame, outEphemeral:
+		case outFrame, outEphemeral, outChange:
 			frames++
 		case outGap, outEphemeralGap:
 			c.handler.gaps.Add(1)
@@ -743,6 +755,7 @@ const (
 	outClosed                           // ends a closed stream; carries the id if it has changed
 	outSealed                           // ends a sealed stream; carries the new id
 	outEphemeralGap                     // ephemeral frames may be missing; no id
+	outChange                           // of a watch; no id
 )
 
 // outEvent is an encoded event queued for one connection.
@@ -799,6 +812,10 @@ func (b *batch) release() {
 func (b *batch) hasSpace() bool { return b.bytes < batchBytes }
 
 func (b *batch) add(c *cursor, kind outEventKind, encoded []byte) {
-	b.events = append(b.events, outEvent{kind, c.index, c.position, encoded})
-	b.bytes += len(encoded)
+	b.addEvent(outEvent{kind, c.index, c.position, encoded})
+}
+
+func (b *batch) addEvent(e outEvent) {
+	b.events = append(b.events, e)
+	b.bytes += len(e.encoded)
 }

@@ -113,6 +113,22 @@
 // The response ends when every stream has had fanfare.closed or fanfare.error, and is never
 // 204. A 401 or a malformed request still fails as a whole.
 //
+// # Watches
+//
+//	GET /v1/watch?channel=CHANNEL&prefix=PREFIX  repeat the pair for up to 50 watches
+//
+// A watch follows the newest frame of every stream under a scope prefix; see [clientlib.Client.Watch]
+// and [Config.AuthorizeWatch]. Each response sends every set again, so events have no id. The only other
+// parameter is heartbeat. The watches are independent, and these events have their "index":
+//
+//	message            A frame as with format=json, plus "stream_epoch". It replaces the stream's entry.
+//	fanfare.removed    {"stream"}
+//	fanfare.synced     {"channel", "prefix"}
+//	                   The set is complete, and replaces that of an earlier response.
+//	fanfare.status     {"channel", "prefix", "listening"}
+//	fanfare.error      {"channel", "prefix", "code", "reason", "message", "field", "retry_in_ms"}
+//	                   The watch has ended. Request it again only if there is a retry_in_ms.
+//
 // # Heartbeats
 //
 // By default (heartbeat=comment), an idle connection gets a comment at each heartbeat

@@ -17,6 +17,7 @@ import (
 	"github.com/rs/cors"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/livemap"
 	"github.com/fanfare-io/fanfare/backlog/logsample"
 	"github.com/fanfare-io/fanfare/backlog/turns"
 	"github.com/fanfare-io/fanfare/backlog/weborigin"
@@ -34,6 +35,7 @@ type Handler struct {
 	// maxDirectWakes is the most cursors that a relay wakes without turns. Tests lower it.
 	maxDirectWakes int
 	wakeToken      *turns.Token
+	watches        *livemap.Set
 	sampler        logsample.Sampler
 	// tasks tracks the background goroutines that Close waits for.
 	tasks sync.WaitGroup
@@ -80,8 +82,8 @@ type counters struct {
 // Requests are authorized separately by [Config.Authorize]. For many streams, create the
 // client with [clientlib.WithSession].
 //
-// Mount the handler at /v1/events and /v1/events/, and close the handler before closing
-// the client. The handler starts no goroutines until the first request. The http.Server's
+// Mount the handler at /v1/events, /v1/events/ and, for watches, /v1/watch. Close it before
+// closing the client. The handler starts no goroutines until the first request. The http.Server's
 // ReadTimeout and WriteTimeout do not end its streams.
 //
 // With a nil client the handler is a placeholder for use during startup or shutdown: it
@@ -101,6 +103,10 @@ func New(client *clientlib.Client, config Config) *Handler {
 	h.relayLoop = config.Loops.Add("sse_relay")
 	h.budget = newBudget(h.config.MaxReplayBytes, h.config.MaxReplays, nil)
 	h.spareReads = make(slots, h.config.MaxReplays/spareReadsDivisor)
+	h.watches = livemap.NewSet(livemap.Config{
+		Feed: h.feedCopy, EncodeRemoval: encodeRemoval, FeedBytes: upstreamWatchBytes,
+		MaxBytes: int64(h.config.MaxWatchBytes), StartTimeout: h.config.SubscribeTimeout,
+	})
 	h.cors = withCORS(h.config.AllowedOrigins, http.HandlerFunc(h.serveRequest))
 	return h
 }
@@ -154,6 +160,7 @@ func (h *Handler) Close() {
 	}
 	h.mu.Unlock()
 	h.tasks.Wait()
+	h.watches.Wait()
 }
 
 func (h *Handler) draining() bool { return h.drainStarted.Load() }
@@ -262,8 +269,8 @@ func (h *Handler) serveRequest(w http.ResponseWriter, r *http.Request) {
 	header.Set("X-Content-Type-Options", "nosniff")
 	// A signed URL is a credential and must not leak through the Referer header.
 	header.Set("Referrer-Policy", "no-referrer")
-	if path := r.URL.EscapedPath(); path != basePath && !strings.HasPrefix(path, basePath+"/") {
-		h.writeError(w, http.StatusNotFound, errorBody{Message: "not found: event streams are served at " + basePath})
+	if path := r.URL.EscapedPath(); path != basePath && path != watchPath && !strings.HasPrefix(path, basePath+"/") {
+		h.writeError(w, http.StatusNotFound, errorBody{Message: "not found: event streams are served at " + basePath + ", and watches at " + watchPath})
 		return
 	}
 	switch r.Method {
@@ -293,7 +300,11 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	h.requests.Add(1)
-	req, err := parseRequest(r, h.config.MaxStreams, h.config.Parameters)
+	parse := parseRequest
+	if r.URL.EscapedPath() == watchPath {
+		parse = parseWatchRequest
+	}
+	req, err := parse(r, h.config.MaxStreams, h.config.Parameters)
 	if invalid := asInvalidField(err); invalid != nil {
 		// The message is not logged, because it can quote any part of the URL.
 		h.newLogEntry(r, "", clientlib.Stream{}).End(invalid.Reason, nil)
@@ -350,7 +361,7 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 // adds the forbidden streams to req.refusals. The grant always comes from one call for all the
 // remaining streams, so it allows nothing that a request for just those streams would not.
 func (h *Handler) authorizeStreams(r *http.Request, req *streamRequest) (Grant, error) {
-	grant, err := h.authorize(r, req.remainingStreams())
+	grant, err := h.authorize(r, req, req.remainingStreams())
 	if !req.perStream || !isForbidden(err) {
 		return grant, err
 	}
@@ -358,13 +369,13 @@ func (h *Handler) authorizeStreams(r *http.Request, req *streamRequest) (Grant, 
 		if req.refusals[i] != nil {
 			continue
 		}
-		if _, err := h.authorize(r, []clientlib.Stream{stream}); isForbidden(err) {
+		if _, err := h.authorize(r, req, []clientlib.Stream{stream}); isForbidden(err) {
 			req.refusals[i] = err
 		} else if err != nil {
 			return Grant{}, err
 		}
 	}
-	return h.authorize(r, req.remainingStreams())
+	return h.authorize(r, req, req.remainingStreams())
 }
 
 func (req *streamRequest) remainingStreams() (streams []clientlib.Stream) {
@@ -381,11 +392,15 @@ func isForbidden(err error) bool {
 	return ok && rejection.Status != http.StatusUnauthorized
 }
 
-func (h *Handler) authorize(r *http.Request, streams []clientlib.Stream) (Grant, error) {
+func (h *Handler) authorize(r *http.Request, req *streamRequest, streams []clientlib.Stream) (Grant, error) {
 	if len(streams) == 0 {
 		return Grant{}, nil
 	}
-	g, err := h.config.Authorize(r, streams)
+	authorize := h.config.Authorize
+	if req.watch {
+		authorize = h.authorizeWatches
+	}
+	g, err := authorize(r, streams)
 	if err == nil && !g.Expires.IsZero() && !time.Now().Before(g.Expires) {
 		return g, &Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "credential has expired", Subject: g.Subject}
 	}
@@ -468,6 +483,7 @@ func asInvalidField(err error) *errorBody {
 func streamErrorBody(err error) errorBody {
 	rejection, forbidden := errors.AsType[*Rejection](err)
 	upstream, isUpstream := errors.AsType[*clientlib.Error](err)
+	_, lacksMemory := errors.AsType[*livemap.MemoryError](err)
 	switch invalid := asInvalidField(err); {
 	case invalid != nil:
 		return *invalid
@@ -475,7 +491,7 @@ func streamErrorBody(err error) errorBody {
 		return errorBody{Code: codeByStatus[http.StatusForbidden], Reason: "PERMISSION_DENIED", Message: rejection.Message}
 	case isUpstream && upstream.Reason == reasonLimitReached:
 		return errorBody{Code: "resource_exhausted", Reason: reasonLimitReached, Message: upstream.Message}
-	case errors.Is(err, errTooManyRelays):
+	case errors.Is(err, errTooManyRelays), lacksMemory:
 		return errorBody{Code: "resource_exhausted", Reason: reasonLimitReached, Message: err.Error()}
 	default:
 		return errorBody{Code: codeByStatus[http.StatusServiceUnavailable], Reason: reasonUnavailable, Message: "stream is temporarily unavailable; retry later"}
@@ -553,6 +569,8 @@ type Stats struct {
 	RelayBytes int64
 	// ReplayBytes is the memory counted against [Config.MaxReplayBytes].
 	ReplayBytes int64
+	// Watches describes the watches and their shared copies.
+	Watches livemap.Stats
 	// Replays is the number of page reads in progress.
 	Replays int
 	// ReplaysWaiting is the number of page reads queued because of [Config.MaxReplays].
@@ -585,7 +603,7 @@ func (h *Handler) Stats() Stats {
 	connections, streams := len(h.conns), len(h.relays)
 	h.mu.Unlock()
 	return Stats{
-		Connections: connections, Streams: streams,
+		Connections: connections, Streams: streams, Watches: h.watches.Stats(),
 		RelayBytes: h.relayBytes.Load(), ReplayBytes: h.budget.used(),
 		Replays: len(h.budget.readSlots), ReplaysWaiting: int(h.replaysWaiting.Load()),
 		Requests: h.requests.Load(), Rejected: h.rejected.Load(), ToldToReconnect: h.toldToReconnect.Load(),

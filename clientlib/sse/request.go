@@ -30,6 +30,8 @@ func badField(field, format string, args ...any) error {
 
 // streamRequest is a parsed event stream request.
 type streamRequest struct {
+	// watch is true if the request is for watches. The scope of each stream is then a prefix.
+	watch   bool
 	streams []clientlib.Stream
 	// starts has one element per stream.
 	starts []start
@@ -88,7 +90,7 @@ func parseRequest(r *http.Request, maxStreams int, extra []string) (streamReques
 	if err != nil {
 		return streamRequest{}, badField("query", "has invalid percent-encoding")
 	}
-	if err := checkParameters(query, extra); err != nil {
+	if err := checkParameters(query, streamParameters, extra); err != nil {
 		return streamRequest{}, err
 	}
 	var req streamRequest
@@ -129,7 +131,8 @@ var lastEventIDParameters = []string{"lastEventId", "lastEventID", "evs_last_eve
 // padding for old browsers.
 var ignoredParameters = []string{"r", "t", "padding", "evs_preamble", "evs_buffer_size_limit", "datastar", "org.htmx.cache-buster"}
 
-var acceptedParameters = slices.Concat(streamParameters, signedURLFields, lastEventIDParameters, ignoredParameters)
+// commonParameters are accepted in every request.
+var commonParameters = slices.Concat(signedURLFields, lastEventIDParameters, ignoredParameters)
 
 // lastEventIDs returns the values of the Last-Event-ID header or, if there is none, of an
 // equivalent query parameter.
@@ -144,12 +147,14 @@ func lastEventIDs(header http.Header, query url.Values) []string {
 
 // checkParameters rejects unknown parameters. A misspelled parameter could otherwise
 // silently select the wrong stream.
-func checkParameters(query url.Values, extra []string) error {
+func checkParameters(query url.Values, known, extra []string) error {
 	for _, name := range slices.Sorted(maps.Keys(query)) {
 		field, _, _ := strings.Cut(name, ".")
-		indexable := field == joinField || slices.Contains(startParameters, field)
-		if !strings.HasPrefix(name, "_") && !indexable && !slices.Contains(acceptedParameters, name) && !slices.Contains(extra, name) {
-			return unknownParameterError(name, extra)
+		if field != joinField && !slices.Contains(startParameters, field) {
+			field = name // it has no indexed form
+		}
+		if !strings.HasPrefix(name, "_") && !slices.Contains(known, field) && !slices.Contains(commonParameters, name) && !slices.Contains(extra, name) {
+			return unknownParameterError(name, slices.Concat(known, extra))
 		}
 	}
 	return nil
@@ -158,12 +163,12 @@ func checkParameters(query url.Values, extra []string) error {
 // tokenParameters are the names, in lower case, under which other servers accept a token.
 var tokenParameters = []string{"token", "access_token", "accesstoken", "auth", "authorization", "jwt"}
 
-func unknownParameterError(name string, extra []string) error {
+func unknownParameterError(name string, valid []string) error {
 	if slices.Contains(tokenParameters, strings.ToLower(name)) {
 		return &fieldError{name, fmt.Sprintf(`unknown query parameter %q: a token in a URL would end up in logs; `+
 			`send the header "Authorization: Bearer TOKEN" or, with EventSource, use a cookie or a signed URL`, name)}
 	}
-	validNames := strings.Join(slices.Concat(streamParameters, extra), ", ")
+	validNames := strings.Join(valid, ", ")
 	return &fieldError{name, fmt.Sprintf("unknown query parameter %.64q (start its name with an underscore to have it ignored); valid parameters are %s", name, validNames)}
 }
 

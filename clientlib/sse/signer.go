@@ -85,6 +85,23 @@ func NewSigner(keys ...[]byte) (*Signer, error) {
 // must address a [Handler] and may have a prefix before /v1/events. The expiry time is
 // truncated to seconds and must be between now and [MaxSignedURLLifetime] from now.
 func (s *Signer) Sign(u *url.URL, expires time.Time) (*url.URL, error) {
+	return s.sign(u, expires, func(query url.Values) (target signedTarget, err error) {
+		target.path = basePath
+		if target.streams, err = s.findStreams(u.EscapedPath(), query); err == nil {
+			target.joins, err = parseJoins(query, target.streams)
+		}
+		return target, err
+	})
+}
+
+// signedTarget is what a signed URL gives access to.
+type signedTarget struct {
+	path    string
+	streams []clientlib.Stream
+	joins   []Join
+}
+
+func (s *Signer) sign(u *url.URL, expires time.Time, parse func(url.Values) (signedTarget, error)) (*url.URL, error) {
 	lifetime := time.Until(expires)
 	if lifetime <= 0 || lifetime > MaxSignedURLLifetime {
 		return nil, fmt.Errorf("sse: signed URL lifetime must be positive and at most %s, got %s", MaxSignedURLLifetime, lifetime.Round(time.Second))
@@ -93,28 +110,28 @@ func (s *Signer) Sign(u *url.URL, expires time.Time) (*url.URL, error) {
 	if err != nil {
 		return nil, fmt.Errorf("sse: query: %w", err)
 	}
-	streams, err := s.findStreams(u.EscapedPath(), query)
-	if err != nil {
-		return nil, fmt.Errorf("sse: %w", err)
-	}
-	joins, err := parseJoins(query, streams)
+	target, err := parse(query)
 	if err != nil {
 		return nil, fmt.Errorf("sse: %w", err)
 	}
 	expiry := strconv.FormatInt(expires.Unix(), 10)
 	query.Set(expiresField, expiry)
-	query.Set(signatureField, signature(s.keys[0], streams, joins, query))
+	query.Set(signatureField, signature(s.keys[0], target, query))
 	signed := *u
 	signed.RawQuery = query.Encode()
 	return &signed, nil
+}
+
+func (s *Signer) maxStreams() int {
+	limit := s.MaxStreams
+	setDefault(&limit, defaultMaxStreams)
+	return limit
 }
 
 // findStreams parses the streams of a URL that may have a path prefix. The base path can
 // also occur in the prefix or in stream names, so findStreams tries each occurrence. At
 // most one occurrence starts a valid stream path.
 func (s *Signer) findStreams(path string, query url.Values) (streams []clientlib.Stream, err error) {
-	limit := s.MaxStreams
-	setDefault(&limit, defaultMaxStreams)
 	err = fmt.Errorf("URL path does not contain %s", basePath)
 	for end := len(path); ; {
 		start := strings.LastIndex(path[:end], basePath)
@@ -122,7 +139,7 @@ func (s *Signer) findStreams(path string, query url.Values) (streams []clientlib
 			return nil, err
 		}
 		if rest := path[start+len(basePath):]; rest == "" || rest[0] == '/' {
-			streams, err = parseStreams(path[start:], query, limit)
+			streams, err = parseStreams(path[start:], query, s.maxStreams())
 			if err = cmp.Or(err, cmp.Or(checkStreams(streams, true)...)); err == nil {
 				return streams, nil
 			}
@@ -136,11 +153,6 @@ func (s *Signer) findStreams(path string, query url.Values) (streams []clientlib
 // status 401, whose reason is TOKEN_EXPIRED if the URL has expired.
 func (s *Signer) Verify(r *http.Request, streams []clientlib.Stream) (Grant, error) {
 	query := r.URL.Query()
-	for _, field := range signedURLFields {
-		if _, err := singleValue(query, field); err != nil {
-			return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: err.Error()}
-		}
-	}
 	// With per_stream, streams may be only some of those in the URL. The signature covers them all,
 	// and the indexes of the joins refer to the whole list.
 	if n := len(query["stream"]); n > 0 {
@@ -154,11 +166,20 @@ func (s *Signer) Verify(r *http.Request, streams []clientlib.Stream) (Grant, err
 	if err != nil {
 		return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: err.Error()}
 	}
+	return s.verify(query, signedTarget{basePath, streams, joins})
+}
+
+func (s *Signer) verify(query url.Values, target signedTarget) (Grant, error) {
+	for _, field := range signedURLFields {
+		if _, err := singleValue(query, field); err != nil {
+			return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: err.Error()}
+		}
+	}
 	expiry := query.Get(expiresField)
 	gotSignature := []byte(query.Get(signatureField))
 	valid := false
 	for _, k := range s.keys { // try all keys, so that timing does not reveal which matched
-		valid = hmac.Equal([]byte(signature(k, streams, joins, query)), gotSignature) || valid
+		valid = hmac.Equal([]byte(signature(k, target, query)), gotSignature) || valid
 	}
 	unixSeconds, err := strconv.ParseInt(expiry, 10, 64)
 	if !valid || err != nil {
@@ -177,8 +198,8 @@ func (s *Signer) Verify(r *http.Request, streams []clientlib.Stream) (Grant, err
 // signature returns a base64url HMAC. Callers compare signatures in encoded form. Several
 // base64 strings decode to the same bytes, so comparing decoded bytes would accept an altered
 // signature. Fields are length-prefixed so that different stream lists cannot collide.
-func signature(key []byte, streams []clientlib.Stream, joins []Join, query url.Values) string {
-	sorted := slices.SortedFunc(slices.Values(streams), func(a, b clientlib.Stream) int {
+func signature(key []byte, target signedTarget, query url.Values) string {
+	sorted := slices.SortedFunc(slices.Values(target.streams), func(a, b clientlib.Stream) int {
 		// Sort by channel, then scope. Doubling gives the channel comparison precedence.
 		return strings.Compare(a.Channel, b.Channel)*2 + strings.Compare(a.Scope, b.Scope)
 	})
@@ -189,7 +210,7 @@ func signature(key []byte, streams []clientlib.Stream, joins []Join, query url.V
 	}
 	writeField("fanfare signed URL 3") // identifies the signature format and its version
 	writeField(http.MethodGet)
-	writeField(basePath)
+	writeField(target.path)
 	writeField(query.Get(expiresField))
 	writeField(query.Get(identityField))
 	writeField(query.Get(quotaField))
@@ -199,7 +220,7 @@ func signature(key []byte, streams []clientlib.Stream, joins []Join, query url.V
 		writeField(stream.Channel)
 		writeField(stream.Scope)
 	}
-	for _, join := range joins {
+	for _, join := range target.joins {
 		// No channel is empty, so the empty field tells a join from a stream.
 		for _, field := range []string{"", join.Stream.Channel, join.Stream.Scope, join.Member, join.Info} {
 			writeField(field)

@@ -24,6 +24,9 @@ func (h *Handler) newRequestLog(r *http.Request, subject string, req *streamRequ
 		// Invalid streams are not authorized, so anyone could fill the log with them.
 		if backlog.StreamName(stream).Validate() == nil {
 			log[i] = h.newLogEntry(r, cmp.Or(subject, rejectedSubject(req.refusals[i])), stream)
+			if req.watch {
+				log[i].ForWatch()
+			}
 		}
 	}
 	return log

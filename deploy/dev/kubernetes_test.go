@@ -89,7 +89,7 @@ func (n namespace) admitPod() error {
 // checkIngress checks which paths the Ingress "fanfare" routes to the HTTP port. No controller runs,
 // so it matches paths itself, by the rules of the Ingress API.
 func (n namespace) checkIngress() {
-	public := []string{"/v1/events", "/v1/events/orders/7", "/v1/presence", "/fanfare.js"}
+	public := []string{"/v1/events", "/v1/events/orders/7", "/v1/watch", "/v1/presence", "/fanfare.js"}
 	private := []string{"/", "/console/", "/healthz", "/metrics", "/v1/streams", "/fanfare.v1.FanfareService/Publish"}
 	rules := n.kubectl("get", "ingress/fanfare", "--output",
 		`jsonpath={range .spec.rules[*].http.paths[*]}{.path} {.pathType} {.backend.service.name} {.backend.service.port.name}{"\n"}{end}`)

@@ -379,7 +379,7 @@ func TestSSE_ProxyErrorsBecomeEmptyStreams(t *testing.T) {
 
 	check := func(errorStatus int) {
 		t.Helper()
-		for _, target := range []string{eventsPath, "/v1/events?channel=orders"} {
+		for _, target := range []string{eventsPath, "/v1/events?channel=orders", "/v1/watch?channel=orders&prefix="} {
 			response, body := send(t, proxy.HTTP, http.MethodGet, target, "Origin: "+origin)
 			require.Equal(t, http.StatusOK, response.StatusCode)
 			require.Empty(t, body)

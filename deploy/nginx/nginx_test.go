@@ -219,9 +219,14 @@ type eventStream struct {
 // openStream subscribes and waits for the response headers.
 func openStream(t *testing.T, address, scope string) *eventStream {
 	t.Helper()
+	return openURL(t, "http://"+address+"/v1/events?channel=orders&scope="+scope)
+}
+
+func openURL(t *testing.T, url string) *eventStream {
+	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	t.Cleanup(cancel)
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+"/v1/events?channel=orders&scope="+scope, nil)
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	require.NoError(t, err)
 	response, err := new(http.Transport).RoundTrip(request)
 	require.NoError(t, err)
@@ -283,6 +288,29 @@ func TestSSE_IsNotBuffered(t *testing.T) {
 			subscription.expect("data: " + payload)
 		}
 	}
+}
+
+func TestWatch_IsNotBuffered(t *testing.T) {
+	t.Parallel()
+	server := newSSEServer(t, newReplica(t), sse.Config{
+		AuthorizeWatch: func(*http.Request, []clientlib.Prefix) (sse.Grant, error) { return sse.Grant{}, nil },
+	})
+	proxies := startProxyVariants(t, server.address)
+	proxies["read-only"] = startNginx(t, upstreams{http: []string{server.address}}, "snippets/fanfare-locations.conf;", "snippets/fanfare-events.conf;")
+	for name, nginx := range proxies {
+		watch := openURL(t, "http://"+nginx.http+"/v1/watch?channel=orders&prefix="+name+"%2F%C3%A9")
+		watch.expect("event: fanfare.synced")
+		for n := range 3 {
+			server.publish(fmt.Sprint(name, "/é", n), "moved")
+			_, err := watch.readUntil(fmt.Sprintf(`data: {"stream":{"channel":"orders","scope":"%s/é%d"}`, name, n))
+			require.NoError(t, err, name)
+		}
+	}
+
+	unavailable := openURL(t, "http://"+startNginx(t, upstreams{}).http+"/v1/watch?channel=orders&prefix=")
+	require.Equal(t, http.StatusOK, unavailable.response.StatusCode)
+	_, err := unavailable.readUntil("retry: ")
+	require.NoError(t, err)
 }
 
 func TestSubscribeOverHTTP_IsNotBuffered(t *testing.T) {
@@ -376,7 +404,7 @@ func TestProxy_RawPublishAndReadOnlyAccess(t *testing.T) {
 	replicas := upstreams{http: []string{strings.TrimPrefix(replica.URL, "http://")}}
 	readWriteProxy, proxyWithoutReplicas := startNginx(t, replicas), startNginx(t, upstreams{})
 	readOnlyProxy := startNginx(t, replicas, "snippets/fanfare-locations.conf;", "snippets/fanfare-events.conf;")
-	for _, path := range []string{"/v1/events/a%2Fb/s?seal=true", "/v1/events?channel=c", "/v1/events/c/..%2F..%2Fpresence", "/v1/events/c/..%2F..%2F..%2Ffanfare.js"} {
+	for _, path := range []string{"/v1/events/a%2Fb/s?seal=true", "/v1/events?channel=c", "/v1/events/c/..%2F..%2Fpresence", "/v1/events/c/..%2F..%2Fwatch", "/v1/events/c/..%2F..%2F..%2Ffanfare.js"} {
 		post := func(nginx *proxy) *http.Response {
 			response, err := httpClient.Post("http://"+nginx.http+path, "text/plain", strings.NewReader("hello"))
 			require.NoError(t, err)

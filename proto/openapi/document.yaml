@@ -149,6 +149,25 @@ paths:
         - $ref: '#/components/parameters/idempotencyKey'
       requestBody: *rawBody
       responses: *published
+  /v1/watch:
+    get:
+      operationId: WatchEvents
+      tags: [Event streams]
+      summary: Follows the newest frame of every stream under up to 50 scope prefixes.
+      description: Each response sends every set, a fanfare.synced event for each, and then the changes.
+      parameters:
+        - {name: channel, in: query, required: true, description: One for each watch., schema: &names {type: array, maxItems: 50, items: {type: string}}}
+        - {name: prefix, in: query, required: true, description: One for each channel. It may be empty., schema: *names}
+        - $ref: '#/components/parameters/heartbeat'
+      security: *subscriberSecurity
+      responses:
+        '200':
+          description: The event stream.
+          content:
+            text/event-stream:
+              schema: {type: string}
+        default:
+          $ref: '#/components/responses/Problem'
   /v1/signed-url:
     post:
       operationId: SignURL
@@ -167,8 +186,18 @@ paths:
           application/json:
             schema:
               type: object
-              required: [streams]
+              description: Has either streams or watches.
               properties:
+                watches:
+                  type: array
+                  minItems: 1
+                  maxItems: 50
+                  items:
+                    type: object
+                    required: [channel, prefix]
+                    properties:
+                      channel: {type: string}
+                      prefix: {type: string}
                 streams:
                   type: array
                   minItems: 1

@@ -84,7 +84,7 @@ func runWithShutdownDeadline(ctx context.Context, drainDelay time.Duration, run 
 // newGateway returns a gateway that uses at most half of the process's file descriptors
 // for streams. The rest are for gRPC clients and the store.
 func newGateway(lis net.Listener, cfg gateway.Config, logger *slog.Logger) *gateway.Gateway {
-	cfg.Logger, cfg.MaxRelayBytes = logger, int(cacheBytes())
+	cfg.Logger, cfg.MaxRelayBytes, cfg.MaxWatchBytes = logger, int(cacheBytes()), int(watchBytes())
 	if lis.Addr().Network() == "unix" {
 		cfg.TLS = nil
 	}

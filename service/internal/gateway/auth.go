@@ -1,6 +1,7 @@
 package gateway
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/json"
@@ -57,7 +58,25 @@ type authorizer struct {
 
 // authorize is like [sse.Config.Authorize], but also returns the caller whose quota the
 // request counts against, and the identity if the request has a token.
-func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (grant sse.Grant, caller limits.Caller, identity *auth.Identity, err error) {
+func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (sse.Grant, limits.Caller, *auth.Identity, error) {
+	grant, caller, identity, err := a.verifyRequest(r, func() (sse.Grant, error) { return a.signer.Verify(r, streams) })
+	if err == nil && identity != nil {
+		err = checkSubscribePermission(identity, streams)
+	}
+	return grant, caller, identity, err
+}
+
+// authorizeWatch is like authorize, for [sse.Config.AuthorizeWatch].
+func (a *authorizer) authorizeWatch(r *http.Request, prefixes []clientlib.Prefix) (sse.Grant, limits.Caller, error) {
+	grant, caller, identity, err := a.verifyRequest(r, func() (sse.Grant, error) { return a.signer.VerifyWatch(r, prefixes) })
+	if err == nil && identity != nil {
+		err = checkWatchPermission(identity, prefixes)
+	}
+	return grant, caller, err
+}
+
+// verifyRequest verifies the signed URL or the token. It leaves a token's permissions to the caller.
+func (a *authorizer) verifyRequest(r *http.Request, verifyURL func() (sse.Grant, error)) (grant sse.Grant, caller limits.Caller, identity *auth.Identity, err error) {
 	request, metered := r.Context().Value(meteredRequestKey{}).(*meteredRequest)
 	switch {
 	case a.verifier == nil && a.signer == nil:
@@ -65,7 +84,7 @@ func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (gra
 	case metered && request.identity != nil:
 		// The request has a verified token, so it is not signed. Parsing its query again is costly.
 	case a.signer != nil && (a.verifier == nil || r.URL.Query().Has("signature")):
-		if grant, err = a.signer.Verify(r, streams); err != nil {
+		if grant, err = verifyURL(); err != nil {
 			return grant, caller, nil, err
 		}
 		query := r.URL.Query()
@@ -94,7 +113,7 @@ func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (gra
 		return grant, caller, nil, err
 	}
 	grant = a.revocableGrant(identity.Deadline(), identity.Subject, identity.Issued)
-	return grant, identity.QuotaOwner(), identity, checkSubscribePermission(identity, streams)
+	return grant, identity.QuotaOwner(), identity, nil
 }
 
 // revocableGrant returns the grant for a credential. It ends when the credential is revoked, and
@@ -238,9 +257,20 @@ func checkSubscribePermission(identity *auth.Identity, streams []clientlib.Strea
 	return nil
 }
 
+func checkWatchPermission(identity *auth.Identity, prefixes []clientlib.Prefix) error {
+	for _, p := range prefixes {
+		if !identity.AllowsPrefix(backlog.Prefix(p)) {
+			return &sse.Rejection{Status: http.StatusForbidden, Message: auth.PrefixDeniedMessage(backlog.Prefix(p)), Subject: identity.Subject}
+		}
+	}
+	return nil
+}
+
 // signRequest is the body of POST /v1/signed-url.
 type signRequest struct {
 	Streams []signedStream `json:"streams"`
+	// Watches replaces Streams.
+	Watches []signedWatch `json:"watches"`
 	// Seconds is the URL's lifetime. Zero means one minute.
 	Seconds int `json:"seconds"`
 }
@@ -250,6 +280,12 @@ type signedStream struct {
 	Scope   string `json:"scope"`
 	// Join, if not nil, is the info with which the caller joins the stream.
 	Join *string `json:"join"`
+}
+
+type signedWatch struct {
+	Channel string `json:"channel"`
+	// Prefix must not be omitted, because the empty prefix selects a whole channel.
+	Prefix *string `json:"prefix"`
 }
 
 // serveSignedURL handles POST /v1/signed-url. A signed URL must not grant more access than
@@ -286,7 +322,7 @@ func (routes *router) signURL(w http.ResponseWriter, r *http.Request, identity *
 		transcode.RejectField(w, field, message)
 		return
 	}
-	if err := checkSubscribePermission(identity, request.streams()); err != nil {
+	if err := cmp.Or(checkSubscribePermission(identity, request.streams()), checkWatchPermission(identity, request.prefixes())); err != nil {
 		routes.events.Reject(w, r, err)
 		return
 	}
@@ -303,9 +339,13 @@ func (routes *router) signURL(w http.ResponseWriter, r *http.Request, identity *
 		}
 		return
 	}
-	signedURL, err := routes.access.signer.Sign(unsigned, expires)
+	sign, field := routes.access.signer.Sign, "streams"
+	if request.Watches != nil {
+		sign, field = routes.access.signer.SignWatch, "watches"
+	}
+	signedURL, err := sign(unsigned, expires)
 	if err != nil {
-		transcode.RejectField(w, "streams", strings.TrimPrefix(err.Error(), "sse: "))
+		transcode.RejectField(w, field, strings.TrimPrefix(err.Error(), "sse: "))
 		return
 	}
 	// A forged X-Forwarded-Prefix header is harmless, because it affects only the caller's
@@ -335,8 +375,17 @@ func readSignRequest(w http.ResponseWriter, r *http.Request) (request *signReque
 		}
 		return nil, "body", fmt.Sprintf("invalid JSON body: %v", err)
 	}
-	if n := len(request.Streams); n < 1 || n > maxSignedURLStreams {
-		return nil, "streams", fmt.Sprintf("streams must have 1 to %d entries, got %d", maxSignedURLStreams, n)
+	field, n := "streams", len(request.Streams)
+	if request.Watches != nil {
+		field, n = "watches", len(request.Watches)
+	}
+	switch {
+	case n < 1 || n > maxSignedURLStreams:
+		return nil, field, fmt.Sprintf("%s must have 1 to %d entries, got %d", field, maxSignedURLStreams, n)
+	case request.Watches != nil && request.Streams != nil:
+		return nil, field, "watches cannot be combined with streams; sign two URLs"
+	case slices.ContainsFunc(request.Watches, func(w signedWatch) bool { return w.Prefix == nil }):
+		return nil, field, "watches must each have a prefix, which may be empty"
 	}
 	if maxSeconds := int(sse.MaxSignedURLLifetime / time.Second); request.Seconds < 0 || request.Seconds > maxSeconds {
 		return nil, "seconds", fmt.Sprintf("seconds must be from 1 to %d, or 0 for the default of %d", maxSeconds, defaultSignedURLLifetime/time.Second)
@@ -350,6 +399,13 @@ func (r *signRequest) streams() []clientlib.Stream {
 		names[i] = clientlib.Stream{Channel: s.Channel, Scope: s.Scope}
 	}
 	return names
+}
+
+func (r *signRequest) prefixes() (prefixes []clientlib.Prefix) {
+	for _, w := range r.Watches {
+		prefixes = append(prefixes, clientlib.Prefix{Channel: w.Channel, ScopePrefix: *w.Prefix})
+	}
+	return prefixes
 }
 
 func (r *signRequest) lifetime() time.Duration {
@@ -371,6 +427,13 @@ func (r *signRequest) url(identity *auth.Identity) *url.URL {
 	}
 	if quota := caller.Quota; quota != (limits.Quota{}) {
 		query.Set("quota", fmt.Sprintf(quotaFormat, quota.Subscriptions, quota.Calls, quota.PublishRate))
+	}
+	if r.Watches != nil {
+		for _, p := range r.prefixes() {
+			query.Add("channel", p.Channel)
+			query.Add("prefix", p.ScopePrefix)
+		}
+		return &url.URL{Path: watchPath, RawQuery: query.Encode()}
 	}
 	if len(r.Streams) == 1 {
 		query.Set("channel", r.Streams[0].Channel)

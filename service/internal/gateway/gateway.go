@@ -115,8 +115,8 @@ type Config struct {
 	Retry time.Duration
 	// MaxAge limits the duration of event streams; see [sse.Config]. Zero means no limit.
 	MaxAge time.Duration
-	// MaxRelayBytes limits the cached events of all streams. Zero selects the default of [sse.Config].
-	MaxRelayBytes int
+	// MaxRelayBytes and MaxWatchBytes are as in [sse.Config].
+	MaxRelayBytes, MaxWatchBytes int
 	// Metrics, if not nil, serves /metrics without authentication, even while the gateway
 	// is unavailable.
 	Metrics http.Handler
@@ -181,7 +181,7 @@ func New(lis net.Listener, config Config) *Gateway {
 		}),
 		config: config,
 	}
-	config.Rejections.Declare(limitUpstreamSubscriptions)
+	config.Rejections.Declare(limitUpstreamSubscriptions, limits.WatchMemory)
 	if config.Verifier != nil || config.Signer != nil {
 		g.lis = newAnonymousListener(g.lis, config.TLS != nil, config.Budgets, config.Rejections)
 	}
@@ -502,13 +502,22 @@ func (g *Gateway) AttachEdge(client *clientlib.Client, holder *presence.Holder, 
 
 func (g *Gateway) attach(client *clientlib.Client, config sse.Config, holder *presence.Holder, health http.Handler, ready func() bool) {
 	access := &authorizer{verifier: g.config.Verifier, cookieName: g.config.Cookie, signer: g.config.Signer, revocations: g.config.Revocations}
+	withQuota := func(r *http.Request, grant sse.Grant, caller limits.Caller, subscriptions int) sse.Grant {
+		grant.Identity = caller.ID
+		grant.Begin = func() (func(), error) { return g.beginEventStream(r, caller, subscriptions) }
+		return grant
+	}
 	config.Authorize = func(r *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
 		grant, caller, identity, err := access.authorize(r, streams)
-		grant.Identity = caller.ID
 		grant.Presence = &joiner{gateway: g, request: r, caller: caller, identity: identity}
-		count := len(streams)
-		grant.Begin = func() (func(), error) { return g.beginEventStream(r, caller, count) }
-		return grant, err
+		return withQuota(r, grant, caller, len(streams)), err
+	}
+	config.AuthorizeWatch = func(r *http.Request, prefixes []clientlib.Prefix) (sse.Grant, error) {
+		grant, caller, err := access.authorizeWatch(r, prefixes)
+		return withQuota(r, grant, caller, len(prefixes)), err
+	}
+	config.OnWatchMemory = func(limit int64, identity string) {
+		g.config.Rejections.Record(context.Background(), limits.WatchMemory, "value", limit, "identity", identity)
 	}
 	config.MaxConnections = math.MaxInt // beginEventStream enforces the limit
 	config.Loops = g.config.Loops
@@ -530,7 +539,7 @@ func (g *Gateway) attach(client *clientlib.Client, config sse.Config, holder *pr
 func (g *Gateway) sseConfig() sse.Config {
 	return sse.Config{
 		AllowedOrigins: g.config.AllowedOrigins, Retry: g.config.Retry, MaxAge: g.config.MaxAge, MaxRelayBytes: g.config.MaxRelayBytes,
-		Logger: g.config.Logger, SubscriptionLogger: g.config.SubscriptionLogger,
+		MaxWatchBytes: g.config.MaxWatchBytes, Logger: g.config.Logger, SubscriptionLogger: g.config.SubscriptionLogger,
 	}
 }
 

@@ -68,7 +68,7 @@ func closeUnlessReady(next http.Handler, ready func() bool) http.Handler {
 }
 
 func isEventStream(r *http.Request) bool {
-	return r.Method != http.MethodPost && (r.URL.Path == eventsPath || strings.HasPrefix(r.URL.Path, eventsPath+"/"))
+	return r.Method != http.MethodPost && (r.URL.Path == eventsPath || r.URL.Path == watchPath || strings.HasPrefix(r.URL.Path, eventsPath+"/"))
 }
 
 // trackingWriter records whether the response has started.

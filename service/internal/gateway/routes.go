@@ -17,6 +17,7 @@ import (
 
 const (
 	eventsPath = "/v1/events"
+	watchPath  = "/v1/watch"
 	signPath   = "/v1/signed-url"
 )
 
@@ -62,8 +63,8 @@ func (routes *router) handler() http.Handler {
 	return mux
 }
 
-// registerEventRoutes registers /v1/events on mux. POST requests and their CORS preflights
-// go to the publish handler, and all other requests go to the events handler.
+// registerEventRoutes registers /v1/events and /v1/watch on mux. POST requests for the first and
+// their CORS preflights go to the publish handler, and all other requests go to the events handler.
 func registerEventRoutes(mux *http.ServeMux, events, publish http.Handler) {
 	route := func(w http.ResponseWriter, r *http.Request) {
 		if r.Method == http.MethodPost || r.Method == http.MethodOptions && r.Header.Get("Access-Control-Request-Method") == http.MethodPost {
@@ -74,6 +75,7 @@ func registerEventRoutes(mux *http.ServeMux, events, publish http.Handler) {
 	}
 	mux.HandleFunc(eventsPath, route)
 	mux.HandleFunc(eventsPath+"/", route)
+	mux.Handle(watchPath, events)
 }
 
 // rawPublishHandler returns the handler for a POST to a stream's URL, which publishes the

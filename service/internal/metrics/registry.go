@@ -155,6 +155,7 @@ func (r *Registry) AddEventStreams(read func() sse.Stats) {
 		s.gauge("fanfare_sse_connections", "Open event streams.", float64(stats.Connections))
 		s.gauge("fanfare_sse_streams", "Streams with an upstream subscription.", float64(stats.Streams))
 		s.gauge("fanfare_sse_cache_bytes", "Memory used by cached and replayed events.", float64(stats.RelayBytes+stats.ReplayBytes))
+		s.reportWatches("fanfare_sse", stats.Watches)
 		s.counter("fanfare_sse_requests_total", "Event stream requests.", stats.Requests)
 		s.counter("fanfare_sse_rejected_requests_total", "Event stream requests that got an error response.", stats.Rejected)
 		s.counter("fanfare_sse_deferred_requests_total", "Event stream requests that were told to reconnect later.", stats.ToldToReconnect)
