@@ -146,7 +146,7 @@ func TestStatistics_HoldNoContent(t *testing.T) {
 	migration := embeddedSchema.migrations[7]
 	fx.execute(t, "set search_path = fanfare;"+strings.ReplaceAll(migration, "statistics 0", "statistics 100")+"analyze;"+migration+"analyze")
 	require.Len(t, columnsWithSecret(), 10)
-	fx.execute(t, sqlUnderHeading(t, "docs/source-builds.md", "Upgrading from older builds"))
+	fx.execute(t, sqlUnderHeading(t, "docs/compatibility.md", "Databases from before 0.10.0"))
 	require.Empty(t, columnsWithSecret())
 	require.Equal(t, columns, pgtest.Query[[]string](t, fx.conn, columnsSQL))
 	require.Equal(t, files, pgtest.Query[[]string](t, fx.conn, filesSQL), "no table or index may be rewritten")
