@@ -56,6 +56,8 @@
 // [Subscription.Frames] yields only frames, and fails with a [GapError] if durable frames
 // were lost. [Subscription.All] yields every [Event] and continues after a gap.
 //
+// [Client.Watch] follows only the newest frame of each stream under a scope prefix, as a map.
+//
 // Ephemeral frames are not stored, so a subscription receives them only while it is
 // connected, that is, from [Subscribed] until [Interrupted]. They are never delivered
 // twice. After reconnecting to a stream that is known to carry ephemeral frames, the

@@ -40,8 +40,6 @@ type MapUpdate struct {
 	// Live is false while Entries may be out of date, because the watch is reconnecting or the server
 	// cannot reach its database.
 	Live bool
-	// Cause is the error that interrupted the watch, if this update begins a reconnect.
-	Cause error
 }
 
 // Watch follows the newest stored frame of every stream under a prefix. It yields the whole map, which
@@ -65,8 +63,6 @@ func (c *Client) Watch(ctx context.Context, prefix Prefix) iter.Seq2[MapUpdate, 
 		err := c.watch(ctx, prefix, retry, func(event WatchEvent) bool {
 			update := MapUpdate{Entries: entries, Live: event.Listening}
 			switch {
-			case event.Interrupted != nil:
-				update.Cause = event.Interrupted.Err
 			case event.Connecting:
 				loading = make(map[string]MapEntry, len(entries))
 			case loading == nil:

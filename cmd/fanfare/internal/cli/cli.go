@@ -201,7 +201,7 @@ func (p *program) addCommands(root *cobra.Command) {
 		id, title string
 		commands  []*cobra.Command
 	}{
-		{streamGroup, "Publish and subscribe:", []*cobra.Command{p.publishCommand(), p.subscribeCommand(), p.presenceCommand(), p.streamsCommand(), p.sealCommand(), p.closeCommand()}},
+		{streamGroup, "Publish and subscribe:", []*cobra.Command{p.publishCommand(), p.subscribeCommand(), p.watchCommand(), p.presenceCommand(), p.streamsCommand(), p.sealCommand(), p.closeCommand()}},
 		{taskGroup, "Run tasks:", []*cobra.Command{p.taskCommand()}},
 		{retentionGroup, "Manage retention:", []*cobra.Command{p.policyCommand()}},
 		{serverGroup, "Run a server:", []*cobra.Command{p.serveCommand(), p.edgeCommand(), p.healthCommand(), p.doctorCommand(), p.migrateCommand(), p.rotateOriginCommand(), p.benchCommand()}},

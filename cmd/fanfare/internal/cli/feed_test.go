@@ -28,7 +28,7 @@ func TestFeed(t *testing.T) {
 	position := strings.TrimSpace(s.mustRun("publish c a --data 1"))
 	s.mustRun("seal c a")
 	s.mustRun("publish c * --data 2")
-	s.run("subscribe c * --count 1").expect(exitOK, "--feed")
+	require.NotContains(t, s.run("subscribe c * --count 1").expect(exitOK).stderr, "wildcard", "the stream has frames")
 	r := s.run("subscribe --feed c --count 3").expect(exitOK, `scope "a" sealed at `+position)
 	require.Equal(t, "a\t1\n*\t2\n", r.stdout)
 	require.Contains(t, fieldValues(decodeLines(t, s.mustRun("subscribe --feed c --count 1 --json")), "source"), object{"scope": "a", "position": position})

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"strings"
 	"syscall"
 
@@ -127,12 +128,28 @@ var whitespaceEscaper = strings.NewReplacer("\n", `\n`, "\r", `\r`, "\t", `\t`)
 func memberText(d term.Display, text string) string { return d.Escape(whitespaceEscaper.Replace(text)) }
 
 func (p *program) watchPresence(ctx context.Context, o *presenceOptions, stream clientlib.Stream) error {
-	conn, err := o.dialWithoutToken() // clientlib sends and renews the token
+	return p.follow(ctx, &o.connection, func(ctx context.Context, client *clientlib.Client) error {
+		for update, err := range client.WatchPresence(ctx, stream, o.join.subscribeOptions()...) {
+			if err == nil {
+				err = p.writeOutput(func(out io.Writer) error { return printPresenceUpdate(out, p.display(p.stdout), update, o.json) })
+			}
+			if err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// follow runs a loop that prints updates, until it fails, ctx ends or the output pipe is closed.
+func (p *program) follow(ctx context.Context, c *connection, loop func(context.Context, *clientlib.Client) error) error {
+	conn, err := c.dialWithoutToken() // clientlib sends and renews the token
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
-	client := clientlib.New(conn, clientlib.WithTokenSource(o.token.source()))
+	logger := slog.New(slog.NewTextHandler(p.stderr, &slog.HandlerOptions{Level: slog.LevelWarn}))
+	client := clientlib.New(conn, clientlib.WithTokenSource(c.token.source()), clientlib.WithLogger(logger))
 	defer client.Close()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -140,17 +157,7 @@ func (p *program) watchPresence(ctx context.Context, o *presenceOptions, stream 
 
 	// A write to a full pipe cannot be canceled, so it must not block this goroutine.
 	result := make(chan error, 1)
-	go func() {
-		for update, err := range client.WatchPresence(ctx, stream, o.join.subscribeOptions()...) {
-			if err == nil {
-				err = p.writeOutput(func(out io.Writer) error { return printPresenceUpdate(out, p.display(p.stdout), update, o.json) })
-			}
-			if err != nil {
-				result <- err
-				return
-			}
-		}
-	}()
+	go func() { result <- loop(ctx, client) }()
 	select {
 	case err = <-result:
 	case <-ctx.Done():
@@ -158,7 +165,7 @@ func (p *program) watchPresence(ctx context.Context, o *presenceOptions, stream 
 	if errors.Is(err, syscall.EPIPE) || ctx.Err() != nil {
 		return nil
 	}
-	return o.explainError(ctx, err)
+	return c.explainError(ctx, err)
 }
 
 func printPresenceUpdate(out io.Writer, d term.Display, update clientlib.PresenceUpdate, asJSON bool) (err error) {

@@ -107,9 +107,6 @@ When its token expires, it rereads --token-file.`,
 			if o.feed != "" {
 				return p.subscribe(cmd.Context(), &o, clientlib.Feed(o.feed), start)
 			}
-			if args[1] == "*" {
-				fmt.Fprintf(p.stderr, "warning: the scope \"*\" is not a wildcard; to follow all scopes, use: fanfare subscribe --feed %s\n", backlog.ShellQuote(args[0]))
-			}
 			return p.subscribe(cmd.Context(), &o, clientlib.Stream{Channel: args[0], Scope: args[1]}, start)
 		}),
 	}
@@ -177,6 +174,7 @@ func (p *program) subscribe(ctx context.Context, o *subscribeOptions, stream cli
 		noticeDisplay: p.display(p.stderr),
 		remaining:     cmp.Or(o.count, math.MaxUint64),
 		bar:           bar,
+		emptyWarning:  wildcardWarning(stream),
 	}
 	if o.json {
 		printer.json = printer.outDisplay.JSONEncoder(printer.out)
@@ -215,6 +213,8 @@ type eventPrinter struct {
 
 	remaining  uint64 // frames left to print
 	subscribed bool   // a Subscribed event has been received
+	// emptyWarning is printed if the stream has no frames at first.
+	emptyWarning string
 
 	bar         *term.ProgressBar
 	replayStart uint64 // the sequence number at which the progress bar shows 0%
@@ -252,6 +252,9 @@ func (p *eventPrinter) printNext(ctx context.Context) error {
 			p.bar.Set(int64(e.Position.Sequence - p.replayStart))
 		}
 	case *clientlib.Subscribed:
+		if !p.subscribed && e.Oldest > e.Head.Sequence && !e.Ephemeral {
+			fmt.Fprint(p.notices, p.emptyWarning)
+		}
 		p.subscribed = true
 		p.startReplayProgress(e.ResumeAfter, e.Head)
 	case *clientlib.Gap:
