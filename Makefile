@@ -71,8 +71,8 @@ test: $(GOTESTSUM) ## Run the unit and PostgreSQL integration tests; pass go tes
 	$(WITH_POSTGRES) $(TEST_WITH_PROGRESS) ./...
 
 .PHONY: test-seeded test-benchmarks
-test-seeded: # Run the seeded tests of the hub, Session and the SSE handler; FANFARE_LONG=1 adds seeds
-	$(GO_TEST) -timeout 60m -run '^Test(Session_)?Pressure$$' ./service/internal/hub ./service ./clientlib/sse
+test-seeded: # Run the seeded tests of the hub, Session, the SSE handler and live maps; FANFARE_LONG=1 adds seeds
+	$(GO_TEST) -timeout 60m -run '^Test(Session_)?Pressure$$' ./service/internal/hub ./service ./clientlib/sse ./backlog/livemap
 
 test-benchmarks: # Check that the microbenchmarks work, by running each once
 	$(GO_TEST) -run '^$$' -bench . -benchtime 1x ./service/internal/hub ./service ./service/auth ./listener ./clientlib/sse
