@@ -46,7 +46,7 @@ func TestHashes_MatchSQL(t *testing.T) {
 	}
 }
 
-// The rows are those that release 0.2.0 stored for these frames.
+// Existing databases hold these rows for these frames, so the hashes must not change.
 func TestPublishBatch_MatchesKeysOfPreviousRelease(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)

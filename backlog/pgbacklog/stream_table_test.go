@@ -35,7 +35,8 @@ func triggerName(channel string) string {
 	return fmt.Sprintf("0_fanfare_%x", hash[:8])
 }
 
-// oldSignalTriggers returns the SQL that stream_table of 0.2.0 runs for signals from table t.
+// oldSignalTriggers returns the SQL for triggers on table t that send signals through send_row.
+// stream_table does not create this form, but existing databases have it.
 func oldSignalTriggers(channel, scope string) string {
 	return fmt.Sprintf(`
 		create trigger "%[1]s" after insert or update or delete on t for each row execute function fanfare.send_row('%[2]s', '%[3]s', '');

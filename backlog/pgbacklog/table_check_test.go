@@ -121,7 +121,7 @@ func TestTableCheck_Migrations(t *testing.T) {
 		// An outcome is one of these three, or a part of the problem's text. An empty one skips the case.
 		current    = "current"
 		refused    = "refused"
-		undetected = "undetected" // triggers of 0.1.0 and 0.2.0 have no record of the table's name
+		undetected = "undetected" // hand-written triggers and oldSignalTriggers have no record of the table's name
 
 		missingColumn = "column s does not exist"
 		disabled      = "a trigger is disabled"
@@ -352,7 +352,7 @@ func TestTableCheck_ToleratesMalformedCatalogEntries(t *testing.T) {
 	requireProblems("a trigger is missing")
 }
 
-// Triggers of 0.1.0 need no TRUNCATE trigger, and may share a channel.
+// Hand-written triggers need no TRUNCATE trigger, and may share a channel.
 func TestTableCheck_HandWrittenTriggers(t *testing.T) {
 	t.Parallel()
 	store := openStore(t)

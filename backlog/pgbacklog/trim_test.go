@@ -138,7 +138,7 @@ func TestStatistics_HoldNoContent(t *testing.T) {
 	fx.execute(t, "analyze")
 	require.Empty(t, columnsWithSecret())
 
-	// Samples from before version 7 remain until the documented statements clear them.
+	// Samples that were taken while statistics were on remain until the documented statements clear them.
 	const columnsSQL = `select array_agg(concat_ws(' ', attname, attstorage, attcollation, attstattarget) order by attrelid, attnum)
 		from pg_attribute join pg_class c on c.oid = attrelid where relnamespace = 'fanfare'::regnamespace and relkind = 'r'`
 	const filesSQL = "select array_agg(relfilenode::text order by oid) from pg_class where relnamespace = 'fanfare'::regnamespace"
