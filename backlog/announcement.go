@@ -25,6 +25,9 @@ const (
 	// AnnounceSealed reports that the stream was sealed after Frame.Position. If a
 	// publish sealed the stream (Publication.Seal), its frame is announced first.
 	AnnounceSealed
+	// AnnounceRevocations reports that revocations have committed, but are not yet in the stream of
+	// RevocationChannel. Only Stream is set.
+	AnnounceRevocations
 )
 
 // Announcement notifies every replica of a committed change to one stream.
@@ -36,8 +39,11 @@ const (
 // A publisher locks the stream's row before it announces, and holds the lock until it
 // commits. A stream's announcements are therefore in commit order.
 type Announcement struct {
-	Kind   AnnouncementKind
-	Stream StreamName
+	Kind AnnouncementKind
+	// MayHideRevocation is true if a revocation that committed with this change, or before it, may not
+	// have been announced yet. It also applies to the announcements that follow in the same batch.
+	MayHideRevocation bool
+	Stream            StreamName
 	// StreamEpoch changes when a closed stream reopens. Frame.Position.Epoch normally
 	// equals StreamEpoch XOR Origin. For AnnounceEphemeral, Frame.Position.Epoch is
 	// computed from the origin of the preceding durable frame instead.

@@ -11,15 +11,7 @@ type OutboxReader interface {
 	OutboxStats(ctx context.Context) (OutboxStats, error)
 	// DeadLetters returns up to limit dead letters with IDs below beforeID, newest first.
 	DeadLetters(ctx context.Context, beforeID int64, limit int) ([]DeadLetter, error)
-	// FlushRevocations publishes the revocations in the outbox, if any is older than minAge. It
-	// does not need the sequencer. A nil error means that all those older than minAge had left the
-	// outbox. If they cannot be published within about a second, the error wraps ErrUnavailable
-	// and ErrRevocationsInOutbox, and another call continues the work.
-	FlushRevocations(ctx context.Context, minAge time.Duration) error
 }
-
-// ErrRevocationsInOutbox means that the stream of revocations is incomplete.
-const ErrRevocationsInOutbox = PublicError("revocations are waiting in the outbox")
 
 // OutboxStats describes a schema's outbox. All replicas report the same values.
 type OutboxStats struct {
@@ -43,6 +35,6 @@ type DeadLetter struct {
 	Scope, Reason string
 	Rejected      time.Time
 	// Resendable reports whether the SQL function resend is the remedy. It is false if the stream
-	// was sealed, and for table changes and revocations, which must be repeated instead.
+	// was sealed, and for table changes, which must be repeated instead.
 	Resendable bool
 }

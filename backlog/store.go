@@ -16,6 +16,7 @@ import (
 type Store interface {
 	Reader
 	PresenceStore
+	RevocationStore
 
 	// Submit queues a publication without blocking. done is called exactly once, after
 	// the commit or failure and possibly before Submit returns; it must not block.
@@ -68,11 +69,6 @@ type Store interface {
 	// Clearing FeedBacklog closes the feed, after the copies of all frames committed so far.
 	SetPolicy(ctx context.Context, p Policy, reset ...string) error
 
-	// Revoke appends a frame for subject, which has 1 to MaxSubjectBytes, to the stream of
-	// RevocationChannel. It returns the time until which the revocation holds. Other errors are
-	// as for Submit.
-	Revoke(ctx context.Context, subject string) (until time.Time, err error)
-
 	// Run commits submitted publications and enforces retention until ctx ends. It then
 	// finishes in-flight transactions and fails queued publications with ErrUnavailable.
 	// Call it once; Submit makes no progress without it.
@@ -82,8 +78,7 @@ type Store interface {
 	Close()
 }
 
-// Reader is the read-only part of a Store. A Load or ReadPage of only the stream of
-// RevocationChannel does not wait for the reads of other streams.
+// Reader is the read-only part of a Store.
 type Reader interface {
 	// Load returns the state and newest frames of up to MaxLoadRequests streams, in
 	// request order. Each stream is read in one snapshot.

@@ -24,6 +24,9 @@ const (
 	reloadTimeout = 2 * time.Second
 	// announceBatchSize is the number of pending announcements that triggers a flush.
 	announceBatchSize = 1024
+	// unreliableQueueUsage is well below 0.5, the usage of PostgreSQL's notification queue from which
+	// the SQL function revoke announces nothing, because the listener's figure can be seconds old.
+	unreliableQueueUsage = 0.25
 )
 
 // BusStats holds the cumulative counters of a Bus.
@@ -72,6 +75,8 @@ type Bus struct {
 	lastReload       time.Time
 	resyncSchedule   callSchedule // for Sink.Resync
 	onMissedSchedule callSchedule // for Sink.OnMissed
+	// lostNotification is true from a possible loss until the next announcement.
+	lostNotification bool
 
 	// mu guards the fields below.
 	mu sync.Mutex
@@ -184,6 +189,7 @@ func (b *Bus) setSession(l backlog.ListenSession) {
 // dispatch passes items to the sink in order, batching consecutive announcements.
 func (b *Bus) dispatch(ctx context.Context, sink backlog.Sink, items []item) {
 	var pending []backlog.Announcement
+	queueIsUnreliable := b.listener.State().QueueUsage >= unreliableQueueUsage
 	flush := func() {
 		if len(pending) > 0 {
 			sink.Announce(pending)
@@ -201,6 +207,9 @@ func (b *Bus) dispatch(ctx context.Context, sink backlog.Sink, items []item) {
 			flush()
 			b.reportMissed(sink)
 		}
+		if len(announcements) > 0 && (b.lostNotification || queueIsUnreliable) {
+			announcements[0].MayHideRevocation, b.lostNotification = true, false
+		}
 		pending = append(pending, announcements...)
 		if len(pending) >= announceBatchSize {
 			flush()
@@ -213,6 +222,7 @@ func (b *Bus) dispatchEvent(ctx context.Context, sink backlog.Sink, i item) {
 	switch i.kind {
 	case itemListen:
 		b.authenticator.OnConnect(i.connected)
+		b.lostNotification = true
 		b.onMissedSchedule.pending = false // OnListen itself tells the sink that frames may have been missed
 		sink.OnListen(i.connected.Session)
 		b.setSession(i.connected.Session)
@@ -299,6 +309,9 @@ func (b *Bus) verify(ctx context.Context, sink backlog.Sink, i item) []backlog.A
 	if envelope.UnknownEntries > 0 {
 		b.scheduleOnMissed() // a skipped entry of an unknown kind may have been an ephemeral frame
 	}
+	if len(envelope.Announcements) > 0 {
+		envelope.Announcements[0].MayHideRevocation = envelope.MayHideRevocation
+	}
 	return envelope.Announcements
 }
 
@@ -318,7 +331,7 @@ func (b *Bus) recordBrokenEntries(entries int) {
 	b.log("dropped an incomplete or malformed split announcement")
 }
 
-func (b *Bus) scheduleOnMissed() { b.onMissedSchedule.pending = true }
+func (b *Bus) scheduleOnMissed() { b.onMissedSchedule.pending, b.lostNotification = true, true }
 
 // reloadKeys loads the keys, at most once per reloadInterval, and reports whether it did.
 // Notifications queue in the inbox meanwhile.
@@ -354,7 +367,7 @@ func (b *Bus) reject(n Notification, err error) {
 	default:
 		c.unreadable.Add(1)
 	}
-	b.resyncSchedule.pending = true
+	b.resyncSchedule.pending, b.lostNotification = true, true
 	// With these errors the notification may be genuine, so an ephemeral frame may have
 	// been lost.
 	if errors.Is(err, ErrUnknownVersion) || errors.Is(err, errUnreadableEntry) || errors.Is(err, errTooOld) {

@@ -26,9 +26,9 @@ const versionPrefix = "F1\t"
 // Envelope is the payload of one NOTIFY. Its text form consists of LF-separated lines of
 // TAB-separated fields. The first line is the header:
 //
-//	F1 KEYID DIGEST ORIGIN PID TRANSACTION INDEX
+//	F1 KEYID DIGEST ORIGIN PID TRANSACTION INDEX [on]
 //
-// Each further line is an entry:
+// The word "on" sets [backlog.Announcement.MayHideRevocation]. Each further line is an entry:
 //
 //	D CHANNEL SCOPE STREAMEPOCH SEQUENCE CONTENT             durable frame
 //	P CHANNEL SCOPE STREAMEPOCH SEQUENCE ROWID               pointer to a large durable frame
@@ -36,6 +36,7 @@ const versionPrefix = "F1\t"
 //	L CHANNEL SCOPE STREAMEPOCH SEQUENCE HEADORIGIN          stream sealed
 //	E CHANNEL SCOPE STREAMEPOCH SEQUENCE HEADORIGIN CONTENT  ephemeral frame
 //	H                                                        retention policy changed
+//	R                                                        revocations are pending
 //	S ID PART PARTS CHUNK                                    part of a split entry
 //
 // CONTENT stands for MICROSECONDS CONTENTTYPE EVENTTYPE HEADERS PAYLOAD. HEADORIGIN is the
@@ -57,6 +58,8 @@ type Envelope struct {
 	Transaction uint64
 	// Index numbers the envelopes of the transaction, from 1.
 	Index uint64
+	// MayHideRevocation applies to all of the envelope's entries; see [backlog.Announcement].
+	MayHideRevocation bool
 	// Announcements are in commit order.
 	Announcements []backlog.Announcement
 	// Resync asks the receiver to reread its streams because a retention policy changed.
@@ -118,6 +121,8 @@ func parseHeader(payload string) (header, error) {
 			return header{}, ErrMalformed
 		}
 	}
+	flag, _, _ := strings.Cut(line, "\t")
+	h.MayHideRevocation = flag == "on"
 	var n numberParser
 	h.KeyID = int64(n.parse(id, 63))
 	h.Origin = n.parse(fields[0], 63)
@@ -186,6 +191,9 @@ func (e *Envelope) addEntry(entry string) error {
 	switch kindOf(entry) {
 	case "H":
 		e.Resync = true
+		return nil
+	case "R":
+		e.Announcements = append(e.Announcements, backlog.Announcement{Kind: backlog.AnnounceRevocations, Stream: backlog.StreamName{Channel: backlog.RevocationChannel}})
 		return nil
 	case "S":
 		p, err := parsePart(entry)

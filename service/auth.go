@@ -110,7 +110,7 @@ func (s *Server) verifyCaller(ctx context.Context) (*auth.Identity, error) {
 	if err != nil {
 		return nil, err
 	}
-	return caller, s.checkToken(caller)
+	return caller, s.admitToken(ctx, caller)
 }
 
 func incomingHeader(ctx context.Context) forwarded.Header {
@@ -229,7 +229,7 @@ func toAuthError(err error) *rpcError {
 		if !revoked.NoIssueTime {
 			rpcErr.message += "; reconnect with a new token"
 		}
-		rpcErr.retryIn = revoked.RetryIn
+		rpcErr.retryIn, rpcErr.reissueIn = revoked.RetryIn, revoked.ReissueIn
 		rpcErr.subject, rpcErr.revoked = auth.RejectedSubject(err), true
 		return rpcErr
 	}

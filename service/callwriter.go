@@ -83,8 +83,12 @@ type callWriter struct {
 	// caller holds the token whose expiry ends the call. The client of a Session call can
 	// replace the token. caller is nil if authentication is disabled.
 	caller *auth.Identity
-	// paused is true while the revocations are stale. The source then fetches no frames.
+	// paused is true while the revocations are incomplete. The source then fetches no frames.
 	paused bool
+	// checkedRevocations is the result of Revocations.Added before the token's latest check.
+	checkedRevocations uint64
+	// reporter is nil unless the client has asked for reports of revocations.
+	reporter *revocationReporter
 }
 
 // open initializes the writer. responseType is a nil pointer to the RPC's response
@@ -166,38 +170,69 @@ func (w *callWriter) Flush(now time.Time) {
 		}
 	}()
 	w.updatePausedLocked(now)
-	var tokenErr *rpcError
 	if w.deadlineCheckDue.Load() && w.deadlineCheckDue.Swap(false) {
 		// Read the clock again. The timer may have fired after the pool read the clock, while
 		// other streams were being flushed. With the stale time, the deadline would be missed
 		// and the timer never reset.
 		now = time.Now()
-		w.updatePausedLocked(now) // before checkOpenCall, because a pause can end with a revocation
+		w.updatePausedLocked(now) // before checkRevokedLocked, because a pause can end with a revocation
 		w.checkDeadlinesLocked(now)
-		if err := w.server.checkOpenCall(w.caller); err != nil {
-			tokenErr = toAuthError(err)
-		}
 	}
+	tokenErr := w.checkRevokedLocked()
 	if tokenErr == nil && w.caller.Expired(now) {
 		tokenErr = tokenExpiredError()
+	}
+	if tokenErr == nil {
+		tokenErr = w.sendAllLocked(now)
 	}
 	if tokenErr != nil { // send no more frames
 		w.clearPendingLocked()
 		w.source.discardLocked()
 		w.closeErr = tokenErr
-	}
-	for !w.ended && w.source.prepareNextLocked() && w.canSendLocked(now) {
-		if !w.sendLocked(now) {
-			break
+		for !w.ended && w.source.prepareNextLocked() && w.trySendLocked(now) {
 		}
-	}
-	if tokenErr != nil {
 		w.endLocked(tokenErr) // the client gets Reconnect only if it could be sent at once
 	}
 }
 
+// sendAllLocked sends messages until none is ready or the transport is full. A revocation can arrive at
+// any time before the frames that it applies to, so each message is checked after it has been fetched.
+func (w *callWriter) sendAllLocked(now time.Time) (tokenErr *rpcError) {
+	for !w.ended && (w.source.prepareNextLocked() || w.prepareReportLocked()) {
+		if w.pendingBytes > 0 && !w.paused && w.pausesLocked() && w.server.cfg.Revocations.Behind() {
+			return withheldError(auth.ErrRevocationsStale) // the source cannot take the frames back
+		}
+		if err := w.checkRevokedLocked(); err != nil || !w.trySendLocked(now) {
+			return err
+		}
+	}
+	return nil
+}
+
+// checkRevokedLocked costs one atomic load, unless a subject has been revoked since the previous call.
+func (w *callWriter) checkRevokedLocked() *rpcError {
+	added := w.server.cfg.Revocations.Added()
+	if added == w.checkedRevocations {
+		return nil
+	}
+	w.checkedRevocations = added
+	if err := w.server.checkOpenCall(w.caller); err != nil {
+		return toAuthError(err)
+	}
+	return nil
+}
+
+// pausesLocked reports whether the call depends on the revocations.
+func (w *callWriter) pausesLocked() bool {
+	return w.reporter != nil || w.caller != nil && w.caller.Subject != ""
+}
+
+func (w *callWriter) mustPauseLocked(now time.Time) bool {
+	return w.pausesLocked() && w.server.cfg.Revocations.Incomplete(now)
+}
+
 func (w *callWriter) updatePausedLocked(now time.Time) {
-	if w.caller != nil && w.paused != w.server.cfg.Revocations.Paused(w.caller.Subject, now) {
+	if w.paused != w.mustPauseLocked(now) {
 		w.paused = !w.paused
 		w.source.onPauseChangedLocked()
 	}
@@ -227,20 +262,27 @@ func (w *callWriter) clearPendingLocked() {
 	w.pending.Suffix = nil
 }
 
-// canSendLocked reports whether the pending message can be sent without blocking. If
-// not, it starts the write timeout.
-func (w *callWriter) canSendLocked(now time.Time) bool {
-	ok, inFlight := w.sender.CanSend(w.pendingBytes)
-	if !ok && w.blockedAt.IsZero() {
-		w.blockedAt, w.blockedInFlight = now, inFlight
-		w.setTimerLocked(now)
+// trySendLocked sends the pending message, and reports whether more may be ready. If sending would
+// block, it starts the write timeout instead.
+func (w *callWriter) trySendLocked(now time.Time) bool {
+	report, reported := w.reporter.next()
+	size := w.pendingBytes + len(report)
+	if ok, inFlight := w.sender.CanSend(size); !ok {
+		if w.blockedAt.IsZero() {
+			w.blockedAt, w.blockedInFlight = now, inFlight
+			w.setTimerLocked(now)
+		}
+		return false
 	}
-	return ok
-}
-
-// sendLocked sends the pending message and reports whether more may be ready.
-func (w *callWriter) sendLocked(now time.Time) bool {
-	err := w.sender.Send(w.stream, &w.pending, w.pendingBytes)
+	if report != nil {
+		suffix := report // only this copy escapes to the heap
+		if w.pending.Suffix != nil {
+			suffix = append(suffix, *w.pending.Suffix...)
+		}
+		w.pending.Suffix = &suffix
+		w.reporter.onSent(reported)
+	}
+	err := w.sender.Send(w.stream, &w.pending, size)
 	w.clearPendingLocked()
 	switch {
 	case err != nil:
@@ -251,7 +293,7 @@ func (w *callWriter) sendLocked(now time.Time) bool {
 	}
 	w.sentAt = now
 	w.blockedAt, w.blockedInFlight = time.Time{}, 0
-	return w.source.onSentLocked()
+	return w.source.onSentLocked() || w.reporter.isDue()
 }
 
 // checkDeadlinesLocked handles expired deadlines. The caller must have read the clock
@@ -376,6 +418,9 @@ func (w *callWriter) endLocked(err error) {
 	w.clearPendingLocked()
 	if w.timer != nil {
 		w.timer.Stop()
+	}
+	if w.reporter != nil {
+		w.reporter.stopWatching()
 	}
 	w.sender.Close()
 	w.done <- err

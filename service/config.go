@@ -103,8 +103,7 @@ type Config struct {
 	// Announcements returns the number of announcements received since startup, for any stream,
 	// for /healthz. It must not block. Nil means that the number is not reported.
 	Announcements func() uint64
-	// Outbox serves GetOutbox and flushes overdue revocations. Nil means that the store has no
-	// outbox.
+	// Outbox serves GetOutbox. Nil means that the store has no outbox.
 	Outbox backlog.OutboxReader
 	// Verifier verifies the bearer token in each call's "authorization" metadata. Nil
 	// disables authentication and permits every call, except those that a proxy has forwarded from
@@ -112,8 +111,9 @@ type Config struct {
 	Verifier *auth.Verifier
 	// AllowForwarded permits those calls too.
 	AllowForwarded bool
-	// Revocations holds the revoked subjects. If it is set, [Server.FollowRevocations] must run,
-	// and the server is not ready while they are stale. Nil disables the checks.
+	// Revocations holds the revoked subjects. If it is set, [Server.FollowRevocations] must run, or the
+	// server never becomes ready. With a Verifier, nil revokes nothing. Without one, nil means that the
+	// server reads revocations only after [Server.RequireRevocations].
 	Revocations *auth.Revocations
 	// Quotas limits the usage of each identity that Verifier authenticates. Default: the
 	// defaults of package limits.

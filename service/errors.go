@@ -75,9 +75,11 @@ type rpcError struct {
 	// identity names the authenticated client that exceeded it.
 	limit    limits.Limit
 	identity string
-	// subject and revoked are only logged. subject is that of the caller's verified token.
+	// subject is that of the caller's verified token. It is only logged.
 	subject string
-	revoked bool
+	// revoked and reissueIn are reported in the ErrorInfo metadata; see auth.RevokedError.
+	revoked   bool
+	reissueIn time.Duration
 }
 
 func (e *rpcError) Error() string {
@@ -99,6 +101,12 @@ func (e *rpcError) GRPCStatus() *status.Status {
 	}
 	if e.taskState != "" {
 		info.Metadata = map[string]string{"state": string(e.taskState)}
+	}
+	if e.revoked {
+		info.Metadata = map[string]string{"revoked": "true"}
+		if e.reissueIn > 0 {
+			info.Metadata["reissue_in_ms"] = strconv.FormatInt(e.reissueIn.Milliseconds(), 10)
+		}
 	}
 	details := []protoadapt.MessageV1{info}
 	if e.retryIn > 0 {

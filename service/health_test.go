@@ -168,7 +168,7 @@ func TestHealth_StableAfterUnbrokenReadiness(t *testing.T) {
 	})
 }
 
-// The revocations of all replicas go stale at slightly different times if the outbox is locked.
+// The revocations of all replicas go stale at slightly different times if their table is locked.
 // Clients must not move to the last one.
 func TestHealth_NotStableWithOverdueRevocations(t *testing.T) {
 	t.Parallel()

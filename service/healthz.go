@@ -224,11 +224,9 @@ func (s *Server) healthzHub() healthzHub {
 		return healthzHub{} // the store is not open yet
 	}
 	stats := s.hub.Stats()
-	// The replica and its edges subscribe to the revocations, which would look like a client.
-	own := s.hub.Subscribers(backlog.StreamName{Channel: backlog.RevocationChannel})
 	return healthzHub{
 		Streams:         stats.Streams,
-		Subscribers:     max(0, stats.Subscribers-own) + s.sharedSubscriptions(backlog.StreamName{}),
+		Subscribers:     stats.Subscribers + s.sharedSubscriptions(backlog.StreamName{}),
 		TailBytes:       stats.TailBytes,
 		PageBytes:       stats.PageBytes,
 		Frames:          stats.Appended + stats.Read + stats.Ephemeral,

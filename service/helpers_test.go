@@ -114,6 +114,12 @@ func (s *fakeStore) SealStream(context.Context, backlog.StreamName) (backlog.Sea
 
 func (s *fakeStore) Revoke(context.Context, string) (time.Time, error) { return time.Now(), s.err }
 
+func (s *fakeStore) ReadRevocations(context.Context, string) (backlog.RevocationPage, error) {
+	return backlog.RevocationPage{}, nil
+}
+
+func (s *fakeStore) OldRevocations(context.Context, []string) ([]time.Time, error) { return nil, nil }
+
 func (s *fakeStore) Load(_ context.Context, _ uint64, requests []backlog.LoadRequest) (backlog.LoadResult, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

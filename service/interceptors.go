@@ -34,7 +34,8 @@ import (
 //  8. Unary only: the identity's limits on large queries and on the publish rate. All of
 //     the identity's connections share these limits, so they follow steps 6 and 7, in
 //     which a stalled client can keep a call waiting.
-//  9. Unary only: checking that the token has not expired or been revoked during steps 6 to 8.
+//  9. Unary only: checking that the token has not expired or been revoked during steps 6 to 8 or,
+//     if the call reads stored data, during that read.
 //  10. Streaming only: the size limit of reflection's requests.
 //  11. Disabling response compression.
 func (s *Server) unaryInterceptors() []grpc.UnaryServerInterceptor {

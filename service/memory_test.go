@@ -156,7 +156,6 @@ func (l hostileLoad) send(t *testing.T, listener *bufconn.Listener, method strin
 	} else {
 		_ = framer.WriteSettings()
 	}
-	// With the edge permission, ReadFrames is exempt from quotas.
 	all := []auth.Permission{{Channel: "*", Scope: "*"}}
 	token := signToken(t, auth.Grant{Subject: "mallory", Lifetime: testLifetime, Permissions: auth.Permissions{
 		Subscribe: all, Publish: all, Seal: all, Enqueue: all, Work: all, Admin: methods[method].action == auth.Admin, Edge: methods[method].action == auth.Edge,

@@ -34,8 +34,11 @@ type Method struct {
 	// largeResponse marks a unary RPC whose small request can produce a large response. The
 	// server limits the number of such responses that each client connection has left
 	// unread, and the number of such calls that one identity runs at a time. GetStream has the mark
-	// for the second limit, because it uses the connections that start subscriptions.
+	// for the second limit, because it uses the connections that start subscriptions. Every unary RPC
+	// that returns stored data has the mark, on which recheckToken relies.
 	largeResponse bool
+	// readsRevocations marks the RPCs with which edges read revocations. They have a quota of their own.
+	readsRevocations bool
 	// handlesDrainAndExpiry marks a streaming RPC whose handler ends the call when the
 	// server drains or the token expires. For other streaming RPCs, the
 	// closeOnDrainOrExpiry interceptor ends the call.
@@ -48,26 +51,28 @@ func (m Method) subscribes() bool { return m.Streaming && m.action == auth.Subsc
 // methods describes every RPC that the server registers. Add new RPCs here: when
 // authentication is enabled, unlisted RPCs are denied.
 var methods = map[string]Method{
-	fanfarev1.FanfareService_Publish_FullMethodName:         {action: auth.Ephemeral, Publishes: true},
-	fanfarev1.FanfareService_PublishBatch_FullMethodName:    {action: auth.Ephemeral, Publishes: true},
-	fanfarev1.FanfareService_PublishPipeline_FullMethodName: {action: auth.Ephemeral, Publishes: true, Streaming: true, GRPCOnly: true, handlesDrainAndExpiry: true},
-	fanfarev1.FanfareService_Subscribe_FullMethodName:       {action: auth.Subscribe, Streaming: true, handlesDrainAndExpiry: true},
-	fanfarev1.FanfareService_Session_FullMethodName:         {action: auth.Subscribe, Streaming: true, GRPCOnly: true, handlesDrainAndExpiry: true},
-	fanfarev1.FanfareService_Watch_FullMethodName:           {action: auth.Subscribe, Streaming: true, handlesDrainAndExpiry: true},
-	fanfarev1.FanfareService_ConfirmWatch_FullMethodName:    {action: auth.Subscribe},
-	fanfarev1.FanfareService_ReadFrames_FullMethodName:      {action: auth.Subscribe, largeResponse: true},
-	fanfarev1.FanfareService_GetStream_FullMethodName:       {action: auth.Subscribe, largeResponse: true},
-	fanfarev1.FanfareService_ListStreams_FullMethodName:     {action: auth.Subscribe, largeResponse: true},
-	fanfarev1.FanfareService_GetOutbox_FullMethodName:       {action: auth.Admin, largeResponse: true},
-	fanfarev1.FanfareService_GetReplica_FullMethodName:      {action: auth.Admin, largeResponse: true},
-	fanfarev1.FanfareService_CloseStream_FullMethodName:     {action: auth.Admin, EndsStream: true},
-	fanfarev1.FanfareService_SealStream_FullMethodName:      {action: auth.Seal, EndsStream: true},
-	fanfarev1.FanfareService_GetPolicy_FullMethodName:       {action: auth.Admin},
-	fanfarev1.FanfareService_ListPolicies_FullMethodName:    {action: auth.Admin, largeResponse: true},
-	fanfarev1.FanfareService_SetPolicy_FullMethodName:       {action: auth.Admin},
-	fanfarev1.FanfareService_Revoke_FullMethodName:          {action: auth.Admin},
-	fanfarev1.FanfareService_GetPresence_FullMethodName:     {action: auth.Subscribe, largeResponse: true},
-	fanfarev1.FanfareService_ReportPresence_FullMethodName:  {action: auth.Edge, Publishes: true},
+	fanfarev1.FanfareService_Publish_FullMethodName:           {action: auth.Ephemeral, Publishes: true},
+	fanfarev1.FanfareService_PublishBatch_FullMethodName:      {action: auth.Ephemeral, Publishes: true},
+	fanfarev1.FanfareService_PublishPipeline_FullMethodName:   {action: auth.Ephemeral, Publishes: true, Streaming: true, GRPCOnly: true, handlesDrainAndExpiry: true},
+	fanfarev1.FanfareService_Subscribe_FullMethodName:         {action: auth.Subscribe, Streaming: true, handlesDrainAndExpiry: true},
+	fanfarev1.FanfareService_Session_FullMethodName:           {action: auth.Subscribe, Streaming: true, GRPCOnly: true, handlesDrainAndExpiry: true},
+	fanfarev1.FanfareService_Watch_FullMethodName:             {action: auth.Subscribe, Streaming: true, handlesDrainAndExpiry: true},
+	fanfarev1.FanfareService_ConfirmWatch_FullMethodName:      {action: auth.Subscribe},
+	fanfarev1.FanfareService_ReadFrames_FullMethodName:        {action: auth.Subscribe, largeResponse: true},
+	fanfarev1.FanfareService_GetStream_FullMethodName:         {action: auth.Subscribe, largeResponse: true},
+	fanfarev1.FanfareService_ListStreams_FullMethodName:       {action: auth.Subscribe, largeResponse: true},
+	fanfarev1.FanfareService_GetOutbox_FullMethodName:         {action: auth.Admin, largeResponse: true},
+	fanfarev1.FanfareService_GetReplica_FullMethodName:        {action: auth.Admin, largeResponse: true},
+	fanfarev1.FanfareService_CloseStream_FullMethodName:       {action: auth.Admin, EndsStream: true},
+	fanfarev1.FanfareService_SealStream_FullMethodName:        {action: auth.Seal, EndsStream: true},
+	fanfarev1.FanfareService_GetPolicy_FullMethodName:         {action: auth.Admin},
+	fanfarev1.FanfareService_ListPolicies_FullMethodName:      {action: auth.Admin, largeResponse: true},
+	fanfarev1.FanfareService_SetPolicy_FullMethodName:         {action: auth.Admin},
+	fanfarev1.FanfareService_Revoke_FullMethodName:            {action: auth.Admin},
+	fanfarev1.FanfareService_ReadRevocations_FullMethodName:   {action: auth.Edge, largeResponse: true, readsRevocations: true},
+	fanfarev1.FanfareService_GetOldRevocations_FullMethodName: {action: auth.Edge, readsRevocations: true},
+	fanfarev1.FanfareService_GetPresence_FullMethodName:       {action: auth.Subscribe, largeResponse: true},
+	fanfarev1.FanfareService_ReportPresence_FullMethodName:    {action: auth.Edge, Publishes: true},
 
 	fanfarev1.TaskService_Enqueue_FullMethodName:      {action: auth.Enqueue, Publishes: true},
 	fanfarev1.TaskService_Work_FullMethodName:         {action: auth.Work, Streaming: true, GRPCOnly: true, handlesDrainAndExpiry: true},

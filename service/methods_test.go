@@ -31,7 +31,7 @@ func TestMethods_MatchServiceDescriptors(t *testing.T) {
 			assert.Equal(t, desc.IsClientStream || desc.IsServerStream, m.Streaming, "%s: Streaming", name)
 			assert.Equal(t, service == grpc_health_v1.Health_ServiceDesc.ServiceName, m.Public, "%s: Public", name)
 			assert.Equal(t, m.Public || m.anyToken, m.action == 0, "%s: action", name)
-			assert.Equal(t, m.action == auth.Ephemeral || m.action == auth.Enqueue || m.action == auth.Edge, m.Publishes, "%s: Publishes", name)
+			assert.Equal(t, m.action == auth.Ephemeral || m.action == auth.Enqueue || m.action == auth.Edge && !m.readsRevocations, m.Publishes, "%s: Publishes", name)
 			assert.Equal(t, desc.Name == "CloseStream" || desc.Name == "SealStream", m.EndsStream, "%s: EndsStream", name)
 			assert.Equal(t, desc.IsClientStream, m.GRPCOnly, "%s: GRPCOnly", name)
 			isFanfare := strings.HasPrefix(service, "fanfare.")

@@ -257,7 +257,7 @@ func (p *publishPipeline) submit(ctx, publishCtx context.Context, f *pipelinedFr
 		f.releaseQuota()
 		return context.Canceled
 	}
-	if rejectErr == nil && p.server.cfg.Revocations.Paused(caller.Subject, time.Now()) {
+	if rejectErr == nil && p.server.cannotVerify(caller) {
 		rejectErr = toAuthError(auth.ErrRevocationsStale)
 	}
 	if f.rejected.Load() {

@@ -36,16 +36,15 @@ func quotaFromContext(ctx context.Context) *callQuota {
 // acquireQuota counts an authenticated call against its identity's quota. On success, the
 // caller must pass the returned context to releaseQuota.
 func (s *Server) acquireQuota(ctx context.Context, method string) (context.Context, error) {
-	limit := limits.QuotaCalls
-	if method == fanfarev1.FanfareService_ReadFrames_FullMethodName && auth.FromContext(ctx).AllowsAny(auth.Edge) {
-		// An edge calls ReadFrames only for revocations, which its browsers must not be able to
-		// delay by using up its quota. The request, with the channel, has not been read yet.
-		return ctx, nil
+	limit, owner := limits.QuotaCalls, auth.FromContext(ctx).QuotaOwner()
+	if methods[method].readsRevocations && owner.ID != "" {
+		// An edge's browsers must not be able to delay these calls by using up its quota.
+		owner.ID = "revocations:" + owner.ID
 	}
 	if methods[method].subscribes() {
 		limit = limits.QuotaSubscriptions
 	}
-	account, err := s.cfg.Quotas.Acquire(auth.FromContext(ctx).QuotaOwner(), limit)
+	account, err := s.cfg.Quotas.Acquire(owner, limit)
 	if err != nil {
 		return ctx, toRPCError(err)
 	}

@@ -58,10 +58,8 @@ func TestQuota_CoversEveryMethod(t *testing.T) {
 
 		for method, m := range methods {
 			synctest.Wait()
-			if method == fanfarev1.FanfareService_ReadFrames_FullMethodName { // edges read revocations with it
+			if m.readsRevocations {
 				require.Equal(t, "ok", fx.callOutcome(t, aliceCtx, method))
-				withoutEdge := withAuthorization(t.Context(), "Bearer "+signToken(t, subscribeGrant("alice", "*")))
-				require.Equal(t, "LIMIT_REACHED", fx.callOutcome(t, withoutEdge, method))
 			} else if !m.Public {
 				require.Equal(t, "LIMIT_REACHED", fx.callOutcome(t, aliceCtx, method), method)
 				require.Equal(t, "ok", fx.callOutcome(t, bobCtx, method), method)

@@ -19,8 +19,7 @@ func (s *Server) GetReplica(_ context.Context, req *fanfarev1.GetReplicaRequest)
 	}
 	var streams []*fanfarev1.AwaitedStream
 	for _, name := range s.hub.AwaitedStreams() {
-		// The replica itself subscribes to the revocations.
-		if n := s.subscribers(name); n > 0 && name.Channel != backlog.RevocationChannel && search.matches(name) {
+		if n := s.subscribers(name); n > 0 && search.matches(name) {
 			streams = append(streams, &fanfarev1.AwaitedStream{Channel: name.Channel, Scope: name.Scope, Subscribers: n})
 		}
 	}

@@ -6,12 +6,11 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
-	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
-	"github.com/fanfare-io/fanfare/service/internal/hub"
 )
 
 // Revoke implements FanfareService.
@@ -25,63 +24,50 @@ func (s *Server) Revoke(ctx context.Context, req *fanfarev1.RevokeRequest) (*fan
 	return &fanfarev1.RevokeResponse{Until: timestampProto(until)}, nil
 }
 
-// Revocations returns [Config.Revocations].
-func (s *Server) Revocations() *auth.Revocations { return s.cfg.Revocations }
-
-// revocationFlushDelay is how long a revocation is left to the sequencer.
-const revocationFlushDelay = time.Second
-
-// flushRevocations runs before each read of the revocations, by this server or by an edge. It
-// fails while an overdue revocation is in the outbox, so that the reader does not count as current.
-func (s *Server) flushRevocations(ctx context.Context, firstPage bool) error {
-	if s.cfg.Outbox == nil {
-		return nil
+// ReadRevocations implements FanfareService. The interceptor checks the edge permission.
+func (s *Server) ReadRevocations(ctx context.Context, req *fanfarev1.ReadRevocationsRequest) (*fanfarev1.ReadRevocationsResponse, error) {
+	page, err := s.store.ReadRevocations(ctx, req.GetCursor())
+	if err != nil {
+		return nil, toReadError(err)
 	}
-	minAge := revocationFlushDelay
-	if firstPage {
-		minAge = 0 // a restart must not accept a token whose revocation has committed
+	response := &fanfarev1.ReadRevocationsResponse{
+		Revocations: revocationProtos(page.Revocations), Cursor: page.Cursor, More: page.More, Restarted: page.Restarted, Lost: page.Lost,
 	}
-	err := s.cfg.Outbox.FlushRevocations(ctx, minAge)
-	if err == nil {
-		return nil
+	if !page.NewestOld.IsZero() {
+		response.NewestOld = timestamppb.New(page.NewestOld)
 	}
-	rpc := toReadError(err)
-	if errors.Is(err, backlog.ErrRevocationsInOutbox) {
-		rpc.message, rpc.cause = backlog.ErrRevocationsInOutbox.Error(), err
-	}
-	return rpc
+	return response, nil
 }
 
-// readRevocations reads a page for this server's own reader.
-func (s *Server) readRevocations(ctx context.Context, req *fanfarev1.ReadFramesRequest) (*fanfarev1.ReadFramesResponse, error) {
-	page, err := s.ReadFrames(auth.NewContext(ctx, trustedIdentity), req)
-	if rpc, ok := errors.AsType[*rpcError](err); ok && errors.Is(rpc.cause, backlog.ErrRevocationsInOutbox) {
-		return nil, rpc.cause // lets /healthz name the problem
+// GetOldRevocations implements FanfareService. The interceptor checks the edge permission.
+func (s *Server) GetOldRevocations(ctx context.Context, req *fanfarev1.GetOldRevocationsRequest) (*fanfarev1.GetOldRevocationsResponse, error) {
+	times, err := s.store.OldRevocations(ctx, req.GetSubjects())
+	if err != nil {
+		return nil, toReadError(err)
 	}
-	return page, err
+	response := &fanfarev1.GetOldRevocationsResponse{}
+	for i, created := range times {
+		if !created.IsZero() {
+			response.Revocations = append(response.Revocations, &fanfarev1.Revocation{Subject: req.GetSubjects()[i], Created: timestamppb.New(created)})
+		}
+	}
+	return response, nil
 }
 
-// FollowRevocations keeps [Config.Revocations], which must not be nil, current until ctx is
-// canceled. It then returns nil.
-func (s *Server) FollowRevocations(ctx context.Context) error {
-	reader := RevocationReader{
-		Revocations: s.cfg.Revocations,
-		Read:        s.readRevocations,
-		Watch: func(ctx context.Context, wake func()) {
-			sub := s.hub.Subscribe(backlog.StreamName{Channel: backlog.RevocationChannel}, hub.Live())
-			defer sub.Close()
-			for {
-				if _, err := sub.Next(ctx, grpcsend.MaxMessageBytes); err != nil {
-					return
-				}
-				wake()
-			}
-		},
-		OnResult: func(error) { s.health.updateState(func(*healthState) {}) },
-		Logger:   s.logger,
-		Loops:    s.cfg.Loops,
+func revocationProtos(revocations []backlog.Revocation) []*fanfarev1.Revocation {
+	out := make([]*fanfarev1.Revocation, len(revocations))
+	for i, r := range revocations {
+		out[i] = &fanfarev1.Revocation{Subject: r.Subject, Created: timestamppb.New(r.Created), Until: timestamppb.New(r.Until)}
 	}
-	return reader.Run(ctx)
+	return out
+}
+
+// admitToken is like checkToken, for a token that the client has just presented. It may query the store.
+func (s *Server) admitToken(ctx context.Context, caller *auth.Identity) error {
+	if err := s.checkToken(caller); err != nil {
+		return err
+	}
+	return s.cfg.Revocations.CheckOld(ctx, caller.Subject, caller.Issued)
 }
 
 // checkToken returns an error if a verified token has expired, is revoked, or cannot be checked
@@ -106,12 +92,41 @@ func (s *Server) checkOpenCall(caller *auth.Identity) error {
 	return nil
 }
 
-// recheckToken keeps a client from outlasting its token by delaying a request's body.
-func (s *Server) recheckToken(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	if err := s.checkToken(auth.FromContext(ctx)); err != nil {
+// checkDelivery returns an error if data that has just been read must not be sent to the caller, who
+// may be nil.
+func (s *Server) checkDelivery(caller *auth.Identity) error {
+	if caller == nil {
+		return nil
+	}
+	return s.cfg.Revocations.CheckDelivery(caller.Subject, caller.Issued)
+}
+
+// cannotVerify reports whether the caller's writes must be refused, because the revocations are stale.
+func (s *Server) cannotVerify(caller *auth.Identity) bool {
+	return caller.Subject != "" && s.cfg.Revocations.Stale(time.Now())
+}
+
+// recheckToken keeps a client from outlasting its token by delaying a request's body. It also
+// withholds stored data that may have committed after the token's revocation.
+func (s *Server) recheckToken(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	caller := auth.FromContext(ctx)
+	if err := s.checkToken(caller); err != nil {
 		return nil, toAuthError(err)
 	}
-	return handler(ctx, req)
+	response, err := handler(ctx, req)
+	if err != nil || !methods[info.FullMethod].largeResponse {
+		return response, err
+	}
+	if err := s.checkDelivery(caller); err != nil {
+		return nil, withheldError(err)
+	}
+	return response, nil
+}
+
+// withheldError converts an error from checkDelivery. The request may have had an effect.
+func withheldError(err error) *rpcError {
+	return toAuthError(err).withMessageIfReason(fanfarev1.ErrorReason_ERROR_REASON_UNAUTHENTICATED,
+		"token verification is temporarily unavailable, so the result is withheld; retry later")
 }
 
 // watchToken returns a channel that receives the call's final status when the caller's token

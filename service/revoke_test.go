@@ -1,10 +1,6 @@
 package service
 
 import (
-	"context"
-	"errors"
-	"log/slog"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -15,10 +11,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
-	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
-	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func loadedRevocations() *auth.Revocations {
@@ -34,45 +28,6 @@ func TestRevocations_UnavailableUntilLoaded(t *testing.T) {
 	require.Equal(t, codes.Unavailable, status.Code(err))
 	s.health.updateState(func(h *healthState) { h.store.err, h.bus.err = nil, nil })
 	require.False(t, s.Stats().Ready)
-}
-
-// stuckOutbox cannot publish its revocations.
-type stuckOutbox struct {
-	backlog.OutboxReader
-	minAges []time.Duration
-}
-
-func (o *stuckOutbox) FlushRevocations(_ context.Context, minAge time.Duration) error {
-	o.minAges = append(o.minAges, minAge)
-	return errors.Join(backlog.ErrUnavailable, backlog.ErrRevocationsInOutbox)
-}
-
-func TestReadRevocations_FailsUntilFlushed(t *testing.T) {
-	t.Parallel()
-	outbox := &stuckOutbox{}
-	s := configuredServer(nil, Config{Outbox: outbox})
-	for _, after := range []*fanfarev1.Position{nil, {Epoch: 1, Sequence: 1}} {
-		_, err := s.readRevocations(t.Context(), &fanfarev1.ReadFramesRequest{Channel: backlog.RevocationChannel, After: after})
-		require.Contains(t, describeLoopError(err), backlog.ErrRevocationsInOutbox.Error())
-	}
-	require.Equal(t, []time.Duration{0, revocationFlushDelay}, outbox.minAges)
-}
-
-func TestRevocationReader_LogsCauseOnce(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var logs testenv.Logs
-		reader := RevocationReader{
-			Revocations: loadedRevocations(),
-			Read:        configuredServer(nil, Config{Outbox: &stuckOutbox{}}).readRevocations,
-			Watch:       func(context.Context, func()) {},
-			OnResult:    func(error) {},
-			Logger:      logs.Logger(),
-		}
-		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		defer cancel()
-		require.NoError(t, reader.Run(ctx))
-		require.Len(t, logs.Lines("WARN", backlog.ErrRevocationsInOutbox.Error()), 1)
-	})
 }
 
 func TestRevocation_Session(t *testing.T) {
@@ -198,71 +153,5 @@ func TestStaleRevocations_PauseWorkersAndPublishers(t *testing.T) {
 		require.True(t, next().GetStatus().GetListening())
 		require.NotNil(t, next().GetClaim())
 		require.Nil(t, publish())
-	})
-}
-
-func TestRevocationReader(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		// The store has one frame per page, and its head is at sequence 3.
-		var reads, frames atomic.Int64
-		var fault atomic.Value
-		fault.Store("")
-		reader := RevocationReader{
-			Revocations: auth.NewRevocations(0),
-			Read: func(ctx context.Context, req *fanfarev1.ReadFramesRequest) (*fanfarev1.ReadFramesResponse, error) {
-				reads.Add(1)
-				page := &fanfarev1.ReadFramesResponse{Next: req.GetAfter(), Head: &fanfarev1.Position{Sequence: 3}}
-				switch fault.Load() {
-				case "hang":
-					<-ctx.Done()
-					return nil, ctx.Err()
-				case "error":
-					return nil, errors.New("refused")
-				case "no progress":
-					page.Head.Sequence++
-				case "slow":
-					time.Sleep(time.Second)
-				}
-				if after := req.GetAfter().GetSequence(); after < 3 {
-					frames.Add(1)
-					page.Frames, page.Next = []*fanfarev1.Frame{{Payload: []byte("alice")}}, &fanfarev1.Position{Sequence: after + 1}
-				}
-				return page, nil
-			},
-			Watch:    func(context.Context, func()) {}, // as if the subscription were refused
-			OnResult: func(error) {},
-			Logger:   slog.New(slog.DiscardHandler),
-			Loops:    new(backlog.Loops),
-		}
-		go func() { _ = reader.Run(t.Context()) }()
-		stale := func() bool {
-			synctest.Wait()
-			return reader.Revocations.Stale(time.Now())
-		}
-		time.Sleep(20 * time.Second)
-		require.False(t, stale())
-		require.EqualValues(t, 3+10, reads.Load())
-		require.EqualValues(t, 3, frames.Load(), "each frame is read once")
-
-		fault.Store("slow")
-		time.Sleep(3500 * time.Millisecond) // a read starts after 2 s and takes 1 s
-		fault.Store("error")
-		time.Sleep(8499 * time.Millisecond)
-		require.False(t, stale())
-		time.Sleep(time.Millisecond)
-		require.True(t, stale(), "the age counts from the start of the read")
-
-		for _, name := range []string{"hang", "error", "no progress"} {
-			fault.Store(name)
-			reads.Store(0)
-			time.Sleep(70 * time.Second)
-			require.True(t, stale(), name)
-			require.LessOrEqual(t, reads.Load(), int64(70*4+1), name)
-			require.Len(t, LoopWarnings(reader.Loops), 1, name)
-			fault.Store("")
-			time.Sleep(revocationReadTimeout + revocationRetryDelay)
-			require.False(t, stale(), name)
-		}
 	})
 }

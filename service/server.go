@@ -39,8 +39,9 @@ type Server struct {
 	limiter  *grpcsend.Limiter
 
 	// closing is closed when Drain starts to close streaming calls.
-	closing     chan struct{}
-	closingOnce sync.Once
+	closing          chan struct{}
+	closingOnce      sync.Once
+	revocationDemand revocationDemand
 	// usedSlots counts streaming calls and session subscriptions against
 	// MaxSubscriptions.
 	usedSlots atomic.Int64
@@ -80,6 +81,7 @@ func New(store backlog.Store, h *hub.Hub, bus hub.Bus, tasks *work.Dispatcher, c
 	s.limiter = s.newLimiter()
 	s.health = newHealthService(store.Ping, bus, cfg.BusKind, cfg.Logger)
 	s.health.revocations = cfg.Revocations
+	s.initRevocations()
 	s.health.verifier = cfg.Verifier
 	if h != nil {
 		s.health.onPing = func(storeFailing bool) {

@@ -140,6 +140,9 @@ func (s *session) receive() error {
 		case request.GetAuthenticate() != nil:
 			err = s.reauthenticate(ctx, request.GetAuthenticate())
 		default:
+			if request.GetSubscribe().GetRequest().GetReportRevocations() {
+				s.server.RequireRevocations()
+			}
 			err = s.handleRequest(request)
 		}
 		if err == nil {
@@ -404,9 +407,12 @@ func (s *session) addMemberLocked(r *fanfarev1.SessionSubscribe, log *subscripti
 		if err := authorize(s.caller, auth.Subscribe, name); err != nil {
 			return err
 		}
-		if s.server.cfg.Revocations.Paused(s.caller.Subject, time.Now()) {
-			return toAuthError(auth.ErrRevocationsStale)
-		}
+	}
+	if r.GetRequest().GetReportRevocations() {
+		s.startReportsLocked()
+	}
+	if s.mustPauseLocked(time.Now()) {
+		return toAuthError(auth.ErrRevocationsStale)
 	}
 	joining, err := parseJoin(s.caller, name, r.GetRequest().GetJoin())
 	if err != nil {
@@ -504,6 +510,12 @@ func (s *session) reauthenticate(ctx context.Context, r *fanfarev1.SessionAuthen
 		return nil
 	}
 	caller, err := verifier.Verify(ctx, r.GetToken())
+	if err == nil {
+		err = s.server.checkOpenCall(caller)
+	}
+	if err == nil {
+		err = s.server.cfg.Revocations.CheckOld(ctx, caller.Subject, caller.Issued)
+	}
 	if err != nil {
 		return toAuthError(err)
 	}
@@ -515,7 +527,7 @@ func (s *session) reauthenticate(ctx context.Context, r *fanfarev1.SessionAuthen
 	case s.caller.Subject != caller.Subject:
 		return subjectMismatchError()
 	}
-	// Check with the lock held, so that Flush tests any later revocation against the new token.
+	// Check again with the lock held, so that Flush tests any later revocation against the new token.
 	if err := s.server.checkOpenCall(caller); err != nil {
 		return toAuthError(err)
 	}

@@ -41,6 +41,9 @@ func (s *Server) Subscribe(req *fanfarev1.SubscribeRequest, stream fanfarev1.Fan
 	defer membership.Leave()
 	c := &subscribeCall{sub: s.hub.Subscribe(name, start), membership: membership, log: log}
 	c.open(s, conn, stream, c, (*fanfarev1.SubscribeResponse)(nil), s.jitteredMaxAge())
+	if req.GetReportRevocations() {
+		c.startReports()
+	}
 	c.sub.SetWake(c.wake)
 	membership.SetWake(c.wake)
 	c.wake()

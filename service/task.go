@@ -45,6 +45,12 @@ func (s *Server) ClaimTask(ctx context.Context, req *fanfarev1.ClaimTaskRequest)
 	if err != nil {
 		return nil, toTaskError(err)
 	}
+	if err := s.checkDelivery(auth.FromContext(ctx)); err != nil {
+		// If the release fails, the lease expires.
+		release := backlog.ClaimUpdate{ID: claim.ID, Group: claim.Group, LeaseToken: claim.LeaseToken, Action: backlog.ActionRelease}
+		s.tasks.UpdateClaim(context.WithoutCancel(ctx), release, func(backlog.ClaimResult, error) {})
+		return nil, withheldError(err)
+	}
 	return &fanfarev1.ClaimTaskResponse{Claim: claimProto(&claim)}, nil
 }
 

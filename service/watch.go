@@ -45,6 +45,9 @@ func (s *Server) Watch(req *fanfarev1.WatchRequest, stream fanfarev1.FanfareServ
 	}
 	c := &watchCall{id: rand.Text(), log: log}
 	c.open(s, conn, stream, c, (*fanfarev1.WatchResponse)(nil), s.jitteredMaxAge())
+	if req.GetReportRevocations() {
+		c.startReports()
+	}
 	watcher := s.watches.Watch(prefix, caller.QuotaOwner().ID, c.wake)
 	s.watchers.Store(c.id, watcher)
 	c.mu.Lock()

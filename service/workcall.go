@@ -264,7 +264,7 @@ func (c *workCall) submit(ctx context.Context, request workRequest, update backl
 		done(backlog.ClaimResult{}, parseErr)
 		return
 	}
-	if c.server.cfg.Revocations.Paused(c.caller.Subject, time.Now()) {
+	if c.server.cannotVerify(c.caller) {
 		done(backlog.ClaimResult{}, toAuthError(auth.ErrRevocationsStale))
 		return
 	}
@@ -278,10 +278,10 @@ func (c *workCall) sendResult(result *fanfarev1.WorkResult) error {
 	return c.sender.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Result{Result: result}})
 }
 
-// sendClaims sends nothing while the revocations are stale. The dispatcher then releases the queued
+// sendClaims sends nothing while the revocations are incomplete. The dispatcher then releases the queued
 // claims to other workers.
 func (c *workCall) sendClaims(ctx context.Context) error {
-	for c.sub != nil && ctx.Err() == nil && c.server.checkToken(c.caller) == nil {
+	for c.sub != nil && ctx.Err() == nil && !c.caller.Expired(time.Now()) && c.server.checkDelivery(c.caller) == nil {
 		response := &fanfarev1.WorkResponse{}
 		claim, err := c.sub.Next()
 		switch {
@@ -289,6 +289,9 @@ func (c *workCall) sendClaims(ctx context.Context) error {
 			rpcErr := toTaskError(err)
 			c.server.callLog.logInBandError(ctx, "failed to claim tasks", rpcErr)
 			response.Item = &fanfarev1.WorkResponse_Error{Error: rpcErr.toProto()}
+		case claim != nil && c.server.checkDelivery(c.caller) != nil: // the claim can be newer than the first check
+			c.sub.Release(claim)
+			return nil
 		case claim != nil:
 			response.Item = &fanfarev1.WorkResponse_Claim{Claim: claimProto(claim)}
 		default:

@@ -58,8 +58,6 @@ type Config struct {
 
 	// loops is set by Open.
 	loops *backlog.Loops
-	// local is set by ForLocalServer.
-	local bool
 
 	// Backlog, if not nil, sets the number of replayable frames in the schema's default
 	// policy. The value is stored in the database and affects all replicas and SQL
@@ -138,7 +136,6 @@ func (c Config) withDefaults() Config {
 // ForLocalServer returns c with the small pools of a server that runs inside an application's process.
 func (c Config) ForLocalServer() Config {
 	c.Lanes, c.BatchConns, c.LoadConns, c.PageConns = minLanes, 1, 1, 2
-	c.local = true
 	return c
 }
 

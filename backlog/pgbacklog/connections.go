@@ -57,11 +57,7 @@ func (c Config) publishConns() int {
 
 // maxConnections returns the maximum number of connections per replica.
 func (c Config) maxConnections() int {
-	n := c.publishConns() + c.LoadConns + c.pagePoolConns() + listenerConns
-	if !c.local { // a local server verifies no tokens, so it reads no revocations
-		n += revocationConns
-	}
-	return n
+	return c.publishConns() + c.LoadConns + c.pagePoolConns() + revocationConns + listenerConns
 }
 
 func (c Config) pagePoolConns() int { return c.PageConns + c.shortPageConns }

@@ -30,7 +30,7 @@ func TestConfig_ConnectionsMatchesPools(t *testing.T) {
 		require.Equal(t, []int{(n - 16) / 4, (n - 16) / 4}, []int{cfg.BatchConns, cfg.PageConns})
 		require.Equal(t, n > MinConnections, cfg.pagePoolConns() > cfg.PageConns)
 	}
-	require.Equal(t, 12, localServerConnections(), "the number in the guides")
+	require.Equal(t, 14, localServerConnections(), "the number in the guides")
 }
 
 func TestOpen_WarnsAboutConnectionLimits(t *testing.T) {

@@ -363,14 +363,6 @@ select b.holder, format('%s holds %s', coalesce(
            where virtualtransaction = b.virtualtransaction and granted)), string_agg(b.object, ' and ' order by b.object)) as description
   from root b group by b.holder, b.pid, b.virtualtransaction`
 
-// outboxLockSQL lists the sessions whose lock, held or awaited, blocks reads of the outbox in schema $1.
-const outboxLockSQL = `
-select format('%s %s', coalesce('session ' || l.pid, 'a prepared transaction'), case when l.granted then 'holds it' else 'waits for it' end)
-  from pg_locks l join pg_class c on c.oid = l.relation join pg_namespace n on n.oid = c.relnamespace
- where l.database = (select oid from pg_database where datname = current_database())
-   and n.nspname = $1 and c.relname = 'outbox' and l.locktype = 'relation' and l.mode = 'AccessExclusiveLock'
- order by 1`
-
 const terminateCost = "; pg_terminate_backend rolls back a session's transaction or fails its backup, so ask the session's owner first"
 
 // preparedRemedy does not advise a rollback, because the other participants may have committed.
@@ -389,14 +381,6 @@ func (d *diagnosis) checkLocks(ctx context.Context) (Finding, error) {
 	}
 	if locks == "" {
 		return newFinding("no blocking lock was held for more than a second"), err
-	}
-	if err != nil {
-		return Finding{}, err
-	}
-	sessions, err := d.queryCommaSeparated(ctx, outboxLockSQL, schema)
-	if sessions != "" {
-		return newFinding("%s; an exclusive lock on the outbox hides revocations, so authentication fails closed after 10 s: %s", locks, sessions).
-			warn("end that transaction" + terminateCost + "; set lock_timeout before VACUUM FULL or DDL on the outbox" + preparedRemedy), err
 	}
 	return newFinding("%s", locks).warn("unless this is a migration, a restore or a bulk write, end the holder" + terminateCost + preparedRemedy), err
 }
@@ -724,7 +708,11 @@ const maxOutboxLag = time.Minute
 func (d *diagnosis) checkOutbox(ctx context.Context) (Finding, error) {
 	var channel, scope string
 	var lag time.Duration
-	err := d.pool.QueryRow(ctx, qualify(d.cfg.Store.Schema, `select channel, scope, greatest(now() - created, '0') from fanfare.outbox order by id limit 1`)).
+	err := d.pool.QueryRow(ctx, qualify(d.cfg.Store.Schema, `
+		select channel, scope, greatest(now() - created, '0')
+		  from ((select channel, scope, created from fanfare.outbox order by id limit 1) union all
+		        (select 'fanfare.revocations', '', created from fanfare.pending_revocations order by xid, id limit 1)) o
+		 order by created limit 1`)).
 		Scan(&channel, &scope, &lag)
 	if errors.Is(err, pgx.ErrNoRows) {
 		return newFinding("no outbox frame is waiting to be published"), nil
@@ -751,7 +739,7 @@ func (d *diagnosis) checkDeadLetters(ctx context.Context) (Finding, error) {
 		remedies = append(remedies, "run SELECT fanfare.resend(id) FROM fanfare.dead_letters WHERE "+resendableSQL+" ORDER BY id")
 	}
 	if others {
-		remedies = append(remedies, "repeat any table change or revocation, and delete the remaining rows of fanfare.dead_letters")
+		remedies = append(remedies, "repeat any table change, and delete the remaining rows of fanfare.dead_letters")
 	}
 	return newFinding("outbox frames could not be published: %s", counts).
 		warn(qualify(schema, "fix the cause, then "+strings.Join(remedies, "; then "))), err

@@ -32,6 +32,7 @@ const fillSQL = `
 	c as (insert into fanfare.tasks (channel, group_name, state, finished) select 'c', 'g', 'completed', now() from n),
 	l as (insert into fanfare.late_commits select 'filler', n, now() + '1 day', now() from n),
 	m as (insert into fanfare.members select 'c', '0', -n, 9, '' from n),
+	v as (insert into fanfare.old_revocations select sha256(n::text::bytea), now() from n),
 	p as (insert into fanfare.rooms select 'filler', n, 1 from n)
 	insert into fanfare.idempotency_keys select lpad(n::text, 32, '0')::uuid, '', 1, n, now() + interval '1 day' from n`
 
@@ -131,7 +132,7 @@ func TestRecurringQueries_AreCheap(t *testing.T) {
 	}
 }
 
-var filledTables = []string{"streams", "channel_frames", "retired_streams", "outbox", "dead_letters", "tasks", "late_commits", "members", "rooms", "idempotency_keys"}
+var filledTables = []string{"streams", "channel_frames", "retired_streams", "outbox", "dead_letters", "tasks", "late_commits", "members", "rooms", "idempotency_keys", "old_revocations"}
 
 func (fx *outboxFixture) fill(first, last int) {
 	fx.execute(fx.t, fillSQL, first, last)
@@ -168,7 +169,10 @@ func (fx *outboxFixture) runApplicationQueries() {
 		pgtest.Exec(fx.t, fx.conn, sql)
 	}
 	fx.runUntil(sequencerIdle)
-	_, err := fx.hasPendingRevocations(fx.t.Context(), 0)
+	follower := &revocationFollower{t: fx.t, store: fx.Store}
+	follower.read()
+	follower.read() // only checks for new ones
+	_, err := fx.OldRevocations(fx.t.Context(), []string{"user"})
 	require.NoError(fx.t, err)
 }
 

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -66,15 +65,6 @@ func (s *Store) SealStream(ctx context.Context, stream backlog.StreamName) (back
 		return backlog.SealOutcome{}, err
 	}
 	return backlog.SealOutcome{Last: position(epoch, sequence), AlreadySealed: alreadySealed}, nil
-}
-
-// Revoke implements backlog.Store. Unlike the SQL function revoke, it bypasses the outbox.
-func (s *Store) Revoke(ctx context.Context, subject string) (time.Time, error) {
-	p, until, err := backlog.NewRevocation(ctx, s, subject)
-	if err == nil {
-		_, err = s.committer.publishAtomic(ctx, []backlog.Publication{p})
-	}
-	return until, err
 }
 
 // SQLSTATE codes with which the SQL function _publish rejects an atomic batch.

@@ -90,7 +90,7 @@ func (s *Store) ClaimTasks(ctx context.Context, group backlog.GroupName, limit i
 		return nil, false, err
 	}
 	args := []any{group.Channel, group.Group, limit, backlog.MaxClaimBytes, lease, s.leaseExpiry.Deadline()}
-	err = s.runTaskStatement(ctx, claimTasksSQL, args, func(rows pgx.Rows) (err error) {
+	err = s.fetchTasks(ctx, claimTasksSQL, args, func(rows pgx.Rows) (err error) {
 		claims, err = pgx.CollectRows(rows, func(row pgx.CollectableRow) (claim backlog.Claim, err error) {
 			err = scanTask(row, &claim, &more)
 			return claim, err
@@ -101,6 +101,16 @@ func (s *Store) ClaimTasks(ctx context.Context, group backlog.GroupName, limit i
 		return nil, false, asRetryable(ctx, "claim tasks", err)
 	}
 	return slices.DeleteFunc(claims, func(c backlog.Claim) bool { return c.State == backlog.TaskDead }), more, nil
+}
+
+// fetchTasks is runTaskStatement for a statement that returns the content of tasks.
+func (s *Store) fetchTasks(ctx context.Context, sql string, args []any, scan func(pgx.Rows) error) error {
+	check := &revocationCheck{store: s}
+	err := s.runTaskStatement(ctx, sql, args, scan, check)
+	if err == nil {
+		check.finish()
+	}
+	return err
 }
 
 // probeTasksSQL commits an empty batch of claim updates, which needs the same table lock, WAL
@@ -119,7 +129,7 @@ func (s *Store) probeTasks(ctx context.Context) (now time.Time, err error) {
 		return now, taskError(err)
 	}
 	defer conn.Release()
-	err = s.runTaskTransaction(ctx, conn, probeTasksSQL, nil, scanEach(func(_ int, row pgx.Row) error { return row.Scan(&now, nil) }), plannerSettingsSQL)
+	err = s.runTaskTransaction(ctx, conn, probeTasksSQL, nil, scanEach(func(_ int, row pgx.Row) error { return row.Scan(&now, nil) }), nil, plannerSettingsSQL)
 	return now, taskError(err)
 }
 
@@ -175,7 +185,7 @@ func (s *Store) changeTask(ctx context.Context, id int64, action string, lease t
 		return claim, false, err
 	}
 	args := []any{id, action, lease, s.leaseExpiry.Deadline()}
-	err = s.runTaskStatement(ctx, changeTaskSQL, args, scanEach(func(_ int, row pgx.Row) error { return scanTask(row, &claim, &changed) }))
+	err = s.fetchTasks(ctx, changeTaskSQL, args, scanEach(func(_ int, row pgx.Row) error { return scanTask(row, &claim, &changed) }))
 	if err != nil || claim.ID == 0 {
 		return backlog.Claim{}, false, cmp.Or(err, backlog.ErrTaskNotFound)
 	}
@@ -187,7 +197,7 @@ func (s *Store) TaskGroup(ctx context.Context, id int64) (group backlog.GroupNam
 	if err := backlog.ValidateTaskID(id); err != nil {
 		return group, err
 	}
-	err = s.runTaskStatement(ctx, taskGroupSQL, []any{id}, scanEach(func(_ int, row pgx.Row) error { return row.Scan(&group.Channel, &group.Group) }))
+	err = s.runTaskStatement(ctx, taskGroupSQL, []any{id}, scanEach(func(_ int, row pgx.Row) error { return row.Scan(&group.Channel, &group.Group) }), nil)
 	if err == nil && group.Channel == "" {
 		return group, backlog.ErrTaskNotFound
 	}
@@ -231,6 +241,7 @@ func (s *Store) TaskSummary(ctx context.Context) (summary backlog.TaskSummary, e
 // queryListing runs a list query and collects its rows. It uses pagePool, the connection
 // pool for replays, so that a slow query delays neither claims nor live delivery.
 func queryListing[T any](ctx context.Context, s *Store, sql string, args []any, scan pgx.RowToFunc[T]) (list []T, err error) {
+	check := revocationCheck{store: s}
 	err = retryRead(func() error {
 		var batch pgx.Batch
 		batch.Queue(listSettingsSQL)
@@ -238,10 +249,12 @@ func queryListing[T any](ctx context.Context, s *Store, sql string, args []any, 
 			list, err = pgx.CollectRows(rows, scan)
 			return err
 		})
+		check.queue(&batch)
 		return s.pagePool.runBatch(ctx, &batch)
 	})
 	if err != nil {
 		return nil, readError(ctx, "list tasks", err)
 	}
+	check.finish()
 	return list, nil
 }

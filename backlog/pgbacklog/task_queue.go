@@ -146,7 +146,7 @@ func (s *Store) commitEnqueues(ctx context.Context, conn *pgxpool.Conn, batch []
 			r.Err = errTaskLocked
 		}
 		return err
-	}))
+	}), nil)
 	if err != nil {
 		return err
 	}
@@ -234,7 +234,7 @@ func (s *Store) commitUpdates(ctx context.Context, conn *pgxpool.Conn, batch []*
 		ids[i], durations[i] = u.ID, u.Duration
 	}
 	args := []any{ids, channels, groups, tokens, actions, durations, messages}
-	err := s.runTaskTransaction(ctx, conn, updateClaimsSQL, args, scanEach(func(i int, row pgx.Row) error { return scanUpdate(row, batch[i]) }))
+	err := s.runTaskTransaction(ctx, conn, updateClaimsSQL, args, scanEach(func(i int, row pgx.Row) error { return scanUpdate(row, batch[i]) }), nil)
 	if err != nil {
 		return err
 	}
@@ -295,7 +295,7 @@ func (s *Store) runTaskNotifier(ctx context.Context) {
 			continue
 		}
 		loop.Begin()
-		err := s.runTaskStatement(ctx, notifyGroupsSQL, []any{groups}, pgx.Rows.Err)
+		err := s.runTaskStatement(ctx, notifyGroupsSQL, []any{groups}, pgx.Rows.Err, nil)
 		loop.End(err)
 		// Log only the first failure of an outage.
 		if err != nil && !lastAttemptFailed && ctx.Err() == nil {
@@ -414,7 +414,7 @@ func (s *Store) retryWhileLocked(ctx context.Context, start time.Time, attempt f
 
 // runTaskStatement runs one statement in its own transaction, without batching. It retries
 // while the task is locked, and converts failures to the errors of package backlog.
-func (s *Store) runTaskStatement(ctx context.Context, sql string, args []any, scan func(pgx.Rows) error) error {
+func (s *Store) runTaskStatement(ctx context.Context, sql string, args []any, scan func(pgx.Rows) error, check *revocationCheck) error {
 	return s.retryWhileLocked(ctx, time.Now(), func() error {
 		if _, err := s.tasks.statementSlots.acquire(ctx); err != nil {
 			return err
@@ -428,13 +428,13 @@ func (s *Store) runTaskStatement(ctx context.Context, sql string, args []any, sc
 		// An interrupted statement's claims would be unavailable until their leases expire.
 		txCtx, cancel := withCancelGrace(ctx)
 		defer cancel()
-		return taskError(s.runTaskTransaction(txCtx, conn, sql, args, scan))
+		return taskError(s.runTaskTransaction(txCtx, conn, sql, args, scan, check))
 	})
 }
 
 // runTaskTransaction runs and commits one statement in one round trip. The explicit BEGIN
-// overrides the role's isolation level. The setup statements run first.
-func (s *Store) runTaskTransaction(ctx context.Context, conn *pgxpool.Conn, sql string, args []any, scan func(pgx.Rows) error, setup ...string) error {
+// overrides the role's isolation level. The setup statements run first. check may be nil.
+func (s *Store) runTaskTransaction(ctx context.Context, conn *pgxpool.Conn, sql string, args []any, scan func(pgx.Rows) error, check *revocationCheck, setup ...string) error {
 	ctx, cancel := context.WithTimeout(ctx, s.committer.cfg.TxTimeout)
 	defer cancel()
 	return s.committer.withConnRecovery(ctx, conn, func() error {
@@ -445,6 +445,7 @@ func (s *Store) runTaskTransaction(ctx context.Context, conn *pgxpool.Conn, sql 
 			batch.Queue(statement)
 		}
 		batch.Queue(qualify(s.cfg.Schema, sql), args...).Query(scan)
+		check.queue(&batch)
 		batch.Queue("commit")
 		return conn.SendBatch(ctx, &batch).Close()
 	})

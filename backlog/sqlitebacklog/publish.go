@@ -5,7 +5,6 @@ import (
 	"crypto/sha256"
 	"encoding/json"
 	"maps"
-	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
@@ -90,17 +89,6 @@ func (s *Store) SealStream(ctx context.Context, stream backlog.StreamName) (back
 		return backlog.SealOutcome{}, err
 	}
 	return it.seal.outcome, nil
-}
-
-// Revoke implements backlog.Store.
-func (s *Store) Revoke(ctx context.Context, subject string) (time.Time, error) {
-	p, until, err := backlog.NewRevocation(ctx, s, subject)
-	if err != nil {
-		return until, err
-	}
-	it := &item{publications: []publication{newPublication(p)}}
-	it.Bytes = int64(p.Size())
-	return until, s.submitAndWait(ctx, it)
 }
 
 // item is a queued request: a publication, an atomic batch, a close, a seal, or a change to

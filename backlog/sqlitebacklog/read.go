@@ -34,12 +34,8 @@ func (s *Store) Load(ctx context.Context, origin uint64, requests []backlog.Load
 	if err := s.checkOrigin(origin); err != nil {
 		return backlog.LoadResult{}, err
 	}
-	limit := s.reads.limits.shortReads
-	if len(requests) == 1 && requests[0].Stream.Channel == backlog.RevocationChannel {
-		limit = s.reads.limits.revocations
-	}
 	var result backlog.LoadResult
-	err := s.read(ctx, limit, "load", func(snap *snapshot) (err error) {
+	err := s.read(ctx, s.reads.limits.shortReads, "load", func(snap *snapshot) (err error) {
 		result, err = s.load(ctx, snap, requests)
 		if isCorruption(err) {
 			s.recordCorruption(err)
@@ -250,11 +246,7 @@ func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.Pag
 	// See PageRequest.Resolve. resolveEpochs fills in the stored epochs.
 	after := backlog.Position{Sequence: request.After.Sequence}
 	beforeNext := backlog.Position{}
-	limit := s.reads.limits.bulkReads
-	if request.Stream.Channel == backlog.RevocationChannel {
-		limit = s.reads.limits.revocations
-	}
-	err := s.read(ctx, limit, "read a page", func(snap *snapshot) error {
+	err := s.read(ctx, s.reads.limits.bulkReads, "read a page", func(snap *snapshot) error {
 		row, lookups, err := s.findEpoch(ctx, snap, &request)
 		if err != nil {
 			return err

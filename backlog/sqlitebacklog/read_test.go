@@ -194,9 +194,7 @@ func TestRead_WaitHonorsContext(t *testing.T) {
 		}
 	}
 	expectTimeouts("a slot")
-	revocations := backlog.StreamName{Channel: backlog.RevocationChannel} // these have a slot of their own
-	s.loadOne(t, allFrames(revocations))
-	_, pageErr := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: revocations})
+	_, pageErr := s.ReadRevocations(t.Context(), "") // these have a slot of their own
 	require.NoError(t, pageErr)
 	for _, slots := range []semaphore{limits.bulkReads, limits.shortReads, limits.pings} {
 		for range cap(slots) {

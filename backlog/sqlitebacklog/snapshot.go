@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"math"
+	"sync/atomic"
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -16,6 +17,9 @@ type readState struct {
 	limits     readLimits
 	statements readStatements
 	policies   policyCache
+	follower   atomic.Pointer[backlog.RevocationFollower]
+	// revoking counts the calls of Revoke whose revocation the follower may lack.
+	revoking atomic.Int64
 }
 
 // readStatements are prepared once per read connection.
@@ -26,6 +30,7 @@ type readStatements struct {
 	headPositions, headFrames                        *sql.Stmt
 	taskGroup, listTasks, listGroupTasks, listGroups *sql.Stmt
 	nextGroupDue, lastDeadTaskTime, members          *sql.Stmt
+	revocations, newestOldRevocation, oldRevocations *sql.Stmt
 }
 
 // initReads prepares the read statements and loads policies. The schema must be migrated
@@ -42,6 +47,7 @@ func (s *Store) initReads(ctx context.Context) error {
 		{&r.headPositions, headPositionsSQL}, {&r.headFrames, headFramesSQL},
 		{&r.taskGroup, taskGroupSQL}, {&r.listTasks, listTasksSQL}, {&r.listGroupTasks, listGroupTasksSQL}, {&r.listGroups, listGroupsSQL},
 		{&r.nextGroupDue, nextGroupDueSQL}, {&r.lastDeadTaskTime, lastDeadTaskTimeSQL}, {&r.members, membersSQL},
+		{&r.revocations, revocationsSQL}, {&r.newestOldRevocation, newestOldRevocationSQL}, {&r.oldRevocations, oldRevocationsSQL},
 	} {
 		var err error
 		if *p.statement, err = s.reader.PrepareContext(ctx, p.sql); err != nil {
@@ -65,6 +71,9 @@ func (s *Store) read(ctx context.Context, sem semaphore, op string, fn func(*sna
 	if err != nil {
 		s.recordCorruption(err)
 		return readError(ctx, op, err)
+	}
+	if sem != s.reads.limits.revocations { // the follower must not wait for itself
+		s.awaitFollower()
 	}
 	return nil
 }
@@ -158,7 +167,7 @@ type readLimits struct {
 	bulkReads   semaphore // ReadPage, ReadHeads, task lists and the scan for expired data
 	shortReads  semaphore // Load, Changed, stream lists and TaskGroup
 	pings       semaphore
-	revocations semaphore // Load and ReadPage of the revocations
+	revocations semaphore // ReadRevocations and OldRevocations
 }
 
 // maxShortReads can be small: the server loads many streams in each call, and one

@@ -123,6 +123,7 @@ func (s *Store) ClaimTasks(ctx context.Context, group backlog.GroupName, limit i
 	if err != nil {
 		return nil, false, err
 	}
+	s.awaitFollower()
 	return claims, more, nil
 }
 
@@ -142,6 +143,7 @@ func (s *Store) changeTask(ctx context.Context, id int64, share float64, change 
 	if err != nil {
 		return backlog.Claim{}, err
 	}
+	s.awaitFollower()
 	return backlog.Claim(row), nil
 }
 

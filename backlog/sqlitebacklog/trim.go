@@ -177,6 +177,11 @@ func (t *trimmer) delete(ctx context.Context, channel, scope string, newFloor in
 	if err != nil {
 		return err
 	}
+	if channel == backlog.RevocationChannel {
+		if err := t.exec(ctx, keepOldRevocationsSQL, t.id, t.floor, newFloor); err != nil {
+			return err
+		}
+	}
 	if err := t.exec(ctx, moveFloorSQL, channel, scope, newFloor, bytes); err != nil {
 		return err
 	}

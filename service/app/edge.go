@@ -106,6 +106,10 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	if cfg.relaysAnonymously() {
 		options = append(options, grpc.WithPerRPCCredentials(viaEdge{}))
 	}
+	if cfg.Gateway.Verifier != nil || cfg.Gateway.Signer != nil {
+		cfg.Gateway.Revocations = cmp.Or(cfg.Gateway.Revocations, auth.NewRevocations(0))
+		options = append(options, applyRevocationsFirst(cfg.Gateway.Revocations)...)
+	}
 	conn, err := Dial(cfg.Servers, cfg.Credentials, options...)
 	if err != nil {
 		return fmt.Errorf("connect to %s: %w", strings.Join(cfg.Servers, ", "), err)
@@ -122,9 +126,6 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	cfg.Gateway.Rejections = limits.NewRecorder(cfg.Logger)
 	registry.AddRejections(cfg.Gateway.Rejections)
 	cfg.Gateway.Metrics = cfg.Monitoring.publicHandler(registry)
-	if cfg.Gateway.Verifier != nil || cfg.Gateway.Signer != nil {
-		cfg.Gateway.Revocations = cmp.Or(cfg.Gateway.Revocations, auth.NewRevocations(0))
-	}
 	registry.AddRevocations(cfg.Gateway.Revocations)
 	now := time.Now()
 	e := &edge{cfg: cfg, conn: conn, startedAt: now, changedAt: now}

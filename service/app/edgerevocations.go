@@ -2,14 +2,17 @@ package app
 
 import (
 	"context"
+	"slices"
+	"time"
+	"unicode/utf8"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/backlog"
-	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
-	"github.com/fanfare-io/fanfare/service"
+	"github.com/fanfare-io/fanfare/service/auth"
 )
 
 // followRevocations keeps the gateway's revocations current until ctx is canceled. It calls
@@ -23,27 +26,8 @@ func (e *edge) followRevocations(ctx context.Context, onAnswer func()) error {
 		return err
 	}
 	defer conn.Close()
-	client := clientlib.New(conn, clientlib.WithTokenSource(e.cfg.Token), clientlib.WithLogger(e.cfg.Logger))
-	defer client.Close()
-	reader := service.RevocationReader{
-		Revocations: e.cfg.Gateway.Revocations,
-		Read: func(ctx context.Context, req *fanfarev1.ReadFramesRequest) (*fanfarev1.ReadFramesResponse, error) {
-			ctx, err := e.authorize(ctx)
-			if err != nil {
-				return nil, err
-			}
-			return fanfarev1.NewFanfareServiceClient(conn).ReadFrames(ctx, req)
-		},
-		Watch: func(ctx context.Context, wake func()) {
-			sub := client.Subscribe(ctx, clientlib.Stream{Channel: backlog.RevocationChannel}, clientlib.Live())
-			defer sub.Close()
-			for _, err := range sub.All(ctx) {
-				if err != nil {
-					return // the periodic read reports errors
-				}
-				wake()
-			}
-		},
+	return e.cfg.Gateway.Revocations.Follow(ctx, auth.FollowConfig{
+		Source: remoteRevocations{e, fanfarev1.NewFanfareServiceClient(conn)},
 		OnResult: func(err error) {
 			code := status.Code(err)
 			denied := code == codes.PermissionDenied
@@ -57,6 +41,107 @@ func (e *edge) followRevocations(ctx context.Context, onAnswer func()) error {
 		},
 		Logger: e.cfg.Logger,
 		Loops:  &e.loops,
+	})
+}
+
+// remoteRevocations implements backlog.RevocationReader with calls to replicas.
+type remoteRevocations struct {
+	edge   *edge
+	client fanfarev1.FanfareServiceClient
+}
+
+func (r remoteRevocations) ReadRevocations(ctx context.Context, cursor string) (backlog.RevocationPage, error) {
+	ctx, err := r.edge.authorize(ctx)
+	if err != nil {
+		return backlog.RevocationPage{}, err
 	}
-	return reader.Run(ctx)
+	response, err := r.client.ReadRevocations(ctx, &fanfarev1.ReadRevocationsRequest{Cursor: cursor})
+	page := backlog.RevocationPage{
+		Revocations: revocationsFromProto(response.GetRevocations()), Cursor: response.GetCursor(),
+		More: response.GetMore(), Restarted: response.GetRestarted(), Lost: response.GetLost(),
+	}
+	if newest := response.GetNewestOld(); newest != nil {
+		page.NewestOld = newest.AsTime()
+	}
+	return page, err
+}
+
+func (r remoteRevocations) OldRevocations(ctx context.Context, subjects []string) ([]time.Time, error) {
+	ctx, err := r.edge.authorize(ctx)
+	if err != nil {
+		return nil, err
+	}
+	// The subject in a signed URL can be invalid UTF-8, which would fail the call for all subjects.
+	valid := slices.DeleteFunc(slices.Clone(subjects), func(subject string) bool {
+		return !utf8.ValidString(subject) || len(subject) > backlog.MaxSubjectBytes
+	})
+	response, err := r.client.GetOldRevocations(ctx, &fanfarev1.GetOldRevocationsRequest{Subjects: valid})
+	times := make([]time.Time, len(subjects))
+	for _, old := range response.GetRevocations() {
+		if i := slices.Index(subjects, old.GetSubject()); i >= 0 {
+			times[i] = old.GetCreated().AsTime()
+		}
+	}
+	return times, err
+}
+
+func revocationsFromProto(revocations []*fanfarev1.Revocation) []backlog.Revocation {
+	out := make([]backlog.Revocation, len(revocations))
+	for i, r := range revocations {
+		out[i] = backlog.Revocation{Subject: r.GetSubject(), Created: r.GetCreated().AsTime(), Until: r.GetUntil().AsTime()}
+	}
+	return out
+}
+
+// applyRevocationsFirst returns options for the connection that carries the browsers' data. They keep
+// data from reaching the gateway before the revocations that committed with it or earlier.
+func applyRevocationsFirst(revocations *auth.Revocations) []grpc.DialOption {
+	unary := func(ctx context.Context, method string, request, response any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+		err := invoke(ctx, method, request, response, conn, options...)
+		if err == nil && method == fanfarev1.FanfareService_GetPresence_FullMethodName {
+			revocations.CatchUp()
+		}
+		return err
+	}
+	streaming := func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
+		stream, err := open(ctx, desc, conn, method, options...)
+		if err != nil {
+			return nil, err
+		}
+		return reportingStream{stream, revocations}, nil
+	}
+	return []grpc.DialOption{grpc.WithChainUnaryInterceptor(unary), grpc.WithChainStreamInterceptor(streaming)}
+}
+
+// reportingStream asks for reports of revocations, and applies each before the rest of its response.
+type reportingStream struct {
+	grpc.ClientStream
+	revocations *auth.Revocations
+}
+
+func (s reportingStream) SendMsg(m any) error {
+	switch request := m.(type) {
+	case *fanfarev1.SubscribeRequest:
+		request.ReportRevocations = true
+	case *fanfarev1.WatchRequest:
+		request.ReportRevocations = true
+	case *fanfarev1.SessionRequest:
+		if subscribe := request.GetSubscribe().GetRequest(); subscribe != nil {
+			subscribe.ReportRevocations = true
+		}
+	}
+	return s.ClientStream.SendMsg(m)
+}
+
+func (s reportingStream) RecvMsg(m any) error {
+	err := s.ClientStream.RecvMsg(m)
+	if response, ok := m.(interface {
+		GetRevocations() *fanfarev1.RevocationReport
+	}); ok && err == nil && response.GetRevocations() != nil {
+		s.revocations.AddAll(revocationsFromProto(response.GetRevocations().GetListed()))
+		if response.GetRevocations().GetIncomplete() {
+			s.revocations.CatchUp()
+		}
+	}
+	return err
 }

@@ -79,11 +79,11 @@ func TestDoctor_EmbeddedServers(t *testing.T) {
 	}
 	results := servicetest.RunDoctor(t, url)
 	require.Regexp(t, "^ok.*0 from replicas.*2 from embedded servers, 0 from workers.*hosts: 1", results["listeners"])
-	require.Regexp(t, `^ok: 24 needed \(replicas: 0.*embedded servers: 2, up to 12 each, and 7 more`, results["connections"])
-	require.Regexp(t, "^ok: 56 needed", servicetest.RunDoctor(t, url, "--replicas", "1")["connections"])
+	require.Regexp(t, `^ok: 28 needed \(replicas: 0.*embedded servers: 2, up to 14 each, and 7 more`, results["connections"])
+	require.Regexp(t, "^ok: 60 needed", servicetest.RunDoctor(t, url, "--replicas", "1")["connections"])
 
 	servicetest.Serve(t, "--store", url)
-	require.Regexp(t, "^ok: 56 needed", servicetest.RunDoctor(t, url)["connections"])
+	require.Regexp(t, "^ok: 60 needed", servicetest.RunDoctor(t, url)["connections"])
 }
 
 // Here the doctor command runs as an unprivileged role, which cannot see when other roles'

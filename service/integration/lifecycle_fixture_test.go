@@ -258,10 +258,8 @@ func (b *delayedBackend) Load(ctx context.Context, origin uint64, requests []bac
 }
 
 func (b *delayedBackend) ReadPage(ctx context.Context, origin uint64, request backlog.PageRequest) (backlog.Page, error) {
-	if request.Stream.Channel != backlog.RevocationChannel {
-		b.pages.Add(1)
-		waitWhile(ctx, &b.pagesDelayed)
-	}
+	b.pages.Add(1)
+	waitWhile(ctx, &b.pagesDelayed)
 	return b.Backend.ReadPage(ctx, origin, request)
 }
 

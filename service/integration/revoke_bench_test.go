@@ -20,8 +20,8 @@ func BenchmarkStartWithRevocations(b *testing.B) {
 			url := servicetest.NewDatabase(b, servicetest.PostgreSQL).URL
 			sequencer, conn := servicetest.Start(b, url), pgtest.Dial(b, url)
 			pgtest.Exec(b, conn, "select count(fanfare.revoke(gen_random_uuid()::text)) from generate_series(1, $1::int)", count)
-			testenv.Eventually(b, "the outbox is empty", func() bool {
-				return pgtest.Query[bool](b, conn, "select not exists (select from fanfare.outbox)")
+			testenv.Eventually(b, "no revocation to be pending", func() bool {
+				return pgtest.Query[bool](b, conn, "select not exists (select from fanfare.pending_revocations)")
 			})
 			require.NoError(b, sequencer.Stop())
 			heap := func() float64 {

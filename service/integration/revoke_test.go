@@ -379,7 +379,7 @@ func TestRevocation_WithoutSequencer(t *testing.T) {
 	fx.publish("first")
 	fx.requireReceived(alice, []string{"first"})
 	conn, locker := pgtest.Dial(t, fx.database), pgtest.Dial(t, fx.database)
-	pgtest.Exec(t, locker, "begin; lock fanfare.sequencer_lock")
+	pgtest.Exec(t, locker, "begin; lock fanfare.sequencer_lock, fanfare.outbox")
 	pgtest.Exec(t, conn, "select fanfare.revoke('alice')")
 	start := time.Now()
 	for name, reader := range alice {
@@ -392,19 +392,11 @@ func TestRevocation_WithoutSequencer(t *testing.T) {
 	fx.publish("second")
 	fx.requireReceived(bob, []string{"first", "second"})
 
-	// If a revocation cannot be published at all, the replica and the edge fail closed.
-	pgtest.Exec(t, locker, "select from fanfare.streams where channel = 'fanfare.revocations' for update")
-	pgtest.Exec(t, conn, "select fanfare.revoke('carol')")
-	start = time.Now()
-	testenv.Eventually(t, "reads to fail with the cause", func() bool {
-		_, err := fx.direct.Client.ReadFrames(t.Context(), &fanfarev1.ReadFramesRequest{Channel: backlog.RevocationChannel})
-		return strings.Contains(status.Convert(err).Message(), backlog.ErrRevocationsInOutbox.Error())
-	})
-	// A reader logs only the first of consecutive errors, which on a busy machine can be a timeout.
-	testenv.Eventually(t, "both to log the failure", func() bool { return len(fx.logs.Lines("cannot read revocations")) >= 2 })
+	// Only a lock that hides revocations makes the replica and the edge fail closed.
+	pgtest.Exec(t, locker, "select fanfare.revoke('carol'); lock fanfare.pending_revocations")
 	testenv.Eventually(t, "both to be not ready", func() bool { return !fx.ready(fx.replica.HTTP) && !fx.ready(fx.edge.HTTP) })
-	t.Logf("both failed closed after %s", time.Since(start))
-	pgtest.Exec(t, locker, "rollback")
+	testenv.Eventually(t, "both to log the failure", func() bool { return len(fx.logs.Lines("cannot read revocations")) >= 2 })
+	pgtest.Exec(t, locker, "commit")
 	for _, address := range []string{fx.replica.HTTP, fx.edge.HTTP} {
 		testenv.Eventually(t, "carol to be rejected", func() bool { return fx.revoked(address, carol) })
 	}
@@ -420,18 +412,18 @@ func TestRevocation_StartupMissingRowsAndRestore(t *testing.T) {
 	// The lock keeps the revocations, which fill more than one page, from the sequencer.
 	locker := pgtest.Dial(t, fx.database)
 	pgtest.Exec(t, locker, "begin; lock fanfare.sequencer_lock")
-	pgtest.Exec(t, conn, "select fanfare.revoke('user-' || n) from generate_series(1, 1500) n; select fanfare.revoke('alice')")
+	pgtest.Exec(t, conn, "select fanfare.revoke('user-' || n) from generate_series(1, 2500) n; select fanfare.revoke('alice')")
 	fx.start(time.Hour) // neither notifications nor polls report the revocations
 	require.True(t, fx.revoked(fx.replica.HTTP, alice))
 	testenv.Eventually(t, "the edge to reject alice", func() bool { return fx.revoked(fx.edge.HTTP, alice) })
 
 	// Missing rows hide no other revocation, whether they are in the middle or at the end.
-	pgtest.Exec(t, conn, `begin; select fanfare.revoke(s) from unnest(array['lost', 'carol', 'lost']) s;
-		select fanfare._flush_stream('fanfare.revocations', '', 60000); delete from fanfare.channel_frames where payload = 'lost'; commit`)
+	pgtest.Exec(t, conn, `begin; set local search_path = fanfare; select revoke(s) from unnest(array['lost', 'carol', 'lost']) s;
+		select _publish_revocations(60000) from generate_series(1, 5); delete from channel_frames where payload = 'lost'; commit`)
 	for _, address := range []string{fx.replica.HTTP, fx.edge.HTTP} {
 		testenv.Eventually(t, "carol to be rejected", func() bool { return fx.revoked(address, carol) })
 	}
-	testenv.Eventually(t, "both to log both losses", func() bool { return len(fx.logs.Lines("revocations were deleted")) == 4 })
+	testenv.Eventually(t, "both to log the loss", func() bool { return len(fx.logs.Lines("revocations were deleted")) == 2 })
 	time.Sleep(revocationMaxAge)
 	testenv.Eventually(t, "both to be ready", func() bool { return fx.ready(fx.replica.HTTP) && fx.ready(fx.edge.HTTP) })
 

@@ -122,7 +122,9 @@ func Start(t testing.TB, storeURL string, options ...func(*Config)) *Replica {
 	t.Cleanup(func() { assert.NoError(t, r.Stop(), "replica %s", r.Instance) })
 	_, err = r.Bus.Ensure(ctx)
 	require.NoError(t, err, "replica %s is not listening", r.Instance)
-	testenv.Eventually(t, "revocations are loaded", func() bool { return !r.Server.Revocations().Stale(time.Now()) })
+	if cfg.Service.Verifier != nil || cfg.Service.Revocations != nil {
+		testenv.Eventually(t, "revocations are loaded", func() bool { return !r.Server.Revocations().Stale(time.Now()) })
+	}
 	return r
 }
 

@@ -7,6 +7,27 @@ create or replace function _envelope_count() returns bigint language sql volatil
   select coalesce(nullif(current_setting('fanfare.envelopes', true), ''), '0')::bigint
 $$;
 
+-- Reports whether the server allows prepared transactions. The setting cannot change while a session
+-- lasts, so the function is immutable, and the planner removes the branches that depend on it.
+create or replace function _may_prepare() returns boolean language sql immutable as $$
+  select current_setting('max_prepared_transactions') <> '0'
+$$;
+
+create or replace function _has_unannounced_revocations() returns boolean
+language plpgsql volatile set enable_seqscan = off set enable_bitmapscan = off as $$
+begin
+  return exists (select from pending_revocations where unannounced);
+end $$;
+
+-- Returns 'on' if an envelope can precede the announcement of a revocation that commits with it or
+-- before it, and otherwise null or ''. An application can call revoke after it has published, and a
+-- prepared transaction announces nothing. The planner inlines this function.
+create or replace function _may_hide_revocation() returns text language sql volatile as $$
+  select case when _may_prepare() and current_setting('fanfare.application', true) is distinct from 'on'
+              then case when _has_unannounced_revocations() then 'on' end
+              else current_setting('fanfare.application', true) end
+$$;
+
 -- Sends entries in one envelope. The envelope's index within the transaction lets listeners
 -- detect replay attacks and stops PostgreSQL from deduplicating equal payloads. The nested
 -- sha256 calls compute an HMAC. See listener.Envelope for the format.
@@ -14,7 +35,8 @@ create or replace function _send_envelope(c announcement_config, p_origin bigint
 language plpgsql volatile as $$
 declare
   v_index   pg_catalog.text := set_config('fanfare.envelopes', (_envelope_count() + 1)::text, true);
-  v_body    pg_catalog.text := concat_ws(E'\t', p_origin, pg_backend_pid(), pg_current_xact_id(), v_index) || E'\n' || p_entries;
+  v_body    pg_catalog.text := concat_ws(E'\t', p_origin, pg_backend_pid(), pg_current_xact_id(), v_index,
+                                         _may_hide_revocation()) || E'\n' || p_entries;
   v_ignored pg_catalog.text; -- assigning a result is cheaper than PERFORM
 begin
   v_ignored := pg_notify(_notify_channel(c),

@@ -10,3 +10,30 @@ create table retired_channels (
   name    text collate "C" primary key,
   retired timestamptz not null
 );
+
+-- Revocations from the SQL function revoke, until the sequencer moves them into their stream; see
+-- 78_revoke.sql.
+create table pending_revocations (
+  xid         xid8    not null default pg_current_xact_id(), -- the caller's top-level transaction
+  id          bigint  generated always as identity,
+  created     timestamptz not null default clock_timestamp(),
+  unannounced boolean not null default false, -- the transaction could not notify
+  headers     jsonb   not null,
+  subject     bytea   not null,
+  primary key (xid, id)
+) with (vacuum_truncate = false, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 2000);
+create index pending_revocations_unannounced on pending_revocations (id) where unannounced;
+
+-- The latest revocation of each subject that retention has trimmed from that stream. Rows are never
+-- deleted, because a token can last for any time. A subject can be too long for an index.
+create table old_revocations (
+  subject_hash bytea primary key, -- SHA-256
+  created      timestamptz not null
+);
+create index old_revocations_created on old_revocations (created);
+
+-- Earlier versions queued revocations in the outbox, where they could also become dead letters.
+with queued as (delete from outbox where scope = '' and channel = 'fanfare.revocations' returning *),
+     rejected as (delete from dead_letters where channel = 'fanfare.revocations' returning *)
+insert into pending_revocations (created, headers, subject)
+select created, headers, payload from queued union all select created, headers, payload from rejected order by created;

@@ -1,4 +1,4 @@
--- The expressions that load.sql, page.sql and changed.sql share, in the syntax of text/template.
+-- The expressions that the other queries of streams share, in the syntax of text/template.
 -- In all of them, s is a row of stream_states.
 
 -- The first columns of a rowServer: whether the server is in recovery, and its origin.

@@ -91,7 +91,7 @@ func (a *authorizer) verifyRequest(r *http.Request, verifyURL func() (sse.Grant,
 		seconds, _ := strconv.ParseInt(query.Get("issued"), 10, 64) // 0 precedes every revocation
 		subject := query.Get("subject")
 		issued := time.Unix(seconds, 0)
-		if err := a.revocations.Check(subject, issued); err != nil {
+		if err := a.revocations.Admit(r.Context(), subject, issued); err != nil {
 			err = toRejection(err)
 			if rejection, ok := errors.AsType[*sse.Rejection](err); ok && seconds == 0 {
 				rejection.Message = noIssueTimeInURL
@@ -184,7 +184,7 @@ func (a *authorizer) authenticate(r *http.Request) (*auth.Identity, error) {
 func (a *authorizer) verify(ctx context.Context, token string) (*auth.Identity, error) {
 	identity, err := a.verifier.Verify(ctx, token)
 	if err == nil {
-		err = a.revocations.Check(identity.Subject, identity.Issued)
+		err = a.revocations.Admit(ctx, identity.Subject, identity.Issued)
 	}
 	return identity, toRejection(err)
 }

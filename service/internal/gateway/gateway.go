@@ -427,6 +427,9 @@ type Backend struct {
 // AttachServer starts serving event streams, RPCs and the console from backend.
 func (g *Gateway) AttachServer(backend Backend) error {
 	g.config.Revocations = backend.Service.Revocations()
+	if g.config.Signer != nil {
+		backend.Service.RequireRevocations()
+	}
 	g.config.Loops = backend.Loops
 	g.inProcessListener = bufconn.Listen(inProcessBufferBytes)
 	dial := func(ctx context.Context) (net.Conn, error) {

@@ -20,7 +20,7 @@ const (
 	// MaxMessageBytes is the largest message, excluding its Suffix, that may be in flight
 	// together with others. A larger message is sent alone.
 	MaxMessageBytes = 16 << 10
-	// MaxSuffixBytes is the largest Message.Suffix that a Stream may send.
+	// MaxSuffixBytes is the largest Message.Suffix that a Stream may leave out of a message's size.
 	MaxSuffixBytes = 64
 	// MaxInFlight is the maximum number of unwritten messages per Stream.
 	MaxInFlight = 4

@@ -97,6 +97,11 @@ const (
 	ErrorReason_ERROR_REASON_UNAUTHENTICATED ErrorReason = 19
 	// UNAUTHENTICATED: the token has expired. Expiry also ends streaming calls in
 	// progress. Get a new token and resume from the last position.
+	//
+	// If the token was revoked, the ErrorInfo metadata entry "revoked" is "true". Wait for any
+	// RetryInfo before getting the new token. If that token is rejected too, without RetryInfo,
+	// its issuer may backdate "iat". Then wait for the milliseconds in the entry
+	// "reissue_in_ms" and get another, or give up if there is no such entry.
 	ErrorReason_ERROR_REASON_TOKEN_EXPIRED ErrorReason = 20
 	// PERMISSION_DENIED: the credential is valid but lacks the required permission.
 	ErrorReason_ERROR_REASON_PERMISSION_DENIED ErrorReason = 21
@@ -1201,9 +1206,13 @@ type SubscribeRequest struct {
 	//
 	// With authentication, the name is the token's subject and may be left empty. To change
 	// the info, start another subscription; the latest one wins.
-	Join          *Member `protobuf:"bytes,7,opt,name=join,proto3" json:"join,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Join *Member `protobuf:"bytes,7,opt,name=join,proto3" json:"join,omitempty"`
+	// For a relay that serves its own users from this call: responses then carry a RevocationReport
+	// when tokens are revoked, and the call pauses while the server cannot read the revocations. In
+	// a Session, this applies to the rest of the call.
+	ReportRevocations bool `protobuf:"varint,9,opt,name=report_revocations,json=reportRevocations,proto3" json:"report_revocations,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *SubscribeRequest) Reset() {
@@ -1307,6 +1316,13 @@ func (x *SubscribeRequest) GetJoin() *Member {
 		return x.Join
 	}
 	return nil
+}
+
+func (x *SubscribeRequest) GetReportRevocations() bool {
+	if x != nil {
+		return x.ReportRevocations
+	}
+	return false
 }
 
 type isSubscribeRequest_Start interface {
@@ -1437,7 +1453,9 @@ type SubscribeResponse struct {
 	//
 	// The token covers all of the response's frames. If you pass frames on one at a time, as in
 	// server-sent events, identify each by its own position instead.
-	ResumeToken   string `protobuf:"bytes,12,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
+	ResumeToken string `protobuf:"bytes,12,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
+	// Set only with SubscribeRequest.report_revocations.
+	Revocations   *RevocationReport `protobuf:"bytes,14,opt,name=revocations,proto3" json:"revocations,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1554,6 +1572,13 @@ func (x *SubscribeResponse) GetResumeToken() string {
 		return x.ResumeToken
 	}
 	return ""
+}
+
+func (x *SubscribeResponse) GetRevocations() *RevocationReport {
+	if x != nil {
+		return x.Revocations
+	}
+	return nil
 }
 
 type isSubscribeResponse_Notice interface {
@@ -2434,6 +2459,8 @@ type SessionResponse struct {
 	// SessionCredit on the same call, once you have handled the frames. It is 0 for notices and
 	// for subscriptions without a credit limit.
 	CreditUsed uint64 `protobuf:"varint,13,opt,name=credit_used,json=creditUsed,proto3" json:"credit_used,omitempty"`
+	// As in SubscribeResponse. It concerns the whole session, and costs no credit.
+	Revocations *RevocationReport `protobuf:"bytes,14,opt,name=revocations,proto3" json:"revocations,omitempty"`
 	// The subscriptions that this response applies to, without duplicates. Empty means
 	// all.
 	SubscriptionIds []uint32 `protobuf:"varint,15,rep,packed,name=subscription_ids,json=subscriptionIds,proto3" json:"subscription_ids,omitempty"`
@@ -2587,6 +2614,13 @@ func (x *SessionResponse) GetCreditUsed() uint64 {
 		return x.CreditUsed
 	}
 	return 0
+}
+
+func (x *SessionResponse) GetRevocations() *RevocationReport {
+	if x != nil {
+		return x.Revocations
+	}
+	return nil
 }
 
 func (x *SessionResponse) GetSubscriptionIds() []uint32 {
@@ -2811,9 +2845,11 @@ type WatchRequest struct {
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// 0 to 255 bytes of UTF-8 without control characters. No character is special, not even "*".
 	// Empty selects every stream of the channel.
-	ScopePrefix   string `protobuf:"bytes,2,opt,name=scope_prefix,json=scopePrefix,proto3" json:"scope_prefix,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ScopePrefix string `protobuf:"bytes,2,opt,name=scope_prefix,json=scopePrefix,proto3" json:"scope_prefix,omitempty"`
+	// As in SubscribeRequest.
+	ReportRevocations bool `protobuf:"varint,3,opt,name=report_revocations,json=reportRevocations,proto3" json:"report_revocations,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *WatchRequest) Reset() {
@@ -2860,6 +2896,13 @@ func (x *WatchRequest) GetScopePrefix() string {
 	return ""
 }
 
+func (x *WatchRequest) GetReportRevocations() bool {
+	if x != nil {
+		return x.ReportRevocations
+	}
+	return false
+}
+
 // WatchResponse holds changes, a notice or both. The changes come first. Clients must ignore a
 // notice that they do not know.
 type WatchResponse struct {
@@ -2874,7 +2917,9 @@ type WatchResponse struct {
 	//	*WatchResponse_Heartbeat
 	//	*WatchResponse_Status
 	//	*WatchResponse_Reconnect
-	Notice        isWatchResponse_Notice `protobuf_oneof:"notice"`
+	Notice isWatchResponse_Notice `protobuf_oneof:"notice"`
+	// As in SubscribeResponse.
+	Revocations   *RevocationReport `protobuf:"bytes,14,opt,name=revocations,proto3" json:"revocations,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2955,6 +3000,13 @@ func (x *WatchResponse) GetReconnect() *Reconnect {
 		if x, ok := x.Notice.(*WatchResponse_Reconnect); ok {
 			return x.Reconnect
 		}
+	}
+	return nil
+}
+
+func (x *WatchResponse) GetRevocations() *RevocationReport {
+	if x != nil {
+		return x.Revocations
 	}
 	return nil
 }
@@ -4592,7 +4644,7 @@ type DeadLetter struct {
 	// When the frame became a dead letter.
 	Rejected *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=rejected,proto3" json:"rejected,omitempty"`
 	// True if the SQL function resend is the remedy, once the cause is fixed. False if the
-	// stream was sealed, and for table changes and revocations, which must be repeated instead.
+	// stream was sealed, and for table changes, which must be repeated instead.
 	Resendable    bool `protobuf:"varint,6,opt,name=resendable,proto3" json:"resendable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4896,8 +4948,8 @@ func (x *RevokeRequest) GetSubject() string {
 // RevokeResponse is the response from Revoke.
 type RevokeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The revocation holds at least until this time. A token that is still valid then works
-	// again.
+	// The subject's tokens without the claim "iat", even new ones, are refused until this time, and
+	// then work again. Other revoked tokens never do.
 	Until         *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=until,proto3" json:"until,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4940,6 +4992,366 @@ func (x *RevokeResponse) GetUntil() *timestamppb.Timestamp {
 	return nil
 }
 
+// Revocation revokes a subject's tokens. It can be reported again, with a later time.
+type Revocation struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The "sub" claim of the tokens.
+	Subject string `protobuf:"bytes,1,opt,name=subject,proto3" json:"subject,omitempty"`
+	// Tokens that were issued up to two seconds after this time are revoked.
+	Created *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=created,proto3" json:"created,omitempty"`
+	// As in RevokeResponse.
+	Until         *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=until,proto3" json:"until,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Revocation) Reset() {
+	*x = Revocation{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[62]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Revocation) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Revocation) ProtoMessage() {}
+
+func (x *Revocation) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[62]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Revocation.ProtoReflect.Descriptor instead.
+func (*Revocation) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{62}
+}
+
+func (x *Revocation) GetSubject() string {
+	if x != nil {
+		return x.Subject
+	}
+	return ""
+}
+
+func (x *Revocation) GetCreated() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Created
+	}
+	return nil
+}
+
+func (x *Revocation) GetUntil() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Until
+	}
+	return nil
+}
+
+// RevocationReport tells a relay about revocations. Apply it before the rest of its response. Each
+// revocation is reported no later than the first frame that committed with it or afterwards.
+type RevocationReport struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The revocations since the call's previous report. They are listed only if they are few and the
+	// token has the edge permission.
+	Listed []*Revocation `protobuf:"bytes,1,rep,name=listed,proto3" json:"listed,omitempty"`
+	// True if there are revocations that this call has not listed and will not list.
+	Incomplete bool `protobuf:"varint,2,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
+	// The time of the newest revocation so far, or 1970 if there is none. It is set only in the call's
+	// first report, which is always incomplete.
+	Newest        *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=newest,proto3" json:"newest,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RevocationReport) Reset() {
+	*x = RevocationReport{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[63]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RevocationReport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RevocationReport) ProtoMessage() {}
+
+func (x *RevocationReport) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[63]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RevocationReport.ProtoReflect.Descriptor instead.
+func (*RevocationReport) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{63}
+}
+
+func (x *RevocationReport) GetListed() []*Revocation {
+	if x != nil {
+		return x.Listed
+	}
+	return nil
+}
+
+func (x *RevocationReport) GetIncomplete() bool {
+	if x != nil {
+		return x.Incomplete
+	}
+	return false
+}
+
+func (x *RevocationReport) GetNewest() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Newest
+	}
+	return nil
+}
+
+// ReadRevocationsRequest is the request for ReadRevocations.
+type ReadRevocationsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// From the previous response of any replica. Empty selects all recent revocations.
+	Cursor        string `protobuf:"bytes,1,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadRevocationsRequest) Reset() {
+	*x = ReadRevocationsRequest{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[64]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadRevocationsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadRevocationsRequest) ProtoMessage() {}
+
+func (x *ReadRevocationsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[64]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadRevocationsRequest.ProtoReflect.Descriptor instead.
+func (*ReadRevocationsRequest) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{64}
+}
+
+func (x *ReadRevocationsRequest) GetCursor() string {
+	if x != nil {
+		return x.Cursor
+	}
+	return ""
+}
+
+// ReadRevocationsResponse is the response from ReadRevocations.
+type ReadRevocationsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The revocations after the request's cursor, in no particular order.
+	Revocations []*Revocation `protobuf:"bytes,1,rep,name=revocations,proto3" json:"revocations,omitempty"`
+	// An opaque value for the next request.
+	Cursor string `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// True if more revocations follow.
+	More bool `protobuf:"varint,3,opt,name=more,proto3" json:"more,omitempty"`
+	// The time of the newest old revocation. Unset if there is none.
+	NewestOld *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=newest_old,json=newestOld,proto3" json:"newest_old,omitempty"`
+	// True if revocations up to newest_old may have become old before they were read.
+	Restarted bool `protobuf:"varint,5,opt,name=restarted,proto3" json:"restarted,omitempty"`
+	// True if revocations have been deleted from the store by hand.
+	Lost          bool `protobuf:"varint,6,opt,name=lost,proto3" json:"lost,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadRevocationsResponse) Reset() {
+	*x = ReadRevocationsResponse{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[65]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadRevocationsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadRevocationsResponse) ProtoMessage() {}
+
+func (x *ReadRevocationsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[65]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadRevocationsResponse.ProtoReflect.Descriptor instead.
+func (*ReadRevocationsResponse) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{65}
+}
+
+func (x *ReadRevocationsResponse) GetRevocations() []*Revocation {
+	if x != nil {
+		return x.Revocations
+	}
+	return nil
+}
+
+func (x *ReadRevocationsResponse) GetCursor() string {
+	if x != nil {
+		return x.Cursor
+	}
+	return ""
+}
+
+func (x *ReadRevocationsResponse) GetMore() bool {
+	if x != nil {
+		return x.More
+	}
+	return false
+}
+
+func (x *ReadRevocationsResponse) GetNewestOld() *timestamppb.Timestamp {
+	if x != nil {
+		return x.NewestOld
+	}
+	return nil
+}
+
+func (x *ReadRevocationsResponse) GetRestarted() bool {
+	if x != nil {
+		return x.Restarted
+	}
+	return false
+}
+
+func (x *ReadRevocationsResponse) GetLost() bool {
+	if x != nil {
+		return x.Lost
+	}
+	return false
+}
+
+// GetOldRevocationsRequest is the request for GetOldRevocations.
+type GetOldRevocationsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Up to 100 subjects.
+	Subjects      []string `protobuf:"bytes,1,rep,name=subjects,proto3" json:"subjects,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetOldRevocationsRequest) Reset() {
+	*x = GetOldRevocationsRequest{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[66]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetOldRevocationsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetOldRevocationsRequest) ProtoMessage() {}
+
+func (x *GetOldRevocationsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[66]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetOldRevocationsRequest.ProtoReflect.Descriptor instead.
+func (*GetOldRevocationsRequest) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{66}
+}
+
+func (x *GetOldRevocationsRequest) GetSubjects() []string {
+	if x != nil {
+		return x.Subjects
+	}
+	return nil
+}
+
+// GetOldRevocationsResponse is the response from GetOldRevocations.
+type GetOldRevocationsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The latest old revocation of each subject that has one, without "until".
+	Revocations   []*Revocation `protobuf:"bytes,1,rep,name=revocations,proto3" json:"revocations,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetOldRevocationsResponse) Reset() {
+	*x = GetOldRevocationsResponse{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[67]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetOldRevocationsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetOldRevocationsResponse) ProtoMessage() {}
+
+func (x *GetOldRevocationsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[67]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetOldRevocationsResponse.ProtoReflect.Descriptor instead.
+func (*GetOldRevocationsResponse) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{67}
+}
+
+func (x *GetOldRevocationsResponse) GetRevocations() []*Revocation {
+	if x != nil {
+		return x.Revocations
+	}
+	return nil
+}
+
 // GetPresenceRequest is the request for GetPresence.
 type GetPresenceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4953,7 +5365,7 @@ type GetPresenceRequest struct {
 
 func (x *GetPresenceRequest) Reset() {
 	*x = GetPresenceRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[62]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4965,7 +5377,7 @@ func (x *GetPresenceRequest) String() string {
 func (*GetPresenceRequest) ProtoMessage() {}
 
 func (x *GetPresenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[62]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4978,7 +5390,7 @@ func (x *GetPresenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPresenceRequest.ProtoReflect.Descriptor instead.
 func (*GetPresenceRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{62}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *GetPresenceRequest) GetChannel() string {
@@ -5008,7 +5420,7 @@ type GetPresenceResponse struct {
 
 func (x *GetPresenceResponse) Reset() {
 	*x = GetPresenceResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[63]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5020,7 +5432,7 @@ func (x *GetPresenceResponse) String() string {
 func (*GetPresenceResponse) ProtoMessage() {}
 
 func (x *GetPresenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[63]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5033,7 +5445,7 @@ func (x *GetPresenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPresenceResponse.ProtoReflect.Descriptor instead.
 func (*GetPresenceResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{63}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *GetPresenceResponse) GetMembers() []*Member {
@@ -5065,7 +5477,7 @@ type ReportPresenceRequest struct {
 
 func (x *ReportPresenceRequest) Reset() {
 	*x = ReportPresenceRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[64]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5077,7 +5489,7 @@ func (x *ReportPresenceRequest) String() string {
 func (*ReportPresenceRequest) ProtoMessage() {}
 
 func (x *ReportPresenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[64]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5090,7 +5502,7 @@ func (x *ReportPresenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportPresenceRequest.ProtoReflect.Descriptor instead.
 func (*ReportPresenceRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{64}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ReportPresenceRequest) GetHolder() uint64 {
@@ -5131,7 +5543,7 @@ type PresenceChange struct {
 
 func (x *PresenceChange) Reset() {
 	*x = PresenceChange{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[65]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5143,7 +5555,7 @@ func (x *PresenceChange) String() string {
 func (*PresenceChange) ProtoMessage() {}
 
 func (x *PresenceChange) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[65]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5156,7 +5568,7 @@ func (x *PresenceChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PresenceChange.ProtoReflect.Descriptor instead.
 func (*PresenceChange) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{65}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *PresenceChange) GetChannel() string {
@@ -5198,7 +5610,7 @@ type ReportPresenceResponse struct {
 
 func (x *ReportPresenceResponse) Reset() {
 	*x = ReportPresenceResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[66]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5210,7 +5622,7 @@ func (x *ReportPresenceResponse) String() string {
 func (*ReportPresenceResponse) ProtoMessage() {}
 
 func (x *ReportPresenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[66]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5223,7 +5635,7 @@ func (x *ReportPresenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportPresenceResponse.ProtoReflect.Descriptor instead.
 func (*ReportPresenceResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{66}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ReportPresenceResponse) GetRejected() []uint32 {
@@ -5308,7 +5720,7 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x06reason\x18\x03 \x01(\x0e2\x17.fanfare.v1.ErrorReasonR\x06reason\x12\x14\n" +
 	"\x05field\x18\x04 \x01(\tR\x05field\x120\n" +
 	"\bposition\x18\x05 \x01(\v2\x14.fanfare.v1.PositionR\bposition\x124\n" +
-	"\bretry_in\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\aretryIn\"\x8c\x02\n" +
+	"\bretry_in\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\aretryIn\"\xbb\x02\n" +
 	"\x10SubscribeRequest\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
 	"\x05scope\x18\x02 \x01(\tR\x05scope\x12\x18\n" +
@@ -5317,11 +5729,12 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x05after\x18\x05 \x01(\v2\x14.fanfare.v1.PositionH\x00R\x05after\x12\x14\n" +
 	"\x04last\x18\x06 \x01(\x04H\x00R\x04last\x12#\n" +
 	"\fresume_token\x18\b \x01(\tH\x00R\vresumeToken\x12&\n" +
-	"\x04join\x18\a \x01(\v2\x12.fanfare.v1.MemberR\x04joinB\a\n" +
+	"\x04join\x18\a \x01(\v2\x12.fanfare.v1.MemberR\x04join\x12-\n" +
+	"\x12report_revocations\x18\t \x01(\bR\x11reportRevocationsB\a\n" +
 	"\x05start\"0\n" +
 	"\x06Member\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
-	"\x04info\x18\x02 \x01(\tR\x04info\"\xdb\x03\n" +
+	"\x04info\x18\x02 \x01(\tR\x04info\"\x9b\x04\n" +
 	"\x11SubscribeResponse\x12)\n" +
 	"\x06frames\x18\x01 \x03(\v2\x11.fanfare.v1.FrameR\x06frames\x128\n" +
 	"\n" +
@@ -5333,7 +5746,8 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x06status\x18\x06 \x01(\v2\x12.fanfare.v1.StatusH\x00R\x06status\x12,\n" +
 	"\x06closed\x18\a \x01(\v2\x12.fanfare.v1.ClosedH\x00R\x06closed\x125\n" +
 	"\treconnect\x18\b \x01(\v2\x15.fanfare.v1.ReconnectH\x00R\treconnect\x12!\n" +
-	"\fresume_token\x18\f \x01(\tR\vresumeTokenB\b\n" +
+	"\fresume_token\x18\f \x01(\tR\vresumeToken\x12>\n" +
+	"\vrevocations\x18\x0e \x01(\v2\x1c.fanfare.v1.RevocationReportR\vrevocationsB\b\n" +
 	"\x06noticeJ\x04\b\t\x10\fJ\x04\b\r\x10\x0eJ\x04\b\x0f\x10\x10\"\xef\x01\n" +
 	"\n" +
 	"Subscribed\x12(\n" +
@@ -5379,7 +5793,7 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x0fsubscription_id\x18\x01 \x01(\rR\x0esubscriptionId\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"+\n" +
 	"\x13SessionAuthenticate\x12\x14\n" +
-	"\x05token\x18\x01 \x01(\tR\x05token\"\xc1\x05\n" +
+	"\x05token\x18\x01 \x01(\tR\x05token\"\x81\x06\n" +
 	"\x0fSessionResponse\x12)\n" +
 	"\x06frames\x18\x01 \x03(\v2\x11.fanfare.v1.FrameR\x06frames\x128\n" +
 	"\n" +
@@ -5397,23 +5811,26 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\rauthenticated\x18\v \x01(\v2\x19.fanfare.v1.AuthenticatedH\x00R\rauthenticated\x12!\n" +
 	"\fresume_token\x18\f \x01(\tR\vresumeToken\x12\x1f\n" +
 	"\vcredit_used\x18\r \x01(\x04R\n" +
-	"creditUsed\x12)\n" +
+	"creditUsed\x12>\n" +
+	"\vrevocations\x18\x0e \x01(\v2\x1c.fanfare.v1.RevocationReportR\vrevocations\x12)\n" +
 	"\x10subscription_ids\x18\x0f \x03(\rR\x0fsubscriptionIdsB\b\n" +
 	"\x06notice\"\x0e\n" +
 	"\fUnsubscribed\"E\n" +
 	"\rAuthenticated\x124\n" +
 	"\aexpires\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\aexpires\"0\n" +
 	"\x05Ended\x12'\n" +
-	"\x05error\x18\x01 \x01(\v2\x11.fanfare.v1.ErrorR\x05error\"K\n" +
+	"\x05error\x18\x01 \x01(\v2\x11.fanfare.v1.ErrorR\x05error\"z\n" +
 	"\fWatchRequest\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12!\n" +
-	"\fscope_prefix\x18\x02 \x01(\tR\vscopePrefix\"\x96\x02\n" +
+	"\fscope_prefix\x18\x02 \x01(\tR\vscopePrefix\x12-\n" +
+	"\x12report_revocations\x18\x03 \x01(\bR\x11reportRevocations\"\xd6\x02\n" +
 	"\rWatchResponse\x121\n" +
 	"\achanges\x18\x01 \x03(\v2\x17.fanfare.v1.WatchChangeR\achanges\x12,\n" +
 	"\x06synced\x18\x02 \x01(\v2\x12.fanfare.v1.SyncedH\x00R\x06synced\x125\n" +
 	"\theartbeat\x18\x03 \x01(\v2\x15.fanfare.v1.HeartbeatH\x00R\theartbeat\x12,\n" +
 	"\x06status\x18\x04 \x01(\v2\x12.fanfare.v1.StatusH\x00R\x06status\x125\n" +
-	"\treconnect\x18\x05 \x01(\v2\x15.fanfare.v1.ReconnectH\x00R\treconnectB\b\n" +
+	"\treconnect\x18\x05 \x01(\v2\x15.fanfare.v1.ReconnectH\x00R\treconnect\x12>\n" +
+	"\vrevocations\x18\x0e \x01(\v2\x1c.fanfare.v1.RevocationReportR\vrevocationsB\b\n" +
 	"\x06notice\"o\n" +
 	"\vWatchChange\x12'\n" +
 	"\x05frame\x18\x01 \x01(\v2\x11.fanfare.v1.FrameR\x05frame\x12\x14\n" +
@@ -5540,7 +5957,32 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\rRevokeRequest\x12\x18\n" +
 	"\asubject\x18\x01 \x01(\tR\asubject\"B\n" +
 	"\x0eRevokeResponse\x120\n" +
-	"\x05until\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"D\n" +
+	"\x05until\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"\x8e\x01\n" +
+	"\n" +
+	"Revocation\x12\x18\n" +
+	"\asubject\x18\x01 \x01(\tR\asubject\x124\n" +
+	"\acreated\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\acreated\x120\n" +
+	"\x05until\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"\x96\x01\n" +
+	"\x10RevocationReport\x12.\n" +
+	"\x06listed\x18\x01 \x03(\v2\x16.fanfare.v1.RevocationR\x06listed\x12\x1e\n" +
+	"\n" +
+	"incomplete\x18\x02 \x01(\bR\n" +
+	"incomplete\x122\n" +
+	"\x06newest\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x06newest\"0\n" +
+	"\x16ReadRevocationsRequest\x12\x16\n" +
+	"\x06cursor\x18\x01 \x01(\tR\x06cursor\"\xec\x01\n" +
+	"\x17ReadRevocationsResponse\x128\n" +
+	"\vrevocations\x18\x01 \x03(\v2\x16.fanfare.v1.RevocationR\vrevocations\x12\x16\n" +
+	"\x06cursor\x18\x02 \x01(\tR\x06cursor\x12\x12\n" +
+	"\x04more\x18\x03 \x01(\bR\x04more\x129\n" +
+	"\n" +
+	"newest_old\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\tnewestOld\x12\x1c\n" +
+	"\trestarted\x18\x05 \x01(\bR\trestarted\x12\x12\n" +
+	"\x04lost\x18\x06 \x01(\bR\x04lost\"6\n" +
+	"\x18GetOldRevocationsRequest\x12\x1a\n" +
+	"\bsubjects\x18\x01 \x03(\tR\bsubjects\"U\n" +
+	"\x19GetOldRevocationsResponse\x128\n" +
+	"\vrevocations\x18\x01 \x03(\v2\x16.fanfare.v1.RevocationR\vrevocations\"D\n" +
 	"\x12GetPresenceRequest\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
 	"\x05scope\x18\x02 \x01(\tR\x05scope\"u\n" +
@@ -5598,7 +6040,7 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x18STREAM_ORDER_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14STREAM_ORDER_UPDATED\x10\x01\x12\x1c\n" +
 	"\x18STREAM_ORDER_SUBSCRIBERS\x10\x02\x12\x17\n" +
-	"\x13STREAM_ORDER_BEHIND\x10\x032\x9a\f\n" +
+	"\x13STREAM_ORDER_BEHIND\x10\x032\xd8\r\n" +
 	"\x0eFanfareService\x12B\n" +
 	"\aPublish\x12\x1a.fanfare.v1.PublishRequest\x1a\x1b.fanfare.v1.PublishResponse\x12Q\n" +
 	"\fPublishBatch\x12\x1f.fanfare.v1.PublishBatchRequest\x1a .fanfare.v1.PublishBatchResponse\x12^\n" +
@@ -5620,7 +6062,9 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\tGetPolicy\x12\x1c.fanfare.v1.GetPolicyRequest\x1a\x1d.fanfare.v1.GetPolicyResponse\x12Q\n" +
 	"\fListPolicies\x12\x1f.fanfare.v1.ListPoliciesRequest\x1a .fanfare.v1.ListPoliciesResponse\x12H\n" +
 	"\tSetPolicy\x12\x1c.fanfare.v1.SetPolicyRequest\x1a\x1d.fanfare.v1.SetPolicyResponse\x12?\n" +
-	"\x06Revoke\x12\x19.fanfare.v1.RevokeRequest\x1a\x1a.fanfare.v1.RevokeResponse\x12N\n" +
+	"\x06Revoke\x12\x19.fanfare.v1.RevokeRequest\x1a\x1a.fanfare.v1.RevokeResponse\x12Z\n" +
+	"\x0fReadRevocations\x12\".fanfare.v1.ReadRevocationsRequest\x1a#.fanfare.v1.ReadRevocationsResponse\x12`\n" +
+	"\x11GetOldRevocations\x12$.fanfare.v1.GetOldRevocationsRequest\x1a%.fanfare.v1.GetOldRevocationsResponse\x12N\n" +
 	"\vGetPresence\x12\x1e.fanfare.v1.GetPresenceRequest\x1a\x1f.fanfare.v1.GetPresenceResponse\x12W\n" +
 	"\x0eReportPresence\x12!.fanfare.v1.ReportPresenceRequest\x1a\".fanfare.v1.ReportPresenceResponseBg\n" +
 	"\rio.fanfare.v1B\fFanfareProtoP\x01Z9github.com/fanfare-io/fanfare/gen/go/fanfare/v1;fanfarev1\xaa\x02\n" +
@@ -5639,89 +6083,95 @@ func file_fanfare_v1_fanfare_proto_rawDescGZIP() []byte {
 }
 
 var file_fanfare_v1_fanfare_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_fanfare_v1_fanfare_proto_msgTypes = make([]protoimpl.MessageInfo, 69)
+var file_fanfare_v1_fanfare_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
 var file_fanfare_v1_fanfare_proto_goTypes = []any{
-	(ErrorReason)(0),                // 0: fanfare.v1.ErrorReason
-	(GapReason)(0),                  // 1: fanfare.v1.GapReason
-	(StreamOrder)(0),                // 2: fanfare.v1.StreamOrder
-	(*Position)(nil),                // 3: fanfare.v1.Position
-	(*Frame)(nil),                   // 4: fanfare.v1.Frame
-	(*FrameInput)(nil),              // 5: fanfare.v1.FrameInput
-	(*PublishRequest)(nil),          // 6: fanfare.v1.PublishRequest
-	(*PublishResponse)(nil),         // 7: fanfare.v1.PublishResponse
-	(*PublishBatchRequest)(nil),     // 8: fanfare.v1.PublishBatchRequest
-	(*PublishBatchResponse)(nil),    // 9: fanfare.v1.PublishBatchResponse
-	(*PublishPipelineRequest)(nil),  // 10: fanfare.v1.PublishPipelineRequest
-	(*PublishPipelineResponse)(nil), // 11: fanfare.v1.PublishPipelineResponse
-	(*Error)(nil),                   // 12: fanfare.v1.Error
-	(*SubscribeRequest)(nil),        // 13: fanfare.v1.SubscribeRequest
-	(*Member)(nil),                  // 14: fanfare.v1.Member
-	(*SubscribeResponse)(nil),       // 15: fanfare.v1.SubscribeResponse
-	(*Subscribed)(nil),              // 16: fanfare.v1.Subscribed
-	(*CaughtUp)(nil),                // 17: fanfare.v1.CaughtUp
-	(*Gap)(nil),                     // 18: fanfare.v1.Gap
-	(*Heartbeat)(nil),               // 19: fanfare.v1.Heartbeat
-	(*Status)(nil),                  // 20: fanfare.v1.Status
-	(*Closed)(nil),                  // 21: fanfare.v1.Closed
-	(*Reconnect)(nil),               // 22: fanfare.v1.Reconnect
-	(*SessionRequest)(nil),          // 23: fanfare.v1.SessionRequest
-	(*SessionSubscribe)(nil),        // 24: fanfare.v1.SessionSubscribe
-	(*SessionUnsubscribe)(nil),      // 25: fanfare.v1.SessionUnsubscribe
-	(*SessionCredit)(nil),           // 26: fanfare.v1.SessionCredit
-	(*SessionAuthenticate)(nil),     // 27: fanfare.v1.SessionAuthenticate
-	(*SessionResponse)(nil),         // 28: fanfare.v1.SessionResponse
-	(*Unsubscribed)(nil),            // 29: fanfare.v1.Unsubscribed
-	(*Authenticated)(nil),           // 30: fanfare.v1.Authenticated
-	(*Ended)(nil),                   // 31: fanfare.v1.Ended
-	(*WatchRequest)(nil),            // 32: fanfare.v1.WatchRequest
-	(*WatchResponse)(nil),           // 33: fanfare.v1.WatchResponse
-	(*WatchChange)(nil),             // 34: fanfare.v1.WatchChange
-	(*Synced)(nil),                  // 35: fanfare.v1.Synced
-	(*ConfirmWatchRequest)(nil),     // 36: fanfare.v1.ConfirmWatchRequest
-	(*ConfirmWatchResponse)(nil),    // 37: fanfare.v1.ConfirmWatchResponse
-	(*ReadFramesRequest)(nil),       // 38: fanfare.v1.ReadFramesRequest
-	(*ReadFramesResponse)(nil),      // 39: fanfare.v1.ReadFramesResponse
-	(*GetStreamRequest)(nil),        // 40: fanfare.v1.GetStreamRequest
-	(*GetStreamResponse)(nil),       // 41: fanfare.v1.GetStreamResponse
-	(*Stream)(nil),                  // 42: fanfare.v1.Stream
-	(*ListStreamsRequest)(nil),      // 43: fanfare.v1.ListStreamsRequest
-	(*ListStreamsResponse)(nil),     // 44: fanfare.v1.ListStreamsResponse
-	(*CloseStreamRequest)(nil),      // 45: fanfare.v1.CloseStreamRequest
-	(*CloseStreamResponse)(nil),     // 46: fanfare.v1.CloseStreamResponse
-	(*SealStreamRequest)(nil),       // 47: fanfare.v1.SealStreamRequest
-	(*SealStreamResponse)(nil),      // 48: fanfare.v1.SealStreamResponse
-	(*Policy)(nil),                  // 49: fanfare.v1.Policy
-	(*Bounds)(nil),                  // 50: fanfare.v1.Bounds
-	(*GetPolicyRequest)(nil),        // 51: fanfare.v1.GetPolicyRequest
-	(*GetPolicyResponse)(nil),       // 52: fanfare.v1.GetPolicyResponse
-	(*ListPoliciesRequest)(nil),     // 53: fanfare.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),    // 54: fanfare.v1.ListPoliciesResponse
-	(*SetPolicyRequest)(nil),        // 55: fanfare.v1.SetPolicyRequest
-	(*SetPolicyResponse)(nil),       // 56: fanfare.v1.SetPolicyResponse
-	(*GetOutboxRequest)(nil),        // 57: fanfare.v1.GetOutboxRequest
-	(*GetOutboxResponse)(nil),       // 58: fanfare.v1.GetOutboxResponse
-	(*DeadLetter)(nil),              // 59: fanfare.v1.DeadLetter
-	(*GetReplicaRequest)(nil),       // 60: fanfare.v1.GetReplicaRequest
-	(*GetReplicaResponse)(nil),      // 61: fanfare.v1.GetReplicaResponse
-	(*AwaitedStream)(nil),           // 62: fanfare.v1.AwaitedStream
-	(*RevokeRequest)(nil),           // 63: fanfare.v1.RevokeRequest
-	(*RevokeResponse)(nil),          // 64: fanfare.v1.RevokeResponse
-	(*GetPresenceRequest)(nil),      // 65: fanfare.v1.GetPresenceRequest
-	(*GetPresenceResponse)(nil),     // 66: fanfare.v1.GetPresenceResponse
-	(*ReportPresenceRequest)(nil),   // 67: fanfare.v1.ReportPresenceRequest
-	(*PresenceChange)(nil),          // 68: fanfare.v1.PresenceChange
-	(*ReportPresenceResponse)(nil),  // 69: fanfare.v1.ReportPresenceResponse
-	nil,                             // 70: fanfare.v1.Frame.HeadersEntry
-	nil,                             // 71: fanfare.v1.FrameInput.HeadersEntry
-	(*timestamppb.Timestamp)(nil),   // 72: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),     // 73: google.protobuf.Duration
-	(*fieldmaskpb.FieldMask)(nil),   // 74: google.protobuf.FieldMask
+	(ErrorReason)(0),                  // 0: fanfare.v1.ErrorReason
+	(GapReason)(0),                    // 1: fanfare.v1.GapReason
+	(StreamOrder)(0),                  // 2: fanfare.v1.StreamOrder
+	(*Position)(nil),                  // 3: fanfare.v1.Position
+	(*Frame)(nil),                     // 4: fanfare.v1.Frame
+	(*FrameInput)(nil),                // 5: fanfare.v1.FrameInput
+	(*PublishRequest)(nil),            // 6: fanfare.v1.PublishRequest
+	(*PublishResponse)(nil),           // 7: fanfare.v1.PublishResponse
+	(*PublishBatchRequest)(nil),       // 8: fanfare.v1.PublishBatchRequest
+	(*PublishBatchResponse)(nil),      // 9: fanfare.v1.PublishBatchResponse
+	(*PublishPipelineRequest)(nil),    // 10: fanfare.v1.PublishPipelineRequest
+	(*PublishPipelineResponse)(nil),   // 11: fanfare.v1.PublishPipelineResponse
+	(*Error)(nil),                     // 12: fanfare.v1.Error
+	(*SubscribeRequest)(nil),          // 13: fanfare.v1.SubscribeRequest
+	(*Member)(nil),                    // 14: fanfare.v1.Member
+	(*SubscribeResponse)(nil),         // 15: fanfare.v1.SubscribeResponse
+	(*Subscribed)(nil),                // 16: fanfare.v1.Subscribed
+	(*CaughtUp)(nil),                  // 17: fanfare.v1.CaughtUp
+	(*Gap)(nil),                       // 18: fanfare.v1.Gap
+	(*Heartbeat)(nil),                 // 19: fanfare.v1.Heartbeat
+	(*Status)(nil),                    // 20: fanfare.v1.Status
+	(*Closed)(nil),                    // 21: fanfare.v1.Closed
+	(*Reconnect)(nil),                 // 22: fanfare.v1.Reconnect
+	(*SessionRequest)(nil),            // 23: fanfare.v1.SessionRequest
+	(*SessionSubscribe)(nil),          // 24: fanfare.v1.SessionSubscribe
+	(*SessionUnsubscribe)(nil),        // 25: fanfare.v1.SessionUnsubscribe
+	(*SessionCredit)(nil),             // 26: fanfare.v1.SessionCredit
+	(*SessionAuthenticate)(nil),       // 27: fanfare.v1.SessionAuthenticate
+	(*SessionResponse)(nil),           // 28: fanfare.v1.SessionResponse
+	(*Unsubscribed)(nil),              // 29: fanfare.v1.Unsubscribed
+	(*Authenticated)(nil),             // 30: fanfare.v1.Authenticated
+	(*Ended)(nil),                     // 31: fanfare.v1.Ended
+	(*WatchRequest)(nil),              // 32: fanfare.v1.WatchRequest
+	(*WatchResponse)(nil),             // 33: fanfare.v1.WatchResponse
+	(*WatchChange)(nil),               // 34: fanfare.v1.WatchChange
+	(*Synced)(nil),                    // 35: fanfare.v1.Synced
+	(*ConfirmWatchRequest)(nil),       // 36: fanfare.v1.ConfirmWatchRequest
+	(*ConfirmWatchResponse)(nil),      // 37: fanfare.v1.ConfirmWatchResponse
+	(*ReadFramesRequest)(nil),         // 38: fanfare.v1.ReadFramesRequest
+	(*ReadFramesResponse)(nil),        // 39: fanfare.v1.ReadFramesResponse
+	(*GetStreamRequest)(nil),          // 40: fanfare.v1.GetStreamRequest
+	(*GetStreamResponse)(nil),         // 41: fanfare.v1.GetStreamResponse
+	(*Stream)(nil),                    // 42: fanfare.v1.Stream
+	(*ListStreamsRequest)(nil),        // 43: fanfare.v1.ListStreamsRequest
+	(*ListStreamsResponse)(nil),       // 44: fanfare.v1.ListStreamsResponse
+	(*CloseStreamRequest)(nil),        // 45: fanfare.v1.CloseStreamRequest
+	(*CloseStreamResponse)(nil),       // 46: fanfare.v1.CloseStreamResponse
+	(*SealStreamRequest)(nil),         // 47: fanfare.v1.SealStreamRequest
+	(*SealStreamResponse)(nil),        // 48: fanfare.v1.SealStreamResponse
+	(*Policy)(nil),                    // 49: fanfare.v1.Policy
+	(*Bounds)(nil),                    // 50: fanfare.v1.Bounds
+	(*GetPolicyRequest)(nil),          // 51: fanfare.v1.GetPolicyRequest
+	(*GetPolicyResponse)(nil),         // 52: fanfare.v1.GetPolicyResponse
+	(*ListPoliciesRequest)(nil),       // 53: fanfare.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),      // 54: fanfare.v1.ListPoliciesResponse
+	(*SetPolicyRequest)(nil),          // 55: fanfare.v1.SetPolicyRequest
+	(*SetPolicyResponse)(nil),         // 56: fanfare.v1.SetPolicyResponse
+	(*GetOutboxRequest)(nil),          // 57: fanfare.v1.GetOutboxRequest
+	(*GetOutboxResponse)(nil),         // 58: fanfare.v1.GetOutboxResponse
+	(*DeadLetter)(nil),                // 59: fanfare.v1.DeadLetter
+	(*GetReplicaRequest)(nil),         // 60: fanfare.v1.GetReplicaRequest
+	(*GetReplicaResponse)(nil),        // 61: fanfare.v1.GetReplicaResponse
+	(*AwaitedStream)(nil),             // 62: fanfare.v1.AwaitedStream
+	(*RevokeRequest)(nil),             // 63: fanfare.v1.RevokeRequest
+	(*RevokeResponse)(nil),            // 64: fanfare.v1.RevokeResponse
+	(*Revocation)(nil),                // 65: fanfare.v1.Revocation
+	(*RevocationReport)(nil),          // 66: fanfare.v1.RevocationReport
+	(*ReadRevocationsRequest)(nil),    // 67: fanfare.v1.ReadRevocationsRequest
+	(*ReadRevocationsResponse)(nil),   // 68: fanfare.v1.ReadRevocationsResponse
+	(*GetOldRevocationsRequest)(nil),  // 69: fanfare.v1.GetOldRevocationsRequest
+	(*GetOldRevocationsResponse)(nil), // 70: fanfare.v1.GetOldRevocationsResponse
+	(*GetPresenceRequest)(nil),        // 71: fanfare.v1.GetPresenceRequest
+	(*GetPresenceResponse)(nil),       // 72: fanfare.v1.GetPresenceResponse
+	(*ReportPresenceRequest)(nil),     // 73: fanfare.v1.ReportPresenceRequest
+	(*PresenceChange)(nil),            // 74: fanfare.v1.PresenceChange
+	(*ReportPresenceResponse)(nil),    // 75: fanfare.v1.ReportPresenceResponse
+	nil,                               // 76: fanfare.v1.Frame.HeadersEntry
+	nil,                               // 77: fanfare.v1.FrameInput.HeadersEntry
+	(*timestamppb.Timestamp)(nil),     // 78: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),       // 79: google.protobuf.Duration
+	(*fieldmaskpb.FieldMask)(nil),     // 80: google.protobuf.FieldMask
 }
 var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	3,   // 0: fanfare.v1.Frame.position:type_name -> fanfare.v1.Position
-	70,  // 1: fanfare.v1.Frame.headers:type_name -> fanfare.v1.Frame.HeadersEntry
-	72,  // 2: fanfare.v1.Frame.created:type_name -> google.protobuf.Timestamp
-	71,  // 3: fanfare.v1.FrameInput.headers:type_name -> fanfare.v1.FrameInput.HeadersEntry
+	76,  // 1: fanfare.v1.Frame.headers:type_name -> fanfare.v1.Frame.HeadersEntry
+	78,  // 2: fanfare.v1.Frame.created:type_name -> google.protobuf.Timestamp
+	77,  // 3: fanfare.v1.FrameInput.headers:type_name -> fanfare.v1.FrameInput.HeadersEntry
 	5,   // 4: fanfare.v1.PublishRequest.frame:type_name -> fanfare.v1.FrameInput
 	3,   // 5: fanfare.v1.PublishResponse.position:type_name -> fanfare.v1.Position
 	5,   // 6: fanfare.v1.PublishBatchRequest.frames:type_name -> fanfare.v1.FrameInput
@@ -5733,7 +6183,7 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	11,  // 12: fanfare.v1.PublishPipelineResponse.more_responses:type_name -> fanfare.v1.PublishPipelineResponse
 	0,   // 13: fanfare.v1.Error.reason:type_name -> fanfare.v1.ErrorReason
 	3,   // 14: fanfare.v1.Error.position:type_name -> fanfare.v1.Position
-	73,  // 15: fanfare.v1.Error.retry_in:type_name -> google.protobuf.Duration
+	79,  // 15: fanfare.v1.Error.retry_in:type_name -> google.protobuf.Duration
 	3,   // 16: fanfare.v1.SubscribeRequest.after:type_name -> fanfare.v1.Position
 	14,  // 17: fanfare.v1.SubscribeRequest.join:type_name -> fanfare.v1.Member
 	4,   // 18: fanfare.v1.SubscribeResponse.frames:type_name -> fanfare.v1.Frame
@@ -5744,119 +6194,133 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	20,  // 23: fanfare.v1.SubscribeResponse.status:type_name -> fanfare.v1.Status
 	21,  // 24: fanfare.v1.SubscribeResponse.closed:type_name -> fanfare.v1.Closed
 	22,  // 25: fanfare.v1.SubscribeResponse.reconnect:type_name -> fanfare.v1.Reconnect
-	3,   // 26: fanfare.v1.Subscribed.head:type_name -> fanfare.v1.Position
-	3,   // 27: fanfare.v1.Subscribed.resume_after:type_name -> fanfare.v1.Position
-	3,   // 28: fanfare.v1.CaughtUp.position:type_name -> fanfare.v1.Position
-	1,   // 29: fanfare.v1.Gap.reason:type_name -> fanfare.v1.GapReason
-	3,   // 30: fanfare.v1.Gap.requested:type_name -> fanfare.v1.Position
-	3,   // 31: fanfare.v1.Gap.head:type_name -> fanfare.v1.Position
-	3,   // 32: fanfare.v1.Gap.resume_after:type_name -> fanfare.v1.Position
-	3,   // 33: fanfare.v1.Heartbeat.position:type_name -> fanfare.v1.Position
-	3,   // 34: fanfare.v1.Closed.last:type_name -> fanfare.v1.Position
-	3,   // 35: fanfare.v1.Reconnect.resume_after:type_name -> fanfare.v1.Position
-	73,  // 36: fanfare.v1.Reconnect.retry_in:type_name -> google.protobuf.Duration
-	24,  // 37: fanfare.v1.SessionRequest.subscribe:type_name -> fanfare.v1.SessionSubscribe
-	25,  // 38: fanfare.v1.SessionRequest.unsubscribe:type_name -> fanfare.v1.SessionUnsubscribe
-	26,  // 39: fanfare.v1.SessionRequest.credit:type_name -> fanfare.v1.SessionCredit
-	27,  // 40: fanfare.v1.SessionRequest.authenticate:type_name -> fanfare.v1.SessionAuthenticate
-	13,  // 41: fanfare.v1.SessionSubscribe.request:type_name -> fanfare.v1.SubscribeRequest
-	4,   // 42: fanfare.v1.SessionResponse.frames:type_name -> fanfare.v1.Frame
-	16,  // 43: fanfare.v1.SessionResponse.subscribed:type_name -> fanfare.v1.Subscribed
-	17,  // 44: fanfare.v1.SessionResponse.caught_up:type_name -> fanfare.v1.CaughtUp
-	18,  // 45: fanfare.v1.SessionResponse.gap:type_name -> fanfare.v1.Gap
-	19,  // 46: fanfare.v1.SessionResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
-	20,  // 47: fanfare.v1.SessionResponse.status:type_name -> fanfare.v1.Status
-	21,  // 48: fanfare.v1.SessionResponse.closed:type_name -> fanfare.v1.Closed
-	22,  // 49: fanfare.v1.SessionResponse.reconnect:type_name -> fanfare.v1.Reconnect
-	29,  // 50: fanfare.v1.SessionResponse.unsubscribed:type_name -> fanfare.v1.Unsubscribed
-	31,  // 51: fanfare.v1.SessionResponse.ended:type_name -> fanfare.v1.Ended
-	30,  // 52: fanfare.v1.SessionResponse.authenticated:type_name -> fanfare.v1.Authenticated
-	72,  // 53: fanfare.v1.Authenticated.expires:type_name -> google.protobuf.Timestamp
-	12,  // 54: fanfare.v1.Ended.error:type_name -> fanfare.v1.Error
-	34,  // 55: fanfare.v1.WatchResponse.changes:type_name -> fanfare.v1.WatchChange
-	35,  // 56: fanfare.v1.WatchResponse.synced:type_name -> fanfare.v1.Synced
-	19,  // 57: fanfare.v1.WatchResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
-	20,  // 58: fanfare.v1.WatchResponse.status:type_name -> fanfare.v1.Status
-	22,  // 59: fanfare.v1.WatchResponse.reconnect:type_name -> fanfare.v1.Reconnect
-	4,   // 60: fanfare.v1.WatchChange.frame:type_name -> fanfare.v1.Frame
-	3,   // 61: fanfare.v1.ReadFramesRequest.after:type_name -> fanfare.v1.Position
-	4,   // 62: fanfare.v1.ReadFramesResponse.frames:type_name -> fanfare.v1.Frame
-	18,  // 63: fanfare.v1.ReadFramesResponse.gap:type_name -> fanfare.v1.Gap
-	3,   // 64: fanfare.v1.ReadFramesResponse.next:type_name -> fanfare.v1.Position
-	3,   // 65: fanfare.v1.ReadFramesResponse.head:type_name -> fanfare.v1.Position
-	42,  // 66: fanfare.v1.GetStreamResponse.stream:type_name -> fanfare.v1.Stream
-	3,   // 67: fanfare.v1.Stream.head:type_name -> fanfare.v1.Position
-	72,  // 68: fanfare.v1.Stream.created:type_name -> google.protobuf.Timestamp
-	72,  // 69: fanfare.v1.Stream.updated:type_name -> google.protobuf.Timestamp
-	2,   // 70: fanfare.v1.ListStreamsRequest.order:type_name -> fanfare.v1.StreamOrder
-	42,  // 71: fanfare.v1.ListStreamsResponse.streams:type_name -> fanfare.v1.Stream
-	3,   // 72: fanfare.v1.CloseStreamResponse.last:type_name -> fanfare.v1.Position
-	3,   // 73: fanfare.v1.SealStreamResponse.last:type_name -> fanfare.v1.Position
-	73,  // 74: fanfare.v1.Policy.retention_age:type_name -> google.protobuf.Duration
-	73,  // 75: fanfare.v1.Policy.stream_retention:type_name -> google.protobuf.Duration
-	73,  // 76: fanfare.v1.Bounds.retention_age:type_name -> google.protobuf.Duration
-	73,  // 77: fanfare.v1.Bounds.stream_retention:type_name -> google.protobuf.Duration
-	49,  // 78: fanfare.v1.GetPolicyResponse.policy:type_name -> fanfare.v1.Policy
-	50,  // 79: fanfare.v1.GetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
-	49,  // 80: fanfare.v1.ListPoliciesResponse.policies:type_name -> fanfare.v1.Policy
-	50,  // 81: fanfare.v1.ListPoliciesResponse.built_in:type_name -> fanfare.v1.Bounds
-	49,  // 82: fanfare.v1.SetPolicyRequest.policy:type_name -> fanfare.v1.Policy
-	74,  // 83: fanfare.v1.SetPolicyRequest.update_mask:type_name -> google.protobuf.FieldMask
-	50,  // 84: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
-	73,  // 85: fanfare.v1.GetOutboxResponse.lag:type_name -> google.protobuf.Duration
-	59,  // 86: fanfare.v1.GetOutboxResponse.dead_letters:type_name -> fanfare.v1.DeadLetter
-	72,  // 87: fanfare.v1.DeadLetter.rejected:type_name -> google.protobuf.Timestamp
-	62,  // 88: fanfare.v1.GetReplicaResponse.awaited_streams:type_name -> fanfare.v1.AwaitedStream
-	72,  // 89: fanfare.v1.RevokeResponse.until:type_name -> google.protobuf.Timestamp
-	14,  // 90: fanfare.v1.GetPresenceResponse.members:type_name -> fanfare.v1.Member
-	3,   // 91: fanfare.v1.GetPresenceResponse.position:type_name -> fanfare.v1.Position
-	68,  // 92: fanfare.v1.ReportPresenceRequest.changes:type_name -> fanfare.v1.PresenceChange
-	14,  // 93: fanfare.v1.PresenceChange.member:type_name -> fanfare.v1.Member
-	6,   // 94: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
-	8,   // 95: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
-	10,  // 96: fanfare.v1.FanfareService.PublishPipeline:input_type -> fanfare.v1.PublishPipelineRequest
-	13,  // 97: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
-	23,  // 98: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
-	32,  // 99: fanfare.v1.FanfareService.Watch:input_type -> fanfare.v1.WatchRequest
-	36,  // 100: fanfare.v1.FanfareService.ConfirmWatch:input_type -> fanfare.v1.ConfirmWatchRequest
-	38,  // 101: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
-	40,  // 102: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
-	43,  // 103: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
-	57,  // 104: fanfare.v1.FanfareService.GetOutbox:input_type -> fanfare.v1.GetOutboxRequest
-	60,  // 105: fanfare.v1.FanfareService.GetReplica:input_type -> fanfare.v1.GetReplicaRequest
-	45,  // 106: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
-	47,  // 107: fanfare.v1.FanfareService.SealStream:input_type -> fanfare.v1.SealStreamRequest
-	51,  // 108: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
-	53,  // 109: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
-	55,  // 110: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
-	63,  // 111: fanfare.v1.FanfareService.Revoke:input_type -> fanfare.v1.RevokeRequest
-	65,  // 112: fanfare.v1.FanfareService.GetPresence:input_type -> fanfare.v1.GetPresenceRequest
-	67,  // 113: fanfare.v1.FanfareService.ReportPresence:input_type -> fanfare.v1.ReportPresenceRequest
-	7,   // 114: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
-	9,   // 115: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
-	11,  // 116: fanfare.v1.FanfareService.PublishPipeline:output_type -> fanfare.v1.PublishPipelineResponse
-	15,  // 117: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
-	28,  // 118: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
-	33,  // 119: fanfare.v1.FanfareService.Watch:output_type -> fanfare.v1.WatchResponse
-	37,  // 120: fanfare.v1.FanfareService.ConfirmWatch:output_type -> fanfare.v1.ConfirmWatchResponse
-	39,  // 121: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
-	41,  // 122: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
-	44,  // 123: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
-	58,  // 124: fanfare.v1.FanfareService.GetOutbox:output_type -> fanfare.v1.GetOutboxResponse
-	61,  // 125: fanfare.v1.FanfareService.GetReplica:output_type -> fanfare.v1.GetReplicaResponse
-	46,  // 126: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
-	48,  // 127: fanfare.v1.FanfareService.SealStream:output_type -> fanfare.v1.SealStreamResponse
-	52,  // 128: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
-	54,  // 129: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
-	56,  // 130: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
-	64,  // 131: fanfare.v1.FanfareService.Revoke:output_type -> fanfare.v1.RevokeResponse
-	66,  // 132: fanfare.v1.FanfareService.GetPresence:output_type -> fanfare.v1.GetPresenceResponse
-	69,  // 133: fanfare.v1.FanfareService.ReportPresence:output_type -> fanfare.v1.ReportPresenceResponse
-	114, // [114:134] is the sub-list for method output_type
-	94,  // [94:114] is the sub-list for method input_type
-	94,  // [94:94] is the sub-list for extension type_name
-	94,  // [94:94] is the sub-list for extension extendee
-	0,   // [0:94] is the sub-list for field type_name
+	66,  // 26: fanfare.v1.SubscribeResponse.revocations:type_name -> fanfare.v1.RevocationReport
+	3,   // 27: fanfare.v1.Subscribed.head:type_name -> fanfare.v1.Position
+	3,   // 28: fanfare.v1.Subscribed.resume_after:type_name -> fanfare.v1.Position
+	3,   // 29: fanfare.v1.CaughtUp.position:type_name -> fanfare.v1.Position
+	1,   // 30: fanfare.v1.Gap.reason:type_name -> fanfare.v1.GapReason
+	3,   // 31: fanfare.v1.Gap.requested:type_name -> fanfare.v1.Position
+	3,   // 32: fanfare.v1.Gap.head:type_name -> fanfare.v1.Position
+	3,   // 33: fanfare.v1.Gap.resume_after:type_name -> fanfare.v1.Position
+	3,   // 34: fanfare.v1.Heartbeat.position:type_name -> fanfare.v1.Position
+	3,   // 35: fanfare.v1.Closed.last:type_name -> fanfare.v1.Position
+	3,   // 36: fanfare.v1.Reconnect.resume_after:type_name -> fanfare.v1.Position
+	79,  // 37: fanfare.v1.Reconnect.retry_in:type_name -> google.protobuf.Duration
+	24,  // 38: fanfare.v1.SessionRequest.subscribe:type_name -> fanfare.v1.SessionSubscribe
+	25,  // 39: fanfare.v1.SessionRequest.unsubscribe:type_name -> fanfare.v1.SessionUnsubscribe
+	26,  // 40: fanfare.v1.SessionRequest.credit:type_name -> fanfare.v1.SessionCredit
+	27,  // 41: fanfare.v1.SessionRequest.authenticate:type_name -> fanfare.v1.SessionAuthenticate
+	13,  // 42: fanfare.v1.SessionSubscribe.request:type_name -> fanfare.v1.SubscribeRequest
+	4,   // 43: fanfare.v1.SessionResponse.frames:type_name -> fanfare.v1.Frame
+	16,  // 44: fanfare.v1.SessionResponse.subscribed:type_name -> fanfare.v1.Subscribed
+	17,  // 45: fanfare.v1.SessionResponse.caught_up:type_name -> fanfare.v1.CaughtUp
+	18,  // 46: fanfare.v1.SessionResponse.gap:type_name -> fanfare.v1.Gap
+	19,  // 47: fanfare.v1.SessionResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
+	20,  // 48: fanfare.v1.SessionResponse.status:type_name -> fanfare.v1.Status
+	21,  // 49: fanfare.v1.SessionResponse.closed:type_name -> fanfare.v1.Closed
+	22,  // 50: fanfare.v1.SessionResponse.reconnect:type_name -> fanfare.v1.Reconnect
+	29,  // 51: fanfare.v1.SessionResponse.unsubscribed:type_name -> fanfare.v1.Unsubscribed
+	31,  // 52: fanfare.v1.SessionResponse.ended:type_name -> fanfare.v1.Ended
+	30,  // 53: fanfare.v1.SessionResponse.authenticated:type_name -> fanfare.v1.Authenticated
+	66,  // 54: fanfare.v1.SessionResponse.revocations:type_name -> fanfare.v1.RevocationReport
+	78,  // 55: fanfare.v1.Authenticated.expires:type_name -> google.protobuf.Timestamp
+	12,  // 56: fanfare.v1.Ended.error:type_name -> fanfare.v1.Error
+	34,  // 57: fanfare.v1.WatchResponse.changes:type_name -> fanfare.v1.WatchChange
+	35,  // 58: fanfare.v1.WatchResponse.synced:type_name -> fanfare.v1.Synced
+	19,  // 59: fanfare.v1.WatchResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
+	20,  // 60: fanfare.v1.WatchResponse.status:type_name -> fanfare.v1.Status
+	22,  // 61: fanfare.v1.WatchResponse.reconnect:type_name -> fanfare.v1.Reconnect
+	66,  // 62: fanfare.v1.WatchResponse.revocations:type_name -> fanfare.v1.RevocationReport
+	4,   // 63: fanfare.v1.WatchChange.frame:type_name -> fanfare.v1.Frame
+	3,   // 64: fanfare.v1.ReadFramesRequest.after:type_name -> fanfare.v1.Position
+	4,   // 65: fanfare.v1.ReadFramesResponse.frames:type_name -> fanfare.v1.Frame
+	18,  // 66: fanfare.v1.ReadFramesResponse.gap:type_name -> fanfare.v1.Gap
+	3,   // 67: fanfare.v1.ReadFramesResponse.next:type_name -> fanfare.v1.Position
+	3,   // 68: fanfare.v1.ReadFramesResponse.head:type_name -> fanfare.v1.Position
+	42,  // 69: fanfare.v1.GetStreamResponse.stream:type_name -> fanfare.v1.Stream
+	3,   // 70: fanfare.v1.Stream.head:type_name -> fanfare.v1.Position
+	78,  // 71: fanfare.v1.Stream.created:type_name -> google.protobuf.Timestamp
+	78,  // 72: fanfare.v1.Stream.updated:type_name -> google.protobuf.Timestamp
+	2,   // 73: fanfare.v1.ListStreamsRequest.order:type_name -> fanfare.v1.StreamOrder
+	42,  // 74: fanfare.v1.ListStreamsResponse.streams:type_name -> fanfare.v1.Stream
+	3,   // 75: fanfare.v1.CloseStreamResponse.last:type_name -> fanfare.v1.Position
+	3,   // 76: fanfare.v1.SealStreamResponse.last:type_name -> fanfare.v1.Position
+	79,  // 77: fanfare.v1.Policy.retention_age:type_name -> google.protobuf.Duration
+	79,  // 78: fanfare.v1.Policy.stream_retention:type_name -> google.protobuf.Duration
+	79,  // 79: fanfare.v1.Bounds.retention_age:type_name -> google.protobuf.Duration
+	79,  // 80: fanfare.v1.Bounds.stream_retention:type_name -> google.protobuf.Duration
+	49,  // 81: fanfare.v1.GetPolicyResponse.policy:type_name -> fanfare.v1.Policy
+	50,  // 82: fanfare.v1.GetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
+	49,  // 83: fanfare.v1.ListPoliciesResponse.policies:type_name -> fanfare.v1.Policy
+	50,  // 84: fanfare.v1.ListPoliciesResponse.built_in:type_name -> fanfare.v1.Bounds
+	49,  // 85: fanfare.v1.SetPolicyRequest.policy:type_name -> fanfare.v1.Policy
+	80,  // 86: fanfare.v1.SetPolicyRequest.update_mask:type_name -> google.protobuf.FieldMask
+	50,  // 87: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
+	79,  // 88: fanfare.v1.GetOutboxResponse.lag:type_name -> google.protobuf.Duration
+	59,  // 89: fanfare.v1.GetOutboxResponse.dead_letters:type_name -> fanfare.v1.DeadLetter
+	78,  // 90: fanfare.v1.DeadLetter.rejected:type_name -> google.protobuf.Timestamp
+	62,  // 91: fanfare.v1.GetReplicaResponse.awaited_streams:type_name -> fanfare.v1.AwaitedStream
+	78,  // 92: fanfare.v1.RevokeResponse.until:type_name -> google.protobuf.Timestamp
+	78,  // 93: fanfare.v1.Revocation.created:type_name -> google.protobuf.Timestamp
+	78,  // 94: fanfare.v1.Revocation.until:type_name -> google.protobuf.Timestamp
+	65,  // 95: fanfare.v1.RevocationReport.listed:type_name -> fanfare.v1.Revocation
+	78,  // 96: fanfare.v1.RevocationReport.newest:type_name -> google.protobuf.Timestamp
+	65,  // 97: fanfare.v1.ReadRevocationsResponse.revocations:type_name -> fanfare.v1.Revocation
+	78,  // 98: fanfare.v1.ReadRevocationsResponse.newest_old:type_name -> google.protobuf.Timestamp
+	65,  // 99: fanfare.v1.GetOldRevocationsResponse.revocations:type_name -> fanfare.v1.Revocation
+	14,  // 100: fanfare.v1.GetPresenceResponse.members:type_name -> fanfare.v1.Member
+	3,   // 101: fanfare.v1.GetPresenceResponse.position:type_name -> fanfare.v1.Position
+	74,  // 102: fanfare.v1.ReportPresenceRequest.changes:type_name -> fanfare.v1.PresenceChange
+	14,  // 103: fanfare.v1.PresenceChange.member:type_name -> fanfare.v1.Member
+	6,   // 104: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
+	8,   // 105: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
+	10,  // 106: fanfare.v1.FanfareService.PublishPipeline:input_type -> fanfare.v1.PublishPipelineRequest
+	13,  // 107: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
+	23,  // 108: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
+	32,  // 109: fanfare.v1.FanfareService.Watch:input_type -> fanfare.v1.WatchRequest
+	36,  // 110: fanfare.v1.FanfareService.ConfirmWatch:input_type -> fanfare.v1.ConfirmWatchRequest
+	38,  // 111: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
+	40,  // 112: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
+	43,  // 113: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
+	57,  // 114: fanfare.v1.FanfareService.GetOutbox:input_type -> fanfare.v1.GetOutboxRequest
+	60,  // 115: fanfare.v1.FanfareService.GetReplica:input_type -> fanfare.v1.GetReplicaRequest
+	45,  // 116: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
+	47,  // 117: fanfare.v1.FanfareService.SealStream:input_type -> fanfare.v1.SealStreamRequest
+	51,  // 118: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
+	53,  // 119: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
+	55,  // 120: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
+	63,  // 121: fanfare.v1.FanfareService.Revoke:input_type -> fanfare.v1.RevokeRequest
+	67,  // 122: fanfare.v1.FanfareService.ReadRevocations:input_type -> fanfare.v1.ReadRevocationsRequest
+	69,  // 123: fanfare.v1.FanfareService.GetOldRevocations:input_type -> fanfare.v1.GetOldRevocationsRequest
+	71,  // 124: fanfare.v1.FanfareService.GetPresence:input_type -> fanfare.v1.GetPresenceRequest
+	73,  // 125: fanfare.v1.FanfareService.ReportPresence:input_type -> fanfare.v1.ReportPresenceRequest
+	7,   // 126: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
+	9,   // 127: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
+	11,  // 128: fanfare.v1.FanfareService.PublishPipeline:output_type -> fanfare.v1.PublishPipelineResponse
+	15,  // 129: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
+	28,  // 130: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
+	33,  // 131: fanfare.v1.FanfareService.Watch:output_type -> fanfare.v1.WatchResponse
+	37,  // 132: fanfare.v1.FanfareService.ConfirmWatch:output_type -> fanfare.v1.ConfirmWatchResponse
+	39,  // 133: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
+	41,  // 134: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
+	44,  // 135: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
+	58,  // 136: fanfare.v1.FanfareService.GetOutbox:output_type -> fanfare.v1.GetOutboxResponse
+	61,  // 137: fanfare.v1.FanfareService.GetReplica:output_type -> fanfare.v1.GetReplicaResponse
+	46,  // 138: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
+	48,  // 139: fanfare.v1.FanfareService.SealStream:output_type -> fanfare.v1.SealStreamResponse
+	52,  // 140: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
+	54,  // 141: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
+	56,  // 142: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
+	64,  // 143: fanfare.v1.FanfareService.Revoke:output_type -> fanfare.v1.RevokeResponse
+	68,  // 144: fanfare.v1.FanfareService.ReadRevocations:output_type -> fanfare.v1.ReadRevocationsResponse
+	70,  // 145: fanfare.v1.FanfareService.GetOldRevocations:output_type -> fanfare.v1.GetOldRevocationsResponse
+	72,  // 146: fanfare.v1.FanfareService.GetPresence:output_type -> fanfare.v1.GetPresenceResponse
+	75,  // 147: fanfare.v1.FanfareService.ReportPresence:output_type -> fanfare.v1.ReportPresenceResponse
+	126, // [126:148] is the sub-list for method output_type
+	104, // [104:126] is the sub-list for method input_type
+	104, // [104:104] is the sub-list for extension type_name
+	104, // [104:104] is the sub-list for extension extendee
+	0,   // [0:104] is the sub-list for field type_name
 }
 
 func init() { file_fanfare_v1_fanfare_proto_init() }
@@ -5918,7 +6382,7 @@ func file_fanfare_v1_fanfare_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fanfare_v1_fanfare_proto_rawDesc), len(file_fanfare_v1_fanfare_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   69,
+			NumMessages:   75,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

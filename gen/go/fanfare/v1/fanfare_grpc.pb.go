@@ -22,26 +22,28 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	FanfareService_Publish_FullMethodName         = "/fanfare.v1.FanfareService/Publish"
-	FanfareService_PublishBatch_FullMethodName    = "/fanfare.v1.FanfareService/PublishBatch"
-	FanfareService_PublishPipeline_FullMethodName = "/fanfare.v1.FanfareService/PublishPipeline"
-	FanfareService_Subscribe_FullMethodName       = "/fanfare.v1.FanfareService/Subscribe"
-	FanfareService_Session_FullMethodName         = "/fanfare.v1.FanfareService/Session"
-	FanfareService_Watch_FullMethodName           = "/fanfare.v1.FanfareService/Watch"
-	FanfareService_ConfirmWatch_FullMethodName    = "/fanfare.v1.FanfareService/ConfirmWatch"
-	FanfareService_ReadFrames_FullMethodName      = "/fanfare.v1.FanfareService/ReadFrames"
-	FanfareService_GetStream_FullMethodName       = "/fanfare.v1.FanfareService/GetStream"
-	FanfareService_ListStreams_FullMethodName     = "/fanfare.v1.FanfareService/ListStreams"
-	FanfareService_GetOutbox_FullMethodName       = "/fanfare.v1.FanfareService/GetOutbox"
-	FanfareService_GetReplica_FullMethodName      = "/fanfare.v1.FanfareService/GetReplica"
-	FanfareService_CloseStream_FullMethodName     = "/fanfare.v1.FanfareService/CloseStream"
-	FanfareService_SealStream_FullMethodName      = "/fanfare.v1.FanfareService/SealStream"
-	FanfareService_GetPolicy_FullMethodName       = "/fanfare.v1.FanfareService/GetPolicy"
-	FanfareService_ListPolicies_FullMethodName    = "/fanfare.v1.FanfareService/ListPolicies"
-	FanfareService_SetPolicy_FullMethodName       = "/fanfare.v1.FanfareService/SetPolicy"
-	FanfareService_Revoke_FullMethodName          = "/fanfare.v1.FanfareService/Revoke"
-	FanfareService_GetPresence_FullMethodName     = "/fanfare.v1.FanfareService/GetPresence"
-	FanfareService_ReportPresence_FullMethodName  = "/fanfare.v1.FanfareService/ReportPresence"
+	FanfareService_Publish_FullMethodName           = "/fanfare.v1.FanfareService/Publish"
+	FanfareService_PublishBatch_FullMethodName      = "/fanfare.v1.FanfareService/PublishBatch"
+	FanfareService_PublishPipeline_FullMethodName   = "/fanfare.v1.FanfareService/PublishPipeline"
+	FanfareService_Subscribe_FullMethodName         = "/fanfare.v1.FanfareService/Subscribe"
+	FanfareService_Session_FullMethodName           = "/fanfare.v1.FanfareService/Session"
+	FanfareService_Watch_FullMethodName             = "/fanfare.v1.FanfareService/Watch"
+	FanfareService_ConfirmWatch_FullMethodName      = "/fanfare.v1.FanfareService/ConfirmWatch"
+	FanfareService_ReadFrames_FullMethodName        = "/fanfare.v1.FanfareService/ReadFrames"
+	FanfareService_GetStream_FullMethodName         = "/fanfare.v1.FanfareService/GetStream"
+	FanfareService_ListStreams_FullMethodName       = "/fanfare.v1.FanfareService/ListStreams"
+	FanfareService_GetOutbox_FullMethodName         = "/fanfare.v1.FanfareService/GetOutbox"
+	FanfareService_GetReplica_FullMethodName        = "/fanfare.v1.FanfareService/GetReplica"
+	FanfareService_CloseStream_FullMethodName       = "/fanfare.v1.FanfareService/CloseStream"
+	FanfareService_SealStream_FullMethodName        = "/fanfare.v1.FanfareService/SealStream"
+	FanfareService_GetPolicy_FullMethodName         = "/fanfare.v1.FanfareService/GetPolicy"
+	FanfareService_ListPolicies_FullMethodName      = "/fanfare.v1.FanfareService/ListPolicies"
+	FanfareService_SetPolicy_FullMethodName         = "/fanfare.v1.FanfareService/SetPolicy"
+	FanfareService_Revoke_FullMethodName            = "/fanfare.v1.FanfareService/Revoke"
+	FanfareService_ReadRevocations_FullMethodName   = "/fanfare.v1.FanfareService/ReadRevocations"
+	FanfareService_GetOldRevocations_FullMethodName = "/fanfare.v1.FanfareService/GetOldRevocations"
+	FanfareService_GetPresence_FullMethodName       = "/fanfare.v1.FanfareService/GetPresence"
+	FanfareService_ReportPresence_FullMethodName    = "/fanfare.v1.FanfareService/ReportPresence"
 )
 
 // FanfareServiceClient is the client API for FanfareService service.
@@ -280,11 +282,19 @@ type FanfareServiceClient interface {
 	//   - UNAVAILABLE: the store is unavailable.
 	SetPolicy(ctx context.Context, in *SetPolicyRequest, opts ...grpc.CallOption) (*SetPolicyResponse, error)
 	// Revoke expires the tokens that have been issued to a subject so far, on every replica
-	// and edge. Their calls end with TOKEN_EXPIRED. The call requires the admin permission.
+	// and edge. Their calls end with TOKEN_EXPIRED, and get no frame that commits later. The call
+	// requires the admin permission.
 	//
 	// Errors: INVALID_ARGUMENT, UNAVAILABLE, and UNKNOWN (OUTCOME_UNKNOWN), after which a
 	// retry is safe.
 	Revoke(ctx context.Context, in *RevokeRequest, opts ...grpc.CallOption) (*RevokeResponse, error)
+	// ReadRevocations returns a page of the recent revocations, which are those that retention has
+	// not yet trimmed from "fanfare.revocations". It also has those that are not yet in that stream.
+	// It serves edges, and requires the edge permission.
+	ReadRevocations(ctx context.Context, in *ReadRevocationsRequest, opts ...grpc.CallOption) (*ReadRevocationsResponse, error)
+	// GetOldRevocations looks up the revocations that are no longer recent. It serves edges, and
+	// requires the edge permission.
+	GetOldRevocations(ctx context.Context, in *GetOldRevocationsRequest, opts ...grpc.CallOption) (*GetOldRevocationsResponse, error)
 	// GetPresence returns the members of a stream. To follow them, subscribe after the
 	// returned position to the channel "fanfare.presence.CHANNEL" with the same scope, and
 	// call GetPresence again after a Gap. The payload of each frame is JSON, in which the
@@ -512,6 +522,26 @@ func (c *fanfareServiceClient) Revoke(ctx context.Context, in *RevokeRequest, op
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RevokeResponse)
 	err := c.cc.Invoke(ctx, FanfareService_Revoke_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *fanfareServiceClient) ReadRevocations(ctx context.Context, in *ReadRevocationsRequest, opts ...grpc.CallOption) (*ReadRevocationsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReadRevocationsResponse)
+	err := c.cc.Invoke(ctx, FanfareService_ReadRevocations_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *fanfareServiceClient) GetOldRevocations(ctx context.Context, in *GetOldRevocationsRequest, opts ...grpc.CallOption) (*GetOldRevocationsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetOldRevocationsResponse)
+	err := c.cc.Invoke(ctx, FanfareService_GetOldRevocations_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -774,11 +804,19 @@ type FanfareServiceServer interface {
 	//   - UNAVAILABLE: the store is unavailable.
 	SetPolicy(context.Context, *SetPolicyRequest) (*SetPolicyResponse, error)
 	// Revoke expires the tokens that have been issued to a subject so far, on every replica
-	// and edge. Their calls end with TOKEN_EXPIRED. The call requires the admin permission.
+	// and edge. Their calls end with TOKEN_EXPIRED, and get no frame that commits later. The call
+	// requires the admin permission.
 	//
 	// Errors: INVALID_ARGUMENT, UNAVAILABLE, and UNKNOWN (OUTCOME_UNKNOWN), after which a
 	// retry is safe.
 	Revoke(context.Context, *RevokeRequest) (*RevokeResponse, error)
+	// ReadRevocations returns a page of the recent revocations, which are those that retention has
+	// not yet trimmed from "fanfare.revocations". It also has those that are not yet in that stream.
+	// It serves edges, and requires the edge permission.
+	ReadRevocations(context.Context, *ReadRevocationsRequest) (*ReadRevocationsResponse, error)
+	// GetOldRevocations looks up the revocations that are no longer recent. It serves edges, and
+	// requires the edge permission.
+	GetOldRevocations(context.Context, *GetOldRevocationsRequest) (*GetOldRevocationsResponse, error)
 	// GetPresence returns the members of a stream. To follow them, subscribe after the
 	// returned position to the channel "fanfare.presence.CHANNEL" with the same scope, and
 	// call GetPresence again after a Gap. The payload of each frame is JSON, in which the
@@ -861,6 +899,12 @@ func (UnimplementedFanfareServiceServer) SetPolicy(context.Context, *SetPolicyRe
 }
 func (UnimplementedFanfareServiceServer) Revoke(context.Context, *RevokeRequest) (*RevokeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Revoke not implemented")
+}
+func (UnimplementedFanfareServiceServer) ReadRevocations(context.Context, *ReadRevocationsRequest) (*ReadRevocationsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReadRevocations not implemented")
+}
+func (UnimplementedFanfareServiceServer) GetOldRevocations(context.Context, *GetOldRevocationsRequest) (*GetOldRevocationsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetOldRevocations not implemented")
 }
 func (UnimplementedFanfareServiceServer) GetPresence(context.Context, *GetPresenceRequest) (*GetPresenceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetPresence not implemented")
@@ -1177,6 +1221,42 @@ func _FanfareService_Revoke_Handler(srv interface{}, ctx context.Context, dec fu
 	return interceptor(ctx, in, info, handler)
 }
 
+func _FanfareService_ReadRevocations_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReadRevocationsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FanfareServiceServer).ReadRevocations(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: FanfareService_ReadRevocations_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FanfareServiceServer).ReadRevocations(ctx, req.(*ReadRevocationsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _FanfareService_GetOldRevocations_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetOldRevocationsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FanfareServiceServer).GetOldRevocations(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: FanfareService_GetOldRevocations_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FanfareServiceServer).GetOldRevocations(ctx, req.(*GetOldRevocationsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _FanfareService_GetPresence_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetPresenceRequest)
 	if err := dec(in); err != nil {
@@ -1275,6 +1355,14 @@ var FanfareService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Revoke",
 			Handler:    _FanfareService_Revoke_Handler,
+		},
+		{
+			MethodName: "ReadRevocations",
+			Handler:    _FanfareService_ReadRevocations_Handler,
+		},
+		{
+			MethodName: "GetOldRevocations",
+			Handler:    _FanfareService_GetOldRevocations_Handler,
 		},
 		{
 			MethodName: "GetPresence",

@@ -236,7 +236,7 @@ class Error(_message.Message):
     def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., reason: _Optional[_Union[ErrorReason, str]] = ..., field: _Optional[str] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., retry_in: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class SubscribeRequest(_message.Message):
-    __slots__ = ("channel", "scope", "oldest", "live", "after", "last", "resume_token", "join")
+    __slots__ = ("channel", "scope", "oldest", "live", "after", "last", "resume_token", "join", "report_revocations")
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
     SCOPE_FIELD_NUMBER: _ClassVar[int]
     OLDEST_FIELD_NUMBER: _ClassVar[int]
@@ -245,6 +245,7 @@ class SubscribeRequest(_message.Message):
     LAST_FIELD_NUMBER: _ClassVar[int]
     RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
+    REPORT_REVOCATIONS_FIELD_NUMBER: _ClassVar[int]
     channel: str
     scope: str
     oldest: bool
@@ -253,7 +254,8 @@ class SubscribeRequest(_message.Message):
     last: int
     resume_token: str
     join: Member
-    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., oldest: bool = ..., live: bool = ..., after: _Optional[_Union[Position, _Mapping]] = ..., last: _Optional[int] = ..., resume_token: _Optional[str] = ..., join: _Optional[_Union[Member, _Mapping]] = ...) -> None: ...
+    report_revocations: bool
+    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., oldest: bool = ..., live: bool = ..., after: _Optional[_Union[Position, _Mapping]] = ..., last: _Optional[int] = ..., resume_token: _Optional[str] = ..., join: _Optional[_Union[Member, _Mapping]] = ..., report_revocations: bool = ...) -> None: ...
 
 class Member(_message.Message):
     __slots__ = ("name", "info")
@@ -264,7 +266,7 @@ class Member(_message.Message):
     def __init__(self, name: _Optional[str] = ..., info: _Optional[str] = ...) -> None: ...
 
 class SubscribeResponse(_message.Message):
-    __slots__ = ("frames", "subscribed", "caught_up", "gap", "heartbeat", "status", "closed", "reconnect", "resume_token")
+    __slots__ = ("frames", "subscribed", "caught_up", "gap", "heartbeat", "status", "closed", "reconnect", "resume_token", "revocations")
     FRAMES_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIBED_FIELD_NUMBER: _ClassVar[int]
     CAUGHT_UP_FIELD_NUMBER: _ClassVar[int]
@@ -274,6 +276,7 @@ class SubscribeResponse(_message.Message):
     CLOSED_FIELD_NUMBER: _ClassVar[int]
     RECONNECT_FIELD_NUMBER: _ClassVar[int]
     RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    REVOCATIONS_FIELD_NUMBER: _ClassVar[int]
     frames: _containers.RepeatedCompositeFieldContainer[Frame]
     subscribed: Subscribed
     caught_up: CaughtUp
@@ -283,7 +286,8 @@ class SubscribeResponse(_message.Message):
     closed: Closed
     reconnect: Reconnect
     resume_token: str
-    def __init__(self, frames: _Optional[_Iterable[_Union[Frame, _Mapping]]] = ..., subscribed: _Optional[_Union[Subscribed, _Mapping]] = ..., caught_up: _Optional[_Union[CaughtUp, _Mapping]] = ..., gap: _Optional[_Union[Gap, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., closed: _Optional[_Union[Closed, _Mapping]] = ..., reconnect: _Optional[_Union[Reconnect, _Mapping]] = ..., resume_token: _Optional[str] = ...) -> None: ...
+    revocations: RevocationReport
+    def __init__(self, frames: _Optional[_Iterable[_Union[Frame, _Mapping]]] = ..., subscribed: _Optional[_Union[Subscribed, _Mapping]] = ..., caught_up: _Optional[_Union[CaughtUp, _Mapping]] = ..., gap: _Optional[_Union[Gap, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., closed: _Optional[_Union[Closed, _Mapping]] = ..., reconnect: _Optional[_Union[Reconnect, _Mapping]] = ..., resume_token: _Optional[str] = ..., revocations: _Optional[_Union[RevocationReport, _Mapping]] = ...) -> None: ...
 
 class Subscribed(_message.Message):
     __slots__ = ("head", "oldest", "resume_after", "resumed", "ephemeral", "closed", "sealed")
@@ -394,7 +398,7 @@ class SessionAuthenticate(_message.Message):
     def __init__(self, token: _Optional[str] = ...) -> None: ...
 
 class SessionResponse(_message.Message):
-    __slots__ = ("frames", "subscribed", "caught_up", "gap", "heartbeat", "status", "closed", "reconnect", "unsubscribed", "ended", "authenticated", "resume_token", "credit_used", "subscription_ids")
+    __slots__ = ("frames", "subscribed", "caught_up", "gap", "heartbeat", "status", "closed", "reconnect", "unsubscribed", "ended", "authenticated", "resume_token", "credit_used", "revocations", "subscription_ids")
     FRAMES_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIBED_FIELD_NUMBER: _ClassVar[int]
     CAUGHT_UP_FIELD_NUMBER: _ClassVar[int]
@@ -408,6 +412,7 @@ class SessionResponse(_message.Message):
     AUTHENTICATED_FIELD_NUMBER: _ClassVar[int]
     RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
     CREDIT_USED_FIELD_NUMBER: _ClassVar[int]
+    REVOCATIONS_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_IDS_FIELD_NUMBER: _ClassVar[int]
     frames: _containers.RepeatedCompositeFieldContainer[Frame]
     subscribed: Subscribed
@@ -422,8 +427,9 @@ class SessionResponse(_message.Message):
     authenticated: Authenticated
     resume_token: str
     credit_used: int
+    revocations: RevocationReport
     subscription_ids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, frames: _Optional[_Iterable[_Union[Frame, _Mapping]]] = ..., subscribed: _Optional[_Union[Subscribed, _Mapping]] = ..., caught_up: _Optional[_Union[CaughtUp, _Mapping]] = ..., gap: _Optional[_Union[Gap, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., closed: _Optional[_Union[Closed, _Mapping]] = ..., reconnect: _Optional[_Union[Reconnect, _Mapping]] = ..., unsubscribed: _Optional[_Union[Unsubscribed, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., authenticated: _Optional[_Union[Authenticated, _Mapping]] = ..., resume_token: _Optional[str] = ..., credit_used: _Optional[int] = ..., subscription_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, frames: _Optional[_Iterable[_Union[Frame, _Mapping]]] = ..., subscribed: _Optional[_Union[Subscribed, _Mapping]] = ..., caught_up: _Optional[_Union[CaughtUp, _Mapping]] = ..., gap: _Optional[_Union[Gap, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., closed: _Optional[_Union[Closed, _Mapping]] = ..., reconnect: _Optional[_Union[Reconnect, _Mapping]] = ..., unsubscribed: _Optional[_Union[Unsubscribed, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., authenticated: _Optional[_Union[Authenticated, _Mapping]] = ..., resume_token: _Optional[str] = ..., credit_used: _Optional[int] = ..., revocations: _Optional[_Union[RevocationReport, _Mapping]] = ..., subscription_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Unsubscribed(_message.Message):
     __slots__ = ()
@@ -442,26 +448,30 @@ class Ended(_message.Message):
     def __init__(self, error: _Optional[_Union[Error, _Mapping]] = ...) -> None: ...
 
 class WatchRequest(_message.Message):
-    __slots__ = ("channel", "scope_prefix")
+    __slots__ = ("channel", "scope_prefix", "report_revocations")
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
     SCOPE_PREFIX_FIELD_NUMBER: _ClassVar[int]
+    REPORT_REVOCATIONS_FIELD_NUMBER: _ClassVar[int]
     channel: str
     scope_prefix: str
-    def __init__(self, channel: _Optional[str] = ..., scope_prefix: _Optional[str] = ...) -> None: ...
+    report_revocations: bool
+    def __init__(self, channel: _Optional[str] = ..., scope_prefix: _Optional[str] = ..., report_revocations: bool = ...) -> None: ...
 
 class WatchResponse(_message.Message):
-    __slots__ = ("changes", "synced", "heartbeat", "status", "reconnect")
+    __slots__ = ("changes", "synced", "heartbeat", "status", "reconnect", "revocations")
     CHANGES_FIELD_NUMBER: _ClassVar[int]
     SYNCED_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     RECONNECT_FIELD_NUMBER: _ClassVar[int]
+    REVOCATIONS_FIELD_NUMBER: _ClassVar[int]
     changes: _containers.RepeatedCompositeFieldContainer[WatchChange]
     synced: Synced
     heartbeat: Heartbeat
     status: Status
     reconnect: Reconnect
-    def __init__(self, changes: _Optional[_Iterable[_Union[WatchChange, _Mapping]]] = ..., synced: _Optional[_Union[Synced, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., reconnect: _Optional[_Union[Reconnect, _Mapping]] = ...) -> None: ...
+    revocations: RevocationReport
+    def __init__(self, changes: _Optional[_Iterable[_Union[WatchChange, _Mapping]]] = ..., synced: _Optional[_Union[Synced, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., reconnect: _Optional[_Union[Reconnect, _Mapping]] = ..., revocations: _Optional[_Union[RevocationReport, _Mapping]] = ...) -> None: ...
 
 class WatchChange(_message.Message):
     __slots__ = ("frame", "scope", "stream_epoch")
@@ -754,6 +764,60 @@ class RevokeResponse(_message.Message):
     UNTIL_FIELD_NUMBER: _ClassVar[int]
     until: _timestamp_pb2.Timestamp
     def __init__(self, until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+
+class Revocation(_message.Message):
+    __slots__ = ("subject", "created", "until")
+    SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    CREATED_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_FIELD_NUMBER: _ClassVar[int]
+    subject: str
+    created: _timestamp_pb2.Timestamp
+    until: _timestamp_pb2.Timestamp
+    def __init__(self, subject: _Optional[str] = ..., created: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+
+class RevocationReport(_message.Message):
+    __slots__ = ("listed", "incomplete", "newest")
+    LISTED_FIELD_NUMBER: _ClassVar[int]
+    INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    NEWEST_FIELD_NUMBER: _ClassVar[int]
+    listed: _containers.RepeatedCompositeFieldContainer[Revocation]
+    incomplete: bool
+    newest: _timestamp_pb2.Timestamp
+    def __init__(self, listed: _Optional[_Iterable[_Union[Revocation, _Mapping]]] = ..., incomplete: bool = ..., newest: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+
+class ReadRevocationsRequest(_message.Message):
+    __slots__ = ("cursor",)
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
+    cursor: str
+    def __init__(self, cursor: _Optional[str] = ...) -> None: ...
+
+class ReadRevocationsResponse(_message.Message):
+    __slots__ = ("revocations", "cursor", "more", "newest_old", "restarted", "lost")
+    REVOCATIONS_FIELD_NUMBER: _ClassVar[int]
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
+    NEWEST_OLD_FIELD_NUMBER: _ClassVar[int]
+    RESTARTED_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    revocations: _containers.RepeatedCompositeFieldContainer[Revocation]
+    cursor: str
+    more: bool
+    newest_old: _timestamp_pb2.Timestamp
+    restarted: bool
+    lost: bool
+    def __init__(self, revocations: _Optional[_Iterable[_Union[Revocation, _Mapping]]] = ..., cursor: _Optional[str] = ..., more: bool = ..., newest_old: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., restarted: bool = ..., lost: bool = ...) -> None: ...
+
+class GetOldRevocationsRequest(_message.Message):
+    __slots__ = ("subjects",)
+    SUBJECTS_FIELD_NUMBER: _ClassVar[int]
+    subjects: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, subjects: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class GetOldRevocationsResponse(_message.Message):
+    __slots__ = ("revocations",)
+    REVOCATIONS_FIELD_NUMBER: _ClassVar[int]
+    revocations: _containers.RepeatedCompositeFieldContainer[Revocation]
+    def __init__(self, revocations: _Optional[_Iterable[_Union[Revocation, _Mapping]]] = ...) -> None: ...
 
 class GetPresenceRequest(_message.Message):
     __slots__ = ("channel", "scope")

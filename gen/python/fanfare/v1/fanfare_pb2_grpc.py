@@ -161,6 +161,16 @@ class FanfareServiceStub(object):
                 request_serializer=fanfare_dot_v1_dot_fanfare__pb2.RevokeRequest.SerializeToString,
                 response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.RevokeResponse.FromString,
                 _registered_method=True)
+        self.ReadRevocations = channel.unary_unary(
+                '/fanfare.v1.FanfareService/ReadRevocations',
+                request_serializer=fanfare_dot_v1_dot_fanfare__pb2.ReadRevocationsRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.ReadRevocationsResponse.FromString,
+                _registered_method=True)
+        self.GetOldRevocations = channel.unary_unary(
+                '/fanfare.v1.FanfareService/GetOldRevocations',
+                request_serializer=fanfare_dot_v1_dot_fanfare__pb2.GetOldRevocationsRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.GetOldRevocationsResponse.FromString,
+                _registered_method=True)
         self.GetPresence = channel.unary_unary(
                 '/fanfare.v1.FanfareService/GetPresence',
                 request_serializer=fanfare_dot_v1_dot_fanfare__pb2.GetPresenceRequest.SerializeToString,
@@ -493,10 +503,28 @@ class FanfareServiceServicer(object):
 
     def Revoke(self, request, context):
         """Revoke expires the tokens that have been issued to a subject so far, on every replica
-        and edge. Their calls end with TOKEN_EXPIRED. The call requires the admin permission.
+        and edge. Their calls end with TOKEN_EXPIRED, and get no frame that commits later. The call
+        requires the admin permission.
 
         Errors: INVALID_ARGUMENT, UNAVAILABLE, and UNKNOWN (OUTCOME_UNKNOWN), after which a
         retry is safe.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadRevocations(self, request, context):
+        """ReadRevocations returns a page of the recent revocations, which are those that retention has
+        not yet trimmed from "fanfare.revocations". It also has those that are not yet in that stream.
+        It serves edges, and requires the edge permission.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetOldRevocations(self, request, context):
+        """GetOldRevocations looks up the revocations that are no longer recent. It serves edges, and
+        requires the edge permission.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -623,6 +651,16 @@ def add_FanfareServiceServicer_to_server(servicer, server):
                     servicer.Revoke,
                     request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.RevokeRequest.FromString,
                     response_serializer=fanfare_dot_v1_dot_fanfare__pb2.RevokeResponse.SerializeToString,
+            ),
+            'ReadRevocations': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadRevocations,
+                    request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.ReadRevocationsRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_fanfare__pb2.ReadRevocationsResponse.SerializeToString,
+            ),
+            'GetOldRevocations': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetOldRevocations,
+                    request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.GetOldRevocationsRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_fanfare__pb2.GetOldRevocationsResponse.SerializeToString,
             ),
             'GetPresence': grpc.unary_unary_rpc_method_handler(
                     servicer.GetPresence,
@@ -1158,6 +1196,60 @@ class FanfareService(object):
             '/fanfare.v1.FanfareService/Revoke',
             fanfare_dot_v1_dot_fanfare__pb2.RevokeRequest.SerializeToString,
             fanfare_dot_v1_dot_fanfare__pb2.RevokeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadRevocations(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/fanfare.v1.FanfareService/ReadRevocations',
+            fanfare_dot_v1_dot_fanfare__pb2.ReadRevocationsRequest.SerializeToString,
+            fanfare_dot_v1_dot_fanfare__pb2.ReadRevocationsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetOldRevocations(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/fanfare.v1.FanfareService/GetOldRevocations',
+            fanfare_dot_v1_dot_fanfare__pb2.GetOldRevocationsRequest.SerializeToString,
+            fanfare_dot_v1_dot_fanfare__pb2.GetOldRevocationsResponse.FromString,
             options,
             channel_credentials,
             insecure,
