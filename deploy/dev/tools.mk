@@ -208,9 +208,9 @@ COMPAT_TOOLS += $(filter $(TOOLS)/%,$(FANFARE_TEST_GRPCURL) $(FANFARE_TEST_HEALT
 
 # MikroORM 7 needs Node.js 22.17 or later, which is newer than the other tests need.
 export FANFARE_TEST_NEW_NODE ?= $(TOOLS)/conda/nodejs/bin/node
-export FANFARE_TEST_MIKRO_ORM := $(TOOLS)/mikro-orm
+export FANFARE_TEST_SCHEMA_TOOLS := $(TOOLS)/schema-tools
 export FANFARE_TEST_JEST := $(TOOLS)/jest
-COMPAT_TOOLS += $(filter $(TOOLS)/%,$(FANFARE_TEST_NEW_NODE)) $(FANFARE_TEST_MIKRO_ORM)/npm-installed $(FANFARE_TEST_JEST)/npm-installed
+COMPAT_TOOLS += $(filter $(TOOLS)/%,$(FANFARE_TEST_NEW_NODE)) $(FANFARE_TEST_SCHEMA_TOOLS)/npm-installed $(FANFARE_TEST_JEST)/npm-installed
 
 # Ruby with Rails 6.1, from Debian 12. It starts in the same way as PgBouncer above.
 export FANFARE_TEST_RAILS := $(TOOLS)/rails-bookworm/ruby

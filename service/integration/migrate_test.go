@@ -85,7 +85,7 @@ const withSessionCheck = `psql() {
 `
 
 // This test runs the commands of the troubleshooting page, beside a running replica whose role
-// does not own the schema.
+// does not own the schema, and cannot guard it.
 func TestMigration_DocumentedRepairOfViewsLosesNothing(t *testing.T) {
 	parallel(t)
 	page, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/operations/troubleshooting.md"))
@@ -95,7 +95,7 @@ func TestMigration_DocumentedRepairOfViewsLosesNothing(t *testing.T) {
 
 	server := pgtest.Start(t)
 	admin := pgtest.Dial(t, server.URL("postgres"))
-	for _, statement := range []string{"create role owner login", "create role replica login", "create database app owner owner"} {
+	for _, statement := range []string{"create role owner login", "create role replica login", "create database app owner owner", "revoke temporary on database app from public"} {
 		pgtest.Exec(t, admin, statement)
 	}
 	urlFor := func(role string) string { return strings.Replace(server.URL("app"), "//postgres@", "//"+role+"@", 1) }

@@ -1,4 +1,4 @@
-// For migrate_test.go, which inserts the settings of the guide in the last line. The table lacks the column title.
+// For schematool_test.go, which inserts the settings of the guide in the last line. The table lacks the column title.
 import {defineConfig, EntitySchema} from '@mikro-orm/postgresql';
 
 const Ticket = new EntitySchema({
