@@ -27,10 +27,11 @@ type postgresMain struct{ m *testing.M }
 func (p postgresMain) Run() int { return pgtest.Run(p.m) }
 
 func TestDashboard_MatchesTable(t *testing.T) {
-	cfg := config{database: pgtest.NewDatabase(t), binary: testenv.Build(t, "cmd/fanfare"), interval: 0}
+	example := dashboard
+	example.Database, example.Binary, example.Port, *interval = pgtest.NewDatabase(t), testenv.Build(t, "cmd/fanfare"), 0, 0
 	var out testenv.Logs
 	var wg sync.WaitGroup
-	wg.Go(func() { assert.NoError(t, run(t.Context(), cfg, &out)) })
+	wg.Go(func() { assert.NoError(t, example.Run(t.Context(), &out)) })
 	t.Cleanup(wg.Wait)
 	testenv.Eventually(t, "the demo is ready", func() bool { return out.String() != "" })
 	page := browsertest.Start(t).Open(regexp.MustCompile(`http\S+`).FindString(out.String()))
@@ -45,7 +46,7 @@ func TestDashboard_MatchesTable(t *testing.T) {
 		page.Screenshot(filepath.Join(dir, "orders.png"))
 	}
 
-	conn := pgtest.Dial(t, cfg.database)
+	conn := pgtest.Dial(t, example.Database)
 	const (
 		// Both list the orders, followed by the total price of each status.
 		storedOrdersSQL = `select concat_ws(',',

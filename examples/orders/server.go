@@ -19,12 +19,7 @@ var (
 // position receives every change that the returned orders do not include.
 const snapshotSQL = `select fanfare.snapshot('orders', '')`
 
-func newHandler(pool *pgxpool.Pool, fanfareURL string) http.Handler {
-	mux := http.NewServeMux()
-	mux.HandleFunc("GET /{$}", func(w http.ResponseWriter, r *http.Request) { http.ServeFileFS(w, r, static, "static/index.html") })
-	mux.Handle("GET /static/", http.FileServerFS(static))
-	// The module connects to the server that it was loaded from.
-	mux.Handle("GET /fanfare.js", http.RedirectHandler(fanfareURL+"/fanfare.js", http.StatusSeeOther))
+func addRoutes(mux *http.ServeMux, pool *pgxpool.Pool) {
 	mux.HandleFunc("GET /snapshot", func(w http.ResponseWriter, r *http.Request) {
 		var snapshot []byte
 		if err := pool.QueryRow(r.Context(), snapshotSQL).Scan(&snapshot); err != nil {
@@ -36,5 +31,4 @@ func newHandler(pool *pgxpool.Pool, fanfareURL string) http.Handler {
 		w.Header().Set("Cache-Control", "no-store")
 		_, _ = w.Write(snapshot)
 	})
-	return mux
 }
