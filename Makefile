@@ -20,7 +20,7 @@ help: # List the main targets, whose comments start with two number signs
 
 include deploy/dev/tools.mk
 
-.PHONY: build run chat orders approvals llm-stream sse-adapter clean
+.PHONY: build run chat orders couriers approvals llm-stream sse-adapter clean
 
 build: ## Build the static binary bin/fanfare
 	$(BUILD) -o '$(BIN)/fanfare' ./cmd/fanfare
@@ -35,6 +35,10 @@ chat: build $(filter $(TOOLS)/%,$(FANFARE_TEST_NGINX)) ## Run examples/chat on t
 orders: build ## Run examples/orders, a dashboard that shows live changes to a database table; pass flags in FLAGS
 	$(BUILD) -o '$(BIN)/orders' ./examples/orders
 	@deploy/dev/postgres.sh run '$(BIN)/orders' --fanfare '$(BIN)/fanfare' $(FLAGS)
+
+couriers: build ## Run examples/couriers, a live map of 200 couriers; pass flags in FLAGS
+	$(BUILD) -o '$(BIN)/couriers' ./examples/couriers
+	@deploy/dev/postgres.sh run '$(BIN)/couriers' --fanfare '$(BIN)/fanfare' $(FLAGS)
 
 approvals: build ## Run examples/approvals on three replicas
 	$(BUILD) -o '$(BIN)/approvals' ./examples/approvals

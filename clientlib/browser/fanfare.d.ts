@@ -21,6 +21,13 @@ export interface StreamName {
 /** One stream or several. */
 export type Streams = StreamName | readonly StreamName[];
 
+/** The streams of a channel whose scopes start with a prefix. */
+export interface Prefix {
+  channel: string;
+  /** No character is special, not even `*`. Empty selects the whole channel. */
+  prefix: string;
+}
+
 /** Options for {@link Client}. */
 export interface ClientOptions {
   /**
@@ -43,11 +50,14 @@ export interface ClientOptions {
    * name a stream twice. The callback runs for each connection and each presence snapshot,
    * and is retried like `token`. Signed URLs do not authorize publishing.
    *
+   * For live maps, `streams` is empty, and `watches` is the field to send instead.
+   *
    * Return `false` if any stream is forbidden. The client then calls once per stream, and ends
    * the subscriptions to the forbidden ones with `PERMISSION_DENIED`.
    */
   signUrl?: (request: {
     streams: (Stream & { join?: string })[];
+    watches?: Prefix[];
     refresh: boolean;
   }) => string | URL | false | null | Promise<string | URL | false | null>;
   /** The cookie policy, as for `fetch`. Default: `same-origin`. */
@@ -73,8 +83,8 @@ export interface ClientOptions {
 }
 
 /**
- * Carries all of a page's subscriptions over one connection, which exists only while there
- * are subscriptions. No callback runs before the method that received it has returned.
+ * Carries all of a page's subscriptions over one connection, and its live maps over another. Each
+ * exists only while it is needed. No callback runs before the method that received it has returned.
  */
 export class Client {
   /**
@@ -133,6 +143,14 @@ export class Client {
   watch(streams: Streams, refresh: QueryFunction<unknown>, options?: WatchOptions): Watch;
   /** Loads a snapshot of rows and keeps it current from a `fanfare.send_row` stream. */
   liveRows<Row = Record<string, any>>(stream: StreamName, options: LiveRowsOptions<Row>): Live<RowsState<Row>>;
+  /**
+   * Follows the newest stored frame of every stream under a prefix. A client can watch 50 prefixes;
+   * maps of the same prefix count once, and further ones wait. Adding or removing a prefix loads the
+   * other maps again. Over 10,000 streams or 16 MiB, the map ends with `LIMIT_REACHED`.
+   *
+   * @throws TypeError if an argument has the wrong type.
+   */
+  liveMap<Value = any>(prefix: Prefix, options?: LiveMapOptions<Value>): Live<MapState<Value>>;
   /** Watches a stream's members, and optionally joins them. Joining counts as a second stream. */
   presence(stream: StreamName, options?: PresenceOptions): Presence;
   /** Ends all subscriptions. Live views, publishes and later calls fail with `CANCELLED`. It is idempotent. */
@@ -206,7 +224,7 @@ export interface SubscriptionStatus {
   readonly retryIn?: number;
 }
 
-/** The state of a client's connection. It is `idle` while there are no subscriptions. */
+/** The state of the less healthy of a client's connections. It is `idle` while it needs none. */
 export interface ClientStatus extends Omit<SubscriptionStatus, 'state'> {
   readonly state: 'idle' | SubscriptionStatus['state'];
 }
@@ -359,6 +377,34 @@ export type RowChange<Row = Record<string, any>> = { readonly table: string } & 
       readonly truncated: true;
     }
 );
+
+/** The state of {@link Client.liveMap}. */
+export interface MapState<Value> extends LiveState {
+  /**
+   * The entries by their whole scope, in order of first appearance. Each change makes a new map, which
+   * shares the other entries with the old one. It is not an instance of Map; `new Map(data)` is.
+   */
+  readonly data: ReadonlyMap<string, MapEntry<Value>>;
+}
+
+/** A stream's newest frame. It stays the same object until the stream has a newer one. */
+export interface MapEntry<Value = any> extends Frame {
+  readonly position: string;
+  /** The payload, parsed once with {@link parseJSON}; undefined if it is not JSON. */
+  readonly value: Value;
+  /** The frame's number in its stream. Within one `streamEpoch`, a difference counts the frames in between. */
+  readonly sequence: number;
+  /** Changes when the stream starts again at sequence 1. Unlike a position's epoch, it survives a database restart. */
+  readonly streamEpoch: string;
+}
+
+/** Options for {@link Client.liveMap}. */
+export interface LiveMapOptions<Value> {
+  /** Receives each new state. Changes within 16 ms are reported together. */
+  onchange?: (state: MapState<Value>) => void;
+  /** Stops following changes. */
+  signal?: AbortSignal;
+}
 
 /** A member of a stream. */
 export interface Member {

@@ -16,7 +16,9 @@ import type {
   Frame,
   Gap,
   LiveRowsOptions,
+  MapState,
   Parsed,
+  Prefix,
   PresenceOptions,
   PresenceState,
   QueryFunction,
@@ -121,6 +123,9 @@ export function useLiveRows<Row = Record<string, any>>(
   stream: StreamName | null | undefined,
   options: Pick<LiveRowsOptions<Row>, 'snapshot' | 'key'>,
 ): RowsState<Row>;
+
+/** Returns the newest frame of every stream under a prefix. See {@link Client.liveMap}. */
+export function useLiveMap<Value = any>(prefix: Prefix | null | undefined): MapState<Value>;
 
 /**
  * Returns the members of a stream, and joins it if `join` is set. See {@link Client.presence}.

@@ -6,7 +6,7 @@ import { createContext, createElement, useCallback, useContext, useEffect, useMe
 
 /** @import { Client, Frame, LiveQuery, LiveRowsOptions, LiveState } from './fanfare.js' */
 /** @import { Presence, PresenceOptions, PresenceState, QueryFunction, QueryState } from './fanfare.js' */
-/** @import { RowsState, StreamName, Streams, WatchOptions } from './fanfare.js' */
+/** @import { MapState, Prefix, RowsState, StreamName, Streams, WatchOptions } from './fanfare.js' */
 /** @import { FramesState, UseStreamOptions } from './react.js' */
 /** @import { ReactNode } from 'react' */
 
@@ -37,6 +37,8 @@ const defaultLimit = 1000;
 const expiryCheckMs = 1000;
 /** @type {readonly never[]} */
 const empty = Object.freeze([]);
+/** @type {MapState<never>['data']} */
+const emptyMap = new Map();
 
 const ClientContext = createContext(/** @type {Client | undefined} */ (undefined));
 
@@ -110,6 +112,15 @@ function lastData({ data, previousData, loading }) {
  */
 export function useLiveRows(stream, options) {
   return useStore(stream, [options.key], options, { rows: empty }, followRows).state;
+}
+
+/**
+ * @param {Prefix | null | undefined} prefix
+ * @returns {MapState<any>}
+ */
+export function useLiveMap(prefix) {
+  const name = /** @type {Prefix} */ ({ channel: prefix?.channel, prefix: prefix?.prefix });
+  return useStore(prefix && { channel: prefix.channel }, [name.prefix], name, { data: emptyMap }, followMap).state;
 }
 
 /**
@@ -284,6 +295,18 @@ function followRows(store, update) {
     key: store.options.key,
     snapshot: (request) => store.options.snapshot(request),
     onchange: update,
+  });
+  return () => live.close();
+}
+
+/**
+ * @param {Store<MapState<any>, Prefix>} store
+ * @param {(state: MapState<any>) => void} update
+ */
+function followMap(store, update) {
+  const live = store.client.liveMap(store.options, {
+    // After <Activity> has shown the component again, the old data stays until the first set.
+    onchange: (state) => update(state.loading ? { ...store.state, status: state.status, error: state.error } : state),
   });
   return () => live.close();
 }

@@ -83,21 +83,27 @@ func newProject(t *testing.T, tools, template, guide string) project {
 	p := project{dir: filepath.Join(parent, "app")}
 	require.NoError(t, os.CopyFS(p.dir, os.DirFS(template)))
 
-	for _, block := range guideFile.FindAllStringSubmatch(readDoc(t, guide), -1) {
-		p.write(t, block[1], block[2])
-	}
+	p.addGuide(t, guide)
 	p.write(t, "secret", secret+"\n")
 	tarball := p.run(t, "npm", "pack", "--silent", filepath.Join(testenv.Root(t), "clientlib/browser"))
 	p.run(t, "npm", "install", "--offline", "--no-audit", "--no-fund", "./"+tarball)
 	return p
 }
 
-// buildProject builds the pages of the React guide and the README.
+func (p project) addGuide(t *testing.T, guide string) {
+	t.Helper()
+	for _, block := range guideFile.FindAllStringSubmatch(readDoc(t, guide), -1) {
+		p.write(t, block[1], block[2])
+	}
+}
+
+// buildProject builds the pages of the README and the guides to React and live maps.
 func buildProject(t *testing.T) project {
 	t.Helper()
 	tools := os.Getenv("FANFARE_TEST_REACT")
 	require.NotEmpty(t, tools, `FANFARE_TEST_REACT is not set; run "make test-react"`)
 	p := newProject(t, tools, "testdata", "docs/guides/react.md")
+	p.addGuide(t, mapGuide)
 	p.write(t, "readme.jsx", example(t, "README.md", "useLiveQuery"))
 	p.run(t, "node", "build.js")
 	match, err := p.start(t, "node", "tokens.js").AwaitOutput(t.Context(), `listening on (\S+/)`)
@@ -167,10 +173,11 @@ type site struct {
 	mu sync.Mutex
 	// replacements are pairs of old and new text in the pages' files.
 	replacements []string
-	// If lifetime or subscribe is set, it replaces that part of the guide's tokens.
-	lifetime  time.Duration
-	subscribe []auth.Permission
-	loggedOut bool
+	// If lifetime, permissions or subscribe is set, it replaces that part of the guide's tokens.
+	lifetime    time.Duration
+	permissions json.RawMessage
+	subscribe   []auth.Permission
+	loggedOut   bool
 	// expiries has one entry for each token request, including the refused ones.
 	expiries  []time.Time
 	snapshots int
@@ -289,12 +296,14 @@ func (s *site) serveToken(w http.ResponseWriter, r *http.Request) {
 		w.WriteHeader(http.StatusUnauthorized)
 		return
 	}
-	if s.lifetime != 0 || s.subscribe != nil {
+	if s.lifetime != 0 || s.permissions != nil || s.subscribe != nil {
 		claims := jwt.MapClaims{}
 		_, _, err = jwt.NewParser().ParseUnverified(token, claims)
 		assert.NoError(s.t, err)
 		claims["exp"] = expiry.Unix()
-		if s.subscribe != nil {
+		if s.permissions != nil {
+			claims["fanfare"] = s.permissions
+		} else if s.subscribe != nil {
 			claims["fanfare"].(map[string]any)["subscribe"] = s.subscribe
 		}
 		token, err = jwt.NewWithClaims(jwt.SigningMethodHS256, claims).SignedString([]byte(secret))
@@ -319,10 +328,15 @@ func (s *site) comment(ticket, text string) {
 	s.exec(`select fanfare.publish('comments', 'acme/' || $1, $2::text)`, ticket, text)
 }
 
-func (s *site) restart() {
+func (s *site) stop() {
 	s.t.Helper()
 	require.NoError(s.t, s.server.Signal(syscall.SIGTERM))
 	require.NoError(s.t, s.server.AwaitExit(s.t.Context()))
+}
+
+func (s *site) restart() {
+	s.t.Helper()
+	s.stop()
 	s.serve(s.flags...)
 }
 

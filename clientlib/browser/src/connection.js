@@ -3,7 +3,7 @@ import { Clock } from './clock.js';
 import { errorFromResponse, FanfareError, requestLimitHint, withSetupHint } from './errors.js';
 import { EventStreamParser } from './parser.js';
 
-/** @import { Credential, Entry, Env, EventBody } from './types.js' */
+/** @import { Credential, Entry, Env, EventBody, Route } from './types.js' */
 
 // The heartbeat interval to assume until the server reports its own.
 const defaultHeartbeatMs = 15_000;
@@ -17,17 +17,6 @@ const heartbeatMarginMs = 1_000;
 
 // The minimum time between renewals, in case they keep yielding the same expiry.
 const minRenewalMs = 500;
-
-// Other events, such as those added by newer servers, are ignored.
-const streamEvents = [
-  'message',
-  'fanfare.subscribed',
-  'fanfare.gap',
-  'fanfare.caught_up',
-  'fanfare.status',
-  'fanfare.closed',
-  'fanfare.error',
-];
 
 /** One event stream request. It has started once the server has answered for every entry. */
 export class Connection {
@@ -43,6 +32,7 @@ export class Connection {
   overtaken = false;
   closeTimer;
   #env;
+  #route;
   #configuredIdleTimeout;
   #on;
   #controller = new AbortController();
@@ -70,11 +60,13 @@ export class Connection {
 
   /**
    * @param {Env} env
+   * @param {Route} route
    * @param {number | undefined} idleTimeout
    * @param {{ start(): void, event(entry: Entry, type: string, body: EventBody): void, expiring(): void }} on
    */
-  constructor(env, idleTimeout, on) {
+  constructor(env, route, idleTimeout, on) {
     this.#env = env;
+    this.#route = route;
     this.#configuredIdleTimeout = idleTimeout;
     this.#on = on;
     this.closeTimer = new Timer(env);
@@ -163,13 +155,16 @@ export class Connection {
     this.#receivedEvent = true;
     if (type === 'fanfare.heartbeat') {
       this.#handleHeartbeat(JSON.parse(data));
+      if (this.#route.startsWithHeartbeat) {
+        this.entries.forEach((entry) => entry.answered || this.#deliver(entry, 'fanfare.subscribed', {}));
+      }
     } else if (type === 'fanfare.reconnect') {
       const { reason, message = reason, retry_in_ms: retryIn } = JSON.parse(data);
       throw new FanfareError(`the server requested a reconnect: ${message}`, {
         reason,
         retryIn: retryIn >= 0 ? retryIn : undefined,
       });
-    } else if (streamEvents.includes(type)) {
+    } else if (this.#route.events.includes(type)) {
       this.#handleStreamEvent(type, JSON.parse(data));
     }
   }
@@ -201,11 +196,20 @@ export class Connection {
         `received an event for unknown stream index ${body.index}; the server may not support per_stream`,
       );
     }
-    if (body.stream && (body.stream.channel !== entry.stream.channel || body.stream.scope !== entry.stream.scope)) {
+    if (!this.#route.matches(entry.stream, body)) {
       throw new FanfareError(
         `received an event for the wrong stream at index ${body.index}; signUrl must sign all streams, in order`,
       );
     }
+    this.#deliver(entry, type, body);
+  }
+
+  /**
+   * @param {Entry} entry
+   * @param {string} type
+   * @param {EventBody} body
+   */
+  #deliver(entry, type, body) {
     entry.answered = true;
     entry.caughtUp ||= type === 'fanfare.caught_up';
     entry.ended ||= type === 'fanfare.closed' || type === 'fanfare.error';

@@ -2,10 +2,10 @@ import { Backoff, sleep, withTimeout } from './async.js';
 import { Clock } from './clock.js';
 import { FanfareError, readJSON } from './errors.js';
 import { presencePrefix } from './options.js';
-import { entryQuery } from './request.js';
+import { eventsRoute, watchRoute } from './request.js';
 
 /** @import { ClientOptions, Stream } from '../fanfare.js' */
-/** @import { Credential, Entry, Env } from './types.js' */
+/** @import { Credential, Entry, Env, Route } from './types.js' */
 
 // After a new token was denied a publish, that stream causes no token request for this long.
 const denialMs = 5_000;
@@ -161,19 +161,17 @@ export class Credentials {
 
   /**
    * Returns the URL that names the entries' streams and joins.
+   * @param {Route} route
    * @param {Credential} credential
    * @param {Entry[]} entries
    * @param {string} [member]
    */
-  async eventsURL(credential, entries, member) {
+  async routeURL(route, credential, entries, member) {
     if (this.#options.signUrl) {
-      return this.#sign(
-        credential,
-        entries.map(({ stream, join }) => (join === undefined ? { ...stream } : { ...stream, join })),
-      );
+      return this.#sign(route, credential, entries);
     }
-    const query = [...(member ? [new URLSearchParams({ member })] : []), ...entries.map(entryQuery)];
-    return this.url(`/v1/events?${query.join('&')}`);
+    const query = [...(member ? [new URLSearchParams({ member })] : []), ...entries.map(route.query)];
+    return this.url(`${route.path}?${query.join('&')}`);
   }
 
   /**
@@ -182,17 +180,21 @@ export class Credentials {
    * @param {Stream} stream
    */
   async presenceURL(credential, stream) {
-    const signed = this.#options.signUrl && (await this.#sign(credential, [{ ...stream }]));
+    const signed = this.#options.signUrl && (await this.#sign(eventsRoute, credential, [{ stream }]));
     const query = new URLSearchParams({ channel: stream.channel.slice(presencePrefix.length), scope: stream.scope });
     return signed ? signed.replace('/v1/events?', '/v1/presence?') : this.url(`/v1/presence?${query}`);
   }
 
   /**
+   * @param {Route} route
    * @param {Credential} credential
-   * @param {(Stream & { join?: string })[]} streams
+   * @param {{ stream: Stream, join?: string }[]} entries
    */
-  async #sign(credential, streams) {
-    const result = await this.#call('signUrl', { streams, refresh: credential.refresh });
+  async #sign(route, credential, entries) {
+    const result = await this.#call('signUrl', {
+      ...route.signRequest(entries),
+      refresh: credential.refresh.has(route),
+    });
     if (result === false) {
       throw new FanfareError('permission denied: the signUrl callback returned false', {
         status: 403,
@@ -200,10 +202,15 @@ export class Credentials {
         reason: 'PERMISSION_DENIED',
       });
     }
-    credential.refresh = false;
+    credential.refresh.delete(route);
     const address = String(result);
+    if (route === watchRoute && !address.includes(route.path)) {
+      throw new FanfareError(
+        `the signUrl callback returned no URL for ${route.path}; a live map needs it to sign "watches"`,
+      );
+    }
     // A server behind a proxy may not know its path prefix, so the prefix is added here.
-    return address.startsWith('/v1/events')
+    return address.startsWith(route.path)
       ? this.url(address)
       : new URL(address, address.startsWith('/') ? this.url('/') : this.#env.base).href;
   }
@@ -226,7 +233,12 @@ export class Credentials {
       }
       this.#backoff.reset();
       this.#refresh = true;
-      return (this.#cached = { token, refresh, number, renewAt: Infinity });
+      return (this.#cached = {
+        token,
+        refresh: new Set(refresh ? [eventsRoute, watchRoute] : []),
+        number,
+        renewAt: Infinity,
+      });
     } catch (error) {
       this.#notBefore = this.#clock.now() + this.#backoff.next();
       throw error;

@@ -85,6 +85,15 @@ export async function errorFromResponse(response, codes) {
   });
 }
 
+/**
+ * Converts a fanfare.error event. The result has a status only if the request itself is at fault.
+ * @param {{ code?: string, reason: string, message: string, field?: string, retry_in_ms?: number }} body
+ */
+export function errorFromEvent({ code, reason, message, field, retry_in_ms: retryIn }) {
+  const status = { PERMISSION_DENIED: 403, INVALID_FIELD: 400 }[reason];
+  return new FanfareError(message, { status, code: code?.toUpperCase(), reason, field, retryIn });
+}
+
 /** @param {Response} response */
 export async function readJSON(response) {
   if (response.status !== 200) {

@@ -2,7 +2,7 @@
 
 import { FanfareError } from './errors.js';
 
-/** @import { ClientOptions, LiveQueryOptions, PresenceOptions, Stream, StreamName, SubscribeOptions } from '../fanfare.js' */
+/** @import { ClientOptions, LiveQueryOptions, Prefix, PresenceOptions, Stream, StreamName, SubscribeOptions } from '../fanfare.js' */
 
 // The server's limits.
 const [maxNameBytes, maxInfoBytes] = [255, 1024];
@@ -174,11 +174,23 @@ export function toStream(name) {
 }
 
 /**
+ * Returns a stream whose scope is the prefix. The empty prefix selects a whole channel, so it is no default.
+ * @param {Prefix} name
+ * @returns {Stream}
+ */
+export function prefixToStream(name) {
+  if (typeof name?.channel !== 'string' || typeof name.prefix !== 'string') {
+    throw new TypeError('a live map needs { channel: string, prefix: string }; the prefix may be empty');
+  }
+  return Object.freeze({ channel: name.channel, scope: name.prefix });
+}
+
+/**
  * Applies the server's rules, so that one subscription cannot fail the request of all. Names
  * often come from user input, so the error is returned for onerror rather than thrown.
  * @param {{ stream: Stream, join?: string, member?: string }} subscription
  */
-export function findInvalidField({ stream, join = '', member = '' }) {
+export function findInvalidField({ stream, join = '', member = '' }, scopeField = 'scope') {
   // The presence prefix does not count towards the limits, also where a feed's scope names a channel.
   /** @param {string} name */
   const unprefixed = (name) => (name.startsWith(presencePrefix) ? name.slice(presencePrefix.length) : name);
@@ -193,7 +205,7 @@ export function findInvalidField({ stream, join = '', member = '' }) {
   if (isFeed && (scope === '' || scope.startsWith('fanfare.'))) {
     return invalidField('scope', 'must be the name of the channel whose feed to read');
   }
-  for (const [field, text] of Object.entries({ channel, scope, member, join })) {
+  for (const [field, text] of Object.entries({ channel, [scopeField]: scope, member, join })) {
     const [limit, forbidden] = field === 'join' ? [maxInfoBytes, /[\0\p{Cs}]/u] : [maxNameBytes, /[\p{Cc}\p{Cs}]/u];
     const { length } = new TextEncoder().encode(text);
     if (length > limit) {

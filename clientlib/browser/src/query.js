@@ -2,7 +2,7 @@ import { Backoff, notify, onAbort, Timer, withTimeout } from './async.js';
 import { Clock } from './clock.js';
 import { FanfareError, readResult } from './errors.js';
 import { checkQueryOptions, toStream } from './options.js';
-import { StatusTracker } from './status.js';
+import { statesByPriority, StatusTracker } from './status.js';
 
 /** @import { LiveQuery, LiveQueryOptions, QueryState, Stream, Streams } from '../fanfare.js' */
 /** @import { SubscribeOptions, Subscription } from '../fanfare.js' */
@@ -10,9 +10,6 @@ import { StatusTracker } from './status.js';
 
 // How long the first fetch waits for the subscriptions, so that a page loads while Fanfare is down.
 const firstFetchMs = 300;
-
-// A query reports the first of these states that any of its streams is in.
-const statesByPriority = /** @type {const} */ (['ended', 'paused', 'waiting', 'connecting', 'open']);
 
 /** Fetches a result again whenever its streams say that it may be out of date. Applications see only `handle`. */
 export class Query {

@@ -11,7 +11,11 @@ export const statuses = {
   notListening: newStatus('open', { listening: false }),
   waiting: newStatus('waiting'),
   paused: newStatus('paused'),
+  ended: newStatus('ended'),
 };
+
+// The summary of several states is the first of these that any is in.
+export const statesByPriority = /** @type {const} */ (['ended', 'paused', 'waiting', 'connecting', 'open']);
 
 /**
  * @template {ClientStatus['state']} State

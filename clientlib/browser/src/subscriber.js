@@ -1,8 +1,9 @@
-import { Backoff, notify, onAbort, Timer } from './async.js';
-import { FanfareError } from './errors.js';
+import { notify, onAbort } from './async.js';
+import { errorFromEvent, FanfareError } from './errors.js';
+import { Follower } from './follower.js';
 import { Frame, Position } from './frame.js';
 import { checkSubscribeOptions, findInvalidField, startParams, toStream } from './options.js';
-import { newStatus, statuses } from './status.js';
+import { statuses } from './status.js';
 
 /** @import { StreamName, SubscribeOptions, Subscription, SubscriptionStatus } from '../fanfare.js' */
 /** @import { Entry, Env, EventBody } from './types.js' */
@@ -10,36 +11,21 @@ import { newStatus, statuses } from './status.js';
 // A subscription fails after this many consecutive skipped frames or malformed events.
 const maxProtocolErrors = 5;
 
+/**
+ * The pages that have been warned of a scope that looks like a pattern.
+ * @type {WeakSet<Env>}
+ */
+const warnedOfPattern = new WeakSet();
+
 /** The state of one subscription, which outlasts connections. Applications see only `handle`. */
-export class Subscriber {
-  stream;
-  join;
-  member;
-  /** The error to end with if the server would reject the stream, join or member. */
-  invalid;
-  position;
-  /**
-   * The entry of the current connection that serves this subscriber, if any.
-   * @type {Entry | undefined}
-   */
-  entry;
+export class Subscriber extends Follower {
   /** True if ephemeral frames may have been missed and that has not been reported. */
   ephemeralGapDue = false;
-  /** The number of credentials that were requested before this subscription. */
-  priorCredentials = 0;
-  /** True from a refusal for the client's limits until a request has room for this subscriber. */
-  refused = false;
-  /** True from such a refusal until another subscription ends. */
-  awaitsCapacity = false;
-  ended = false;
   /** @type {Subscription} */
   handle;
   #env;
   #options;
   #initialStart;
-  #onChange;
-  /** @type {SubscriptionStatus | undefined} */
-  #status;
   #caughtUp = false;
   // True while a replacement connection repeats frames that its predecessor has delivered.
   #repeating = false;
@@ -65,8 +51,6 @@ export class Subscriber {
    */
   #expectedRepeats = [];
   #protocolErrors = 0;
-  #backoff;
-  #retryTimer;
   #stopListening;
 
   /**
@@ -76,13 +60,11 @@ export class Subscriber {
    * @param {() => void} onChange
    */
   constructor(env, stream, options, onChange) {
+    checkSubscribeOptions(options);
+    super(env, toStream(stream), onChange, (status) => this.#reportStatus(status));
     this.#env = env;
-    this.#options = checkSubscribeOptions(options);
-    this.#onChange = onChange;
-    // Each retry replaces the connection of all subscribers, so retries are less frequent.
-    this.#backoff = new Backoff(env, 1_000, 30_000);
-    this.#retryTimer = new Timer(env);
-    this.stream = toStream(stream);
+    this.#options = options;
+    this.waitForCapacity = Boolean(options.waitForCapacity);
     this.#initialStart = startParams(options);
     this.join = options.join;
     this.member = options.join === undefined ? undefined : options.member;
@@ -94,13 +76,12 @@ export class Subscriber {
         return subscriber.position?.text;
       },
       get status() {
-        return subscriber.#status ?? statuses.connecting;
+        return subscriber.status;
       },
       close: () => this.end(),
     };
     if (options.signal?.aborted) {
       this.ended = true;
-      this.#status = newStatus('ended');
     } else {
       this.#stopListening = onAbort([options.signal], () => this.end());
     }
@@ -116,38 +97,11 @@ export class Subscriber {
     return /** @type {Position} */ (this.position);
   }
 
-  get needsConnection() {
-    return !this.ended && !this.entry && !this.#retryTimer.pending && !this.awaitsCapacity;
-  }
-
-  /** @param {SubscriptionStatus} status */
-  setStatus(status) {
-    if (status !== this.#status && !this.ended) {
-      this.#status = status;
-      this.#emit('onstatus', status);
-    }
-  }
-
-  /**
-   * Handles a request that has no room for this subscriber.
-   * @param {FanfareError} error
-   */
-  refuse(error) {
-    if (this.#options.waitForCapacity) {
-      this.refused = this.awaitsCapacity = true;
-      this.detach();
-      this.setStatus(newStatus('waiting', { error }));
-    } else {
-      this.end(error);
-    }
-  }
-
   /** Records that delivery has been interrupted. */
   detach() {
     this.ephemeralGapDue ||= Boolean(this.entry);
-    this.entry = undefined;
     this.#caughtUp = false;
-    this.#retryTimer.clear();
+    super.detach();
   }
 
   /**
@@ -176,18 +130,14 @@ export class Subscriber {
     this.#reportEphemeralGap();
   }
 
-  /** @param {FanfareError} [error] */
-  end(error) {
-    if (this.ended) {
-      return;
+  /** @param {SubscriptionStatus} status */
+  #reportStatus(status) {
+    const { state, error } = status;
+    if (state === 'ended') {
+      this.#stopListening?.();
     }
-    this.ended = true;
-    this.detach();
-    this.#stopListening?.();
-    this.#onChange();
-    this.#status = newStatus('ended', error && { error });
-    notify(this.#env, this.#options.onstatus, this.#status, this.handle);
-    if (error) {
+    notify(this.#env, this.#options.onstatus, status, this.handle);
+    if (state === 'ended' && error) {
       notify(this.#env, this.#options.onerror, error, this.handle);
       if (!this.#options.onerror && !this.#options.onstatus) {
         this.#env.warn('fanfare: subscription failed:', this.stream, error);
@@ -208,7 +158,7 @@ export class Subscriber {
     }
     try {
       if (type === 'fanfare.error') {
-        this.#handleError(body);
+        this.#handleError(errorFromEvent(body));
       } else if (type === 'fanfare.subscribed') {
         this.#attach(entry, body);
       } else if (this.entry && body.ephemeral) {
@@ -218,7 +168,7 @@ export class Subscriber {
       }
     } catch (error) {
       if (++this.#protocolErrors < maxProtocolErrors) {
-        this.#retry(FanfareError.from(error));
+        this.retry(FanfareError.from(error));
       } else {
         this.end(FanfareError.from(error));
       }
@@ -236,12 +186,11 @@ export class Subscriber {
     if (!this.position || (resumed && start.sequence === this.position.sequence)) {
       this.position = start;
     }
-    this.entry = entry;
+    this.attach(entry);
     this.#overlapUnconfirmed = seamless;
     this.#firstSharedBatch = undefined;
     this.#carriesEphemeral ||= Boolean(ephemeral);
     this.#repeating = entry.position !== undefined && entry.position.sequence < this.position.sequence;
-    this.#retryTimer.clear();
     this.setStatus(statuses.open);
     if (!seamless) {
       this.#emit('onsubscribed', { stream: this.stream, resumed, trimmed });
@@ -356,11 +305,24 @@ export class Subscriber {
   }
 
   #handleCaughtUp() {
-    this.#backoff.reset();
+    this.backoff.reset();
+    this.#warnOfPattern();
     this.#reportEphemeralGap();
     if (!this.#caughtUp) {
       this.#caughtUp = true;
       this.#emit('oncaughtup', { stream: this.stream, position: this.#reached.text });
+    }
+  }
+
+  // A token's patterns look like scopes, but a subscription takes the "*" literally and stays silent.
+  #warnOfPattern() {
+    const { channel, scope } = this.stream;
+    if (scope.endsWith('*') && this.#reached.sequence === 0n && !warnedOfPattern.has(this.#env)) {
+      warnedOfPattern.add(this.#env);
+      const prefix = JSON.stringify({ channel, prefix: scope.slice(0, -1) });
+      this.#env.warn(
+        `fanfare: the scope ${JSON.stringify(scope)} has no frames, and "*" is not a wildcard in a subscription; for the newest frame of every stream under a prefix, use a live map: liveMap(${prefix})`,
+      );
     }
   }
 
@@ -382,24 +344,13 @@ export class Subscriber {
     }
   }
 
-  /** @param {{ code?: string, reason: string, message: string, field?: string }} body */
-  #handleError({ code, reason, message, field }) {
-    const status = { PERMISSION_DENIED: 403, INVALID_FIELD: 400 }[reason];
-    const error = new FanfareError(message, { status, code: code?.toUpperCase(), reason, field });
-    if (status) {
+  /** @param {FanfareError} error */
+  #handleError(error) {
+    if (error.status) {
       this.end(error);
     } else {
-      this.#retry(error);
+      this.retry(error);
     }
-  }
-
-  /** @param {FanfareError} error */
-  #retry(error) {
-    const retryIn = Math.round(this.#backoff.next());
-    this.detach();
-    this.#retryTimer.set(retryIn, this.#onChange);
-    this.#onChange();
-    this.setStatus(newStatus('waiting', { error, retryIn }));
   }
 
   /**

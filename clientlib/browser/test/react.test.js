@@ -4,8 +4,9 @@ import { act, Activity, createElement, StrictMode } from 'react';
 import { createRoot } from 'react-dom/client';
 import { renderToString } from 'react-dom/server';
 
-import { FanfareProvider, useLiveQuery, useLiveRows, usePresence, useStream } from '../react.js';
+import { FanfareProvider, useLiveMap, useLiveQuery, useLiveRows, usePresence, useStream } from '../react.js';
 import { setup } from './fake-server.js';
+import { FakeWatch } from './fake-watch.js';
 
 // The components render nothing, so React needs only this much of a DOM.
 const container = () => ({ nodeType: 1, tagName: 'DIV', ownerDocument: null, addEventListener() {} });
@@ -61,6 +62,22 @@ test('useLiveQuery keeps its subscription for new dependencies, and clears its d
   await act(async () => root.unmount());
   await env.settle();
   assert.deepEqual([server.open, env.pendingTimers], [[], 0]);
+});
+
+test('useLiveMap never returns the entries of another prefix', async () => {
+  const { env, results, root, advance, render } = setupHook(({ prefix }) => useLiveMap(prefix && { channel: 'c', prefix }));
+  await render({ prefix: null });
+  assert.deepEqual([results.at(-1).status, results.at(-1).data.size, env.requests.length], ['idle', 0, 0]);
+  for (const [i, prefix] of ['a/', 'b/'].entries()) {
+    results.length = 0;
+    await render({ prefix });
+    await advance(0, async () => (await FakeWatch.accept(env)).sync({ [`${prefix}1`]: 1 }));
+    await render({ prefix });
+    assert.deepEqual([new Set(results.flatMap(({ data }) => [...data.keys()])), env.requests.length], [new Set([`${prefix}1`]), i + 1]);
+  }
+  await act(async () => root.unmount());
+  await env.settle();
+  assert.deepEqual([env.lastRequest().aborted, env.pendingTimers], [true, 0]);
 });
 
 const stream = { channel: 'a' };
