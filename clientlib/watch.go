@@ -4,8 +4,8 @@ import (
 	"context"
 	"errors"
 	"iter"
-	"slices"
 	"strconv"
+	"sync"
 	"time"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -43,8 +43,8 @@ type MapUpdate struct {
 }
 
 // Watch follows the newest stored frame of every stream under a prefix. It yields the whole map, which
-// reflects every publish that was acknowledged before the loop began, and then an update for each
-// batch of changes and each change of Live. A stream is removed when it is closed, and within 30
+// reflects every publish that was acknowledged before the loop began, and then what has changed
+// since the previous update, including Live. A stream is removed when it is closed, and within 30
 // seconds after it has expired or has lost its last frame. Ephemeral frames are ignored.
 //
 // A watch may skip frames, above all if the loop is slow. After a reconnect it loads the map again, and
@@ -56,77 +56,97 @@ type MapUpdate struct {
 // own, even with [WithSession].
 func (c *Client) Watch(ctx context.Context, prefix Prefix) iter.Seq2[MapUpdate, error] {
 	return func(yield func(MapUpdate, error) bool) {
-		var entries, loading map[string]MapEntry // loading holds the set of a new RPC until it is complete
-		live := false
+		m := liveMap{pending: map[string]MapEntry{}}
 		retry := c.newRetryPolicy()
 		retry.background = true // the loop sees no failures before its first map
-		err := c.watch(ctx, prefix, retry, func(event WatchEvent) bool {
-			update := MapUpdate{Entries: entries, Live: event.Listening}
-			switch {
-			case event.Connecting:
-				loading = make(map[string]MapEntry, len(entries))
-			case loading == nil:
-				update.apply(event.Changes)
-			default:
-				if applyChanges(loading, event.Changes); event.Confirm != nil {
-					update.replace(loading)
-					loading = nil
+		var reader sync.WaitGroup
+		defer reader.Wait()
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		wake, failed := make(chan struct{}, 1), make(chan error, 1)
+		reader.Go(func() {
+			failed <- c.watch(ctx, prefix, retry, func(event WatchEvent) bool {
+				m.handle(event)
+				select {
+				case wake <- struct{}{}:
+				default:
 				}
-			}
-			unchanged := len(update.Changed)+len(update.Removed) == 0 && update.Live == live
-			entries, live = update.Entries, update.Live
-			return unchanged || yield(update, nil)
+				return true
+			})
 		})
-		if err != nil {
-			yield(MapUpdate{}, err)
+		for {
+			select {
+			case <-wake:
+				if update, differs := m.take(); differs && ctx.Err() == nil && !yield(update, nil) {
+					return
+				}
+			case err := <-failed:
+				yield(MapUpdate{}, err)
+				return
+			}
 		}
 	}
 }
 
-func applyChanges(entries map[string]MapEntry, changes []MapEntry) {
-	for _, change := range changes {
-		if change.Frame == nil {
-			delete(entries, change.Scope)
+// liveMap merges changes until the application takes them, so that a slow loop skips frames instead of
+// lagging by whatever the transport buffers.
+type liveMap struct {
+	mu sync.Mutex
+	// entries and wasLive are as of the last update. Only take changes them.
+	entries       map[string]MapEntry
+	wasLive, live bool
+	// pending holds the changes since then, with a nil Frame for a removal. loading holds the set of a
+	// new RPC until it is complete.
+	pending, loading map[string]MapEntry
+}
+
+func (m *liveMap) handle(event WatchEvent) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.live = event.Listening; event.Connecting {
+		m.loading = make(map[string]MapEntry, len(m.entries))
+	}
+	changes := m.pending
+	if m.loading != nil {
+		changes = m.loading
+	}
+	for _, change := range event.Changes {
+		if change.Frame == nil && m.entries[change.Scope].Frame == nil {
+			delete(changes, change.Scope)
 		} else {
-			entries[change.Scope] = change
+			changes[change.Scope] = change
+		}
+	}
+	if m.loading != nil && event.Confirm != nil {
+		m.pending, m.loading = m.loading, nil
+		for scope := range m.entries {
+			if _, exists := m.pending[scope]; !exists {
+				m.pending[scope] = MapEntry{}
+			}
 		}
 	}
 }
 
-// apply applies one response, which can remove a stream and then add it again.
-func (u *MapUpdate) apply(changes []MapEntry) {
-	previous := make(map[string]MapEntry, len(changes))
-	for _, change := range changes {
-		previous[change.Scope] = u.Entries[change.Scope]
+func (m *liveMap) take() (update MapUpdate, differs bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if len(m.entries) == 0 {
+		m.entries = make(map[string]MapEntry, len(m.pending))
 	}
-	applyChanges(u.Entries, changes)
-	for scope, old := range previous {
-		u.compare(scope, old)
-	}
-}
-
-func (u *MapUpdate) replace(entries map[string]MapEntry) {
-	previous := u.Entries
-	u.Entries = entries
-	for scope, old := range previous {
-		u.compare(scope, old)
-	}
-	u.Changed = slices.Grow(u.Changed, max(0, len(entries)-len(previous)))
-	for scope := range entries {
-		if _, known := previous[scope]; !known {
-			u.Changed = append(u.Changed, scope)
+	for scope, entry := range m.pending {
+		switch old, existed := m.entries[scope]; {
+		case entry.Frame == nil && existed:
+			delete(m.entries, scope)
+			update.Removed = append(update.Removed, scope)
+		case entry.Frame != nil && (!existed || old.Position != entry.Position):
+			m.entries[scope] = entry
+			update.Changed = append(update.Changed, scope)
 		}
 	}
-}
-
-// compare records whether a scope's entry differs from old, which is zero if there was none.
-func (u *MapUpdate) compare(scope string, old MapEntry) {
-	switch entry, exists := u.Entries[scope]; {
-	case exists && (old.Frame == nil || old.Position != entry.Position):
-		u.Changed = append(u.Changed, scope)
-	case !exists && old.Frame != nil:
-		u.Removed = append(u.Removed, scope)
-	}
+	update.Entries, update.Live = m.entries, m.live
+	differs = len(update.Changed)+len(update.Removed) > 0 || m.live != m.wasLive
+	m.pending, m.wasLive = map[string]MapEntry{}, m.live
+	return update, differs
 }
 
 // WatchEvent is a value yielded by [Client.WatchEvents].

@@ -114,6 +114,7 @@ func runCase(t *testing.T, c *cluster, command []string, tc testCase, session bo
 		published:    make(map[string][]frameRecord),
 		scopes:       make(map[string]string),
 		closed:       make(map[string]bool),
+		maps:         make(map[string]*liveMap),
 		disconnected: make(map[string]bool),
 	}
 	defer r.publishers.Wait()
@@ -187,6 +188,7 @@ type step struct {
 	Close           *scopeStep     `json:"close,omitempty"`
 	LimitBacklog    *backlogStep   `json:"limit_backlog,omitempty"`
 	Subscribe       *subscribeStep `json:"subscribe,omitempty"`
+	Watch           *watchStep     `json:"watch,omitempty"`
 	WatchPresence   *subscribeStep `json:"watch_presence,omitempty"`
 	ChangePresence  *presenceStep  `json:"change_presence,omitempty"`
 	Unsubscribe     *string        `json:"unsubscribe,omitempty"`
@@ -255,6 +257,8 @@ type generateStep struct {
 
 type scopeStep struct {
 	Scope string `json:"scope"`
+	// Missed keeps the client disconnected until the stream is closed.
+	Missed bool `json:"missed"`
 }
 
 // backlogStep bounds the backlog of the case's streams.
@@ -296,6 +300,7 @@ type expectation struct {
 	CaughtUp string         `json:"caught_up,omitempty"`
 	Gap      map[string]any `json:"gap,omitempty"`
 	Presence map[string]any `json:"presence,omitempty"`
+	Map      *wantedMap     `json:"map,omitempty"`
 	Closed   string         `json:"closed,omitempty"`
 	Sealed   string         `json:"sealed,omitempty"`
 	Ended    bool           `json:"ended,omitempty"`

@@ -30,7 +30,7 @@ const (
 	longHandler = 2*shortTokenLifetime + time.Second
 )
 
-// interruptions each disturb a subscription, a presence watch, a publisher and two workers.
+// interruptions each disturb a subscription, a live map, a presence watch, a publisher and two workers.
 var interruptions = map[string]func(*application){
 	"none": func(a *application) {
 		a.start()
@@ -74,7 +74,7 @@ var interruptions = map[string]func(*application){
 	},
 	"404 from the start": func(a *application) {
 		a.proxy.refuse(http.StatusNotFound, allMethods)
-		for _, op := range []string{"subscribe", "watch_presence", "work", "publish_pipelined"} {
+		for _, op := range []string{"subscribe", "watch", "watch_presence", "work", "publish_pipelined"} {
 			a.send(op, op, message{"start": message{"oldest": true}, "group": "g", "payload": ""})
 			failure := a.next(op, "error")
 			if op == "publish_pipelined" && failure.text("reason") == "OUTCOME_UNKNOWN" {
@@ -143,6 +143,7 @@ type application struct {
 	tasks   fanfarev1.TaskServiceClient
 
 	published, received, members int
+	liveMap                      liveMap
 }
 
 // startAuthServer starts a server that accepts the tokens of signToken.
@@ -176,6 +177,7 @@ func newApplication(t *testing.T, command []string, subscribeMethod string) *app
 func (a *application) start() {
 	a.send("subscribe", "subscription", message{"start": message{"oldest": true}})
 	a.send("watch_presence", "watch", message{})
+	a.send("watch", "map", message{})
 	a.send("work", "idle", message{"group": "idle"})
 	a.send("work", "busy", message{"group": "busy", "handler_ms": longHandler.Milliseconds()})
 	a.next("watch", "presence")
@@ -189,6 +191,7 @@ func (a *application) checkRefusal(status int) {
 	a.proxy.breakCalls(false)
 	a.publish()
 	a.awaitRefusals(a.subscribeMethod, 3)
+	a.awaitRefusals("Watch", 3)
 	a.awaitRefusals("Work", 3)
 	a.awaitRefusals("PublishPipeline", 2)
 	a.awaitLog(strconv.Itoa(status)) // grpcio reports some 404s only as a removed stream
@@ -208,6 +211,9 @@ func (a *application) checkCalls() {
 	for ; a.received < a.published; a.received++ {
 		a.next("publisher", "published")
 		require.Equal(a.t, numberedPayload(a.received), a.next("subscription", "frame").text("payload"))
+	}
+	for a.liveMap.field("s", "payload") != numberedPayload(a.published-1) {
+		a.liveMap.apply(a.t, a.next("map", "map"))
 	}
 	a.checkWatch()
 	a.startTask("idle")
@@ -269,7 +275,7 @@ func (a *application) awaitLog(substrings ...string) {
 }
 
 func (a *application) send(op, id string, command message) {
-	command["op"], command["id"], command["channel"], command["scope"] = op, id, "c", "s"
+	command["op"], command["id"], command["channel"], command["scope"], command["prefix"] = op, id, "c", "s", "s"
 	a.agent.send(command)
 }
 

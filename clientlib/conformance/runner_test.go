@@ -55,6 +55,8 @@ type runner struct {
 	lastCommandID          int
 	lastPosition           string // the position in the "last" or "head" field of the latest call step's result
 
+	maps map[string]*liveMap // by watch ID
+
 	presenceHolder, presenceSequence uint64 // of the latest change_presence step
 }
 
@@ -74,6 +76,9 @@ func (r *runner) runStep(s step) {
 	case s.AwaitGenerate:
 		r.publishers.Wait()
 	case s.Close != nil:
+		if s.Close.Missed {
+			defer r.disconnectAgent()()
+		}
 		r.callReplica(func(ctx context.Context, c fanfarev1.FanfareServiceClient) error {
 			_, err := c.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: r.channel, Scope: s.Close.Scope})
 			return err
@@ -83,6 +88,9 @@ func (r *runner) runStep(s step) {
 		r.setBacklog(s.LimitBacklog.Frames)
 	case s.Subscribe != nil:
 		r.subscribe(*s.Subscribe)
+	case s.Watch != nil:
+		r.maps[s.Watch.ID] = &liveMap{}
+		r.agent.send(message{"op": "watch", "id": s.Watch.ID, "channel": r.channel, "prefix": s.Watch.Prefix})
 	case s.WatchPresence != nil:
 		r.watchPresence(*s.WatchPresence)
 	case s.ChangePresence != nil:
@@ -523,6 +531,8 @@ func (m *matcher) expect(want expectation) {
 		m.checkFields(m.next("gap"), want.Gap)
 	case want.Presence != nil:
 		m.checkFields(m.next("presence"), want.Presence)
+	case want.Map != nil:
+		m.awaitMap(*want.Map)
 	case want.Closed != "":
 		m.checkFields(m.next("closed"), map[string]any{"last": want.Closed, "sealed": false})
 	case want.Sealed != "":

@@ -36,6 +36,7 @@ from fanfare import (
     FrameInput,
     Gap,
     Interrupted,
+    MapUpdate,
     Member,
     Page,
     Position,
@@ -48,6 +49,7 @@ from fanfare import (
     Subscribed,
     Subscription,
     Task,
+    Watch,
     Worker,
     aio,
 )
@@ -121,7 +123,7 @@ class Agent:
 
     def __init__(self) -> None:
         self.client: Client
-        self.subscriptions: dict[str, Union[Subscription, PresenceWatch]] = {}
+        self.subscriptions: dict[str, Union[Subscription, Watch, PresenceWatch]] = {}
         self.readers: dict[str, threading.Thread] = {}
         self.tokens = Tokens()
         # Runs the unary commands concurrently, so that a call to an unresponsive replica delays no other.
@@ -153,7 +155,7 @@ class Agent:
                 emit_when_done(command, self.publisher.publish(parse_frame(command)))
             except FanfareError as error:
                 emit_error(error, id=id)
-        elif op in ("subscribe", "watch_presence"):
+        elif op in ("subscribe", "watch", "watch_presence"):
             subscription = start_subscription(self.client, command)
             reader = threading.Thread(target=emit_events, args=(id, subscription))
             self.subscriptions[id], self.readers[id] = subscription, reader
@@ -192,7 +194,7 @@ def emit_when_done(command: Message, future: Union[Future[Published], asyncio.Fu
         future.add_done_callback(lambda _: emit_outcome(command, future.result))
 
 
-def emit_events(id: str, subscription: Union[Subscription, PresenceWatch]) -> None:
+def emit_events(id: str, subscription: Union[Subscription, Watch, PresenceWatch]) -> None:
     try:
         for event in subscription:
             emit_event(id, event)
@@ -214,7 +216,7 @@ class AioAgent:
 
     def __init__(self) -> None:
         self.client: aio.Client
-        self.subscriptions: dict[str, Union[aio.Subscription, aio.PresenceWatch]] = {}
+        self.subscriptions: dict[str, Union[aio.Subscription, aio.Watch, aio.PresenceWatch]] = {}
         self.tasks: list[asyncio.Task[None]] = []
         self.tokens = Tokens()
 
@@ -246,7 +248,7 @@ class AioAgent:
                 emit_when_done(command, await self.publisher.publish(parse_frame(command)))
             except FanfareError as error:
                 emit_error(error, id=id)
-        elif op in ("subscribe", "watch_presence"):
+        elif op in ("subscribe", "watch", "watch_presence"):
             subscription = start_subscription(self.client, command)
             self.subscriptions[id] = subscription
             self.tasks.append(asyncio.create_task(self.emit_events(id, subscription)))
@@ -281,7 +283,7 @@ class AioAgent:
         except FanfareError as error:
             emit_error(error, id=command["id"])
 
-    async def emit_events(self, id: str, subscription: Union[aio.Subscription, aio.PresenceWatch]) -> None:
+    async def emit_events(self, id: str, subscription: Union[aio.Subscription, aio.Watch, aio.PresenceWatch]) -> None:
         try:
             async for event in subscription:
                 emit_event(id, event)
@@ -291,8 +293,11 @@ class AioAgent:
             emit("ended", id=id)
 
 
-def emit_event(id: str, event: Union[Event, PresenceUpdate]) -> None:
-    if isinstance(event, PresenceUpdate):
+def emit_event(id: str, event: Union[Event, MapUpdate, PresenceUpdate]) -> None:
+    if isinstance(event, MapUpdate):
+        entries = {e.scope: {**encode_frame(e), "stream_epoch": str(e.stream_epoch)} for e in event.entries.values()}
+        emit("map", id=id, entries=entries, changed=event.changed, removed=event.removed, live=event.live)
+    elif isinstance(event, PresenceUpdate):
         emit("presence", id=id, **dataclasses.asdict(event))
     elif isinstance(event, Frame):
         emit("frame", id=id, **encode_frame(event))
@@ -343,7 +348,9 @@ def format_position(position: Optional[Position]) -> Optional[str]:
 
 
 def start_subscription(client: Union[Client, aio.Client], command: Message) -> Any:
-    """Returns the subscription or presence watch that a command describes."""
+    """Returns the subscription or watch that a command describes."""
+    if command["op"] == "watch":
+        return client.watch(command["channel"], command["prefix"])
     join = Member(**command["join"]) if command.get("join") else None
     if command["op"] == "watch_presence":
         return client.watch_presence(command["channel"], command["scope"], join=join)

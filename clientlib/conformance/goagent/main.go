@@ -122,6 +122,10 @@ func (a *agent) execute(ctx context.Context, c command) error {
 		ctx, cancel := context.WithCancel(ctx)
 		a.subscriptions[c.ID] = cancel
 		a.goroutines.Go(func() { a.watchPresence(ctx, c) })
+	case "watch":
+		ctx, cancel := context.WithCancel(ctx)
+		a.subscriptions[c.ID] = cancel
+		a.goroutines.Go(func() { a.watch(ctx, c) })
 	case "work":
 		a.goroutines.Go(func() { a.work(ctx, c) })
 	case "close":
@@ -318,6 +322,21 @@ func (a *agent) watchPresence(ctx context.Context, c command) {
 	}
 }
 
+func (a *agent) watch(ctx context.Context, c command) {
+	for u, err := range a.client.Watch(ctx, clientlib.Prefix{Channel: c.Channel, ScopePrefix: c.Prefix}) {
+		if errors.Is(err, context.Canceled) {
+			a.emit(notice{ID: c.ID, Event: "ended"})
+			return
+		}
+		entries := map[string]map[string]any{}
+		for scope, entry := range u.Entries {
+			entries[scope] = encodeEvent(c.ID, entry.Frame)
+			entries[scope]["stream_epoch"] = strconv.FormatUint(entry.StreamEpoch, 10)
+		}
+		a.respond(c.ID, map[string]any{"id": c.ID, "event": "map", "entries": entries, "changed": u.Changed, "removed": u.Removed, "live": u.Live}, err)
+	}
+}
+
 // emit writes an event. It ignores write errors, which mean that the test process has
 // exited. In that case stdin is closed too, so the agent is about to stop.
 func (a *agent) emit(event any) {
@@ -343,6 +362,7 @@ type command struct {
 	IdleMillis    int         `json:"idle_timeout_ms"`
 	TimeoutMillis int         `json:"timeout_ms"`
 	Subject       string      `json:"subject"`
+	Prefix        string      `json:"prefix"`
 	Group         string      `json:"group"`
 	HandlerMillis int         `json:"handler_ms"`
 	IgnoreResult  bool        `json:"ignore_result"`

@@ -15,7 +15,7 @@ Only the names in ``fanfare.__all__`` and ``fanfare.aio.__all__``, and the gener
 `fanfare.v1`, are stable. Import them from those modules.
 """
 
-from .client import Client, PresenceWatch, Publisher, Subscription, Worker
+from .client import Client, PresenceWatch, Publisher, Subscription, Watch, Worker
 from .errors import (
     ExpectationFailed,
     FanfareError,
@@ -39,6 +39,7 @@ from .events import (
     Subscribed,
 )
 from .frames import FEED_CHANNEL, Frame, FrameInput, Position, Published, Source, Start
+from .livemap import MapEntry, MapUpdate
 from .presence import Member, PresenceUpdate
 from .streams import Page, StreamState
 from .tasks import Enqueued, PermanentFailure, RetryAfter, Task
@@ -62,6 +63,8 @@ __all__ = [
     "Interrupted",
     "InvalidField",
     "KeyConflict",
+    "MapEntry",
+    "MapUpdate",
     "Member",
     "OutOfOrder",
     "OutcomeUnknown",
@@ -83,6 +86,7 @@ __all__ = [
     "Subscription",
     "Task",
     "TaskNotOpen",
+    "Watch",
     "Worker",
     "__version__",
 ]

@@ -185,6 +185,12 @@ def subscribe_request(channel: str, scope: str, start: Start, join: Optional[Mem
     return pb.SubscribeRequest(channel=channel, scope=scope, join=member, **{start._kind: _start_value(start)})
 
 
+def watch_request(channel: str, prefix: str) -> pb.WatchRequest:
+    _check_text("channel", channel)
+    _check_text("prefix", prefix)
+    return pb.WatchRequest(channel=channel, scope_prefix=prefix)
+
+
 def _start_value(start: Start) -> Any:
     value = start._value
     return pb.Position(epoch=value.epoch, sequence=value.sequence) if isinstance(value, Position) else value

@@ -6,6 +6,7 @@ may see an older position, which advances only as events are yielded.
 
 from __future__ import annotations
 
+import abc
 import time
 from dataclasses import replace
 from typing import Any, Callable, NamedTuple, Optional
@@ -43,8 +44,100 @@ class SequenceError(FanfareError):
         self.received = received
 
 
-class Resumption:
+class CallState(abc.ABC):
+    """The retry state of a subscription or a watch. ``description`` names it in the log."""
+
+    method: str  # the RPC
+
+    def __init__(self, description: str, backoff: Backoff, clock: Callable[[], float] = time.monotonic) -> None:
+        self._description = description
+        self._backoff = backoff
+        self._clock = clock
+        self._sequence_errors = 0
+        # Set when an established call is lost, and cleared by the next Subscribed notice.
+        self._interrupted = False
+        # The number of consecutive calls that ended before their Subscribed or Synced notice.
+        self._subscribe_failures = 0
+        self._begin_call()
+
+    def _begin_call(self) -> None:
+        self._subscribed = False
+        self._closed = False
+        self._retry_in: Optional[float] = None
+        self._started_at = self._clock()
+
+    @property
+    def position(self) -> Position:
+        return Position()
+
+    @property
+    def subscribed(self) -> bool:
+        """Whether the current call has received Subscribed or Synced."""
+        return self._subscribed
+
+    @abc.abstractmethod
+    def next_request(self) -> object:
+        """Resets the per-call state and returns the next request."""
+
+    @abc.abstractmethod
+    def handle(self, response: Any) -> list[BufferedEvent]:
+        """Converts a response to events."""
+
+    def _mark_subscribed(self) -> None:
+        self._subscribed = True
+        self._subscribe_failures = 0
+
+    def _handle_reconnect(self, message: pb.Reconnect) -> None:
+        self._retry_in = _to_seconds(message.retry_in)
+
+    def handle_end(
+        self, error: Optional[FanfareError], refreshing_token: bool = False, at_once: bool = False
+    ) -> Optional[Interrupted]:
+        """Handles the end of a call; ``error`` is None for status OK.
+
+        Returns the event to yield, or None if the stream was closed. Raises permanent
+        errors, unless ``refreshing_token`` indicates that the next call will use a new token.
+        ``at_once`` skips the backoff.
+        """
+        if self._closed:
+            return None
+        if error is None:
+            error = FanfareError(grpc.StatusCode.UNAVAILABLE, "the server ended the call unexpectedly")
+        if isinstance(error, SequenceError):
+            self._sequence_errors += 1
+            if self._sequence_errors >= MAX_SEQUENCE_ERRORS:
+                raise error
+        elif is_permanent(error, self._interrupted or self._subscribed) and not refreshing_token:
+            raise error
+        if self._subscribed and self._clock() - self._started_at >= BACKOFF_RESET_SECONDS:
+            self._backoff.reset()
+        requested_delay = error.retry_in if self._retry_in is None else self._retry_in
+        retry_in = 0.0 if at_once else self._backoff.next(requested_delay)
+        self._interrupted = self._interrupted or self._subscribed
+        if not self._subscribed or isinstance(error, IdleTimeout):
+            self._log_failure(error, retry_in)
+        return Interrupted(error, retry_in)
+
+    def _log_failure(self, error: FanfareError, retry_in: float) -> None:
+        """Logs the 1st, 2nd, 4th, 8th, ... consecutive failure.
+
+        This makes an outage visible in applications that ignore `Interrupted` events.
+        """
+        self._subscribe_failures += 1
+        if self._subscribe_failures & (self._subscribe_failures - 1) == 0:
+            logger.warning(
+                "%s failed (attempt %d): %s; retrying in %.1f s",
+                self._description,
+                self._subscribe_failures,
+                error,
+                retry_in,
+            )
+
+
+class Resumption(CallState):
     """The state of one subscription across reconnects."""
+
+    method = "Subscribe"
 
     def __init__(
         self,
@@ -55,41 +148,25 @@ class Resumption:
         clock: Callable[[], float] = time.monotonic,
         join: Optional[Member] = None,
     ) -> None:
+        super().__init__(f"subscribe to channel {channel!r}, scope {scope!r}", backoff, clock)
         self._channel = channel
         self._scope = scope
         self._start = start
         self._join = join
-        self._backoff = backoff
-        self._clock = clock
         # None until the server reports the start position.
         self._position = start._value if isinstance(start._value, Position) else None
         self._seen_ephemeral = False
-        self._sequence_errors = 0
-        # Set when an established call is lost, and cleared by the next Subscribed notice.
-        self._interrupted = False
-        # The number of consecutive calls that ended before their Subscribed notice.
-        self._subscribe_failures = 0
-        self._begin_call()
 
     def _begin_call(self) -> None:
-        self._subscribed = False
-        self._closed = False
+        super()._begin_call()
         # True between a Subscribed with resumed=False and the Gap that must follow.
         self._expects_gap = False
-        self._retry_in: Optional[float] = None
-        self._started_at = self._clock()
 
     @property
     def position(self) -> Position:
         return self._position or Position()
 
-    @property
-    def subscribed(self) -> bool:
-        """Whether the current call has received Subscribed."""
-        return self._subscribed
-
     def next_request(self) -> pb.SubscribeRequest:
-        """Resets the per-call state and returns the next request."""
         self._begin_call()
         start = self._start if self._position is None else Start.after(self._position)
         return subscribe_request(self._channel, self._scope, start, self._join)
@@ -145,7 +222,7 @@ class Resumption:
             event = Closed(self._position, response.closed.sealed)
         elif kind == "reconnect":
             # The Reconnect notice repeats the current position, so only the delay is needed.
-            self._retry_in = _to_seconds(response.reconnect.retry_in)
+            self._handle_reconnect(response.reconnect)
         received.append(BufferedEvent(event, self.position))
 
     def _check_server_not_ahead(self, server_position: pb.Position, received: list[BufferedEvent]) -> None:
@@ -156,8 +233,7 @@ class Resumption:
             )
 
     def _handle_subscribed(self, message: pb.Subscribed, token: str, received: list[BufferedEvent]) -> None:
-        self._subscribed = True
-        self._subscribe_failures = 0
+        self._mark_subscribed()
         if self._position is None:
             self._move_to(position_from_proto(message.resume_after), token)
         elif message.resumed:
@@ -204,50 +280,6 @@ class Resumption:
             self._expects_gap = False
             self._move_to(gap.resume_after, token)
         return replace(gap, requested=requested, resume_after=self.position)
-
-    def handle_end(
-        self, error: Optional[FanfareError], refreshing_token: bool = False, at_once: bool = False
-    ) -> Optional[Interrupted]:
-        """Handles the end of a call; ``error`` is None for status OK.
-
-        Returns the event to yield, or None if the stream was closed. Raises permanent
-        errors, unless ``refreshing_token`` indicates that the next call will use a new token.
-        ``at_once`` skips the backoff.
-        """
-        if self._closed:
-            return None
-        if error is None:
-            error = FanfareError(grpc.StatusCode.UNAVAILABLE, "the server ended the call unexpectedly")
-        if isinstance(error, SequenceError):
-            self._sequence_errors += 1
-            if self._sequence_errors >= MAX_SEQUENCE_ERRORS:
-                raise error
-        elif is_permanent(error, self._interrupted or self._subscribed) and not refreshing_token:
-            raise error
-        if self._subscribed and self._clock() - self._started_at >= BACKOFF_RESET_SECONDS:
-            self._backoff.reset()
-        requested_delay = error.retry_in if self._retry_in is None else self._retry_in
-        retry_in = 0.0 if at_once else self._backoff.next(requested_delay)
-        self._interrupted = self._interrupted or self._subscribed
-        if not self._subscribed or isinstance(error, IdleTimeout):
-            self._log_failure(error, retry_in)
-        return Interrupted(error, retry_in)
-
-    def _log_failure(self, error: FanfareError, retry_in: float) -> None:
-        """Logs the 1st, 2nd, 4th, 8th, ... consecutive failure.
-
-        This makes an outage visible in applications that ignore `Interrupted` events.
-        """
-        self._subscribe_failures += 1
-        if self._subscribe_failures & (self._subscribe_failures - 1) == 0:
-            logger.warning(
-                "subscribe to channel %r, scope %r failed (attempt %d): %s; retrying in %.1f s",
-                self._channel,
-                self._scope,
-                self._subscribe_failures,
-                error,
-                retry_in,
-            )
 
 
 def _to_seconds(duration: Any) -> float:

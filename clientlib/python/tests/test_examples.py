@@ -50,7 +50,7 @@ class ReadmeTest(unittest.TestCase):
 
     def test_every_snippet_has_a_test(self) -> None:
         # When you add a snippet to the README, add a test below and update this count.
-        self.assertEqual(len(self.snippets), 7)
+        self.assertEqual(len(self.snippets), 8)
 
     def test_top_level_readme(self) -> None:
         self.snippets = read_snippets(PACKAGE_DIR.parent.parent / "README.md")
@@ -73,6 +73,13 @@ class ReadmeTest(unittest.TestCase):
             eventually("the snippet has printed a frame", lambda: output.done() or self.stdout.tell() > 0)
             last = client.close_stream("orders/events", "42")
             self.assertEqual(output.result(TIMEOUT), f"{last} b'paid'\nthe order is done\n")
+
+    def test_live_map(self) -> None:
+        with Client(self.server.target) as client:
+            client.publish("couriers", "acme/7", b"here")
+        (snippet,) = [snippet for snippet in self.snippets if "client.watch" in snippet]
+        self.snippets = [snippet + "        break\n"]
+        self.assertEqual(self.capture_snippet_output("client.watch"), "acme/7 b'here'\nremoved: [] current: True\n")
 
     def test_finite_stream(self) -> None:
         self.assertEqual(self.capture_snippet_output("read_frames"), "Hello, world! True\n")

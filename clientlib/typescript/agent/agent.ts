@@ -29,6 +29,7 @@ interface Command extends FrameCommand {
   id: string;
   targets: string[];
   subject: string;
+  prefix: string;
   group: string;
   handler_ms?: number;
   tokens?: boolean | string[];
@@ -128,6 +129,9 @@ async function run(command: Command): Promise<void> {
     case 'watch_presence':
       await runWatch(command);
       break;
+    case 'watch':
+      await runLiveMap(command);
+      break;
     case 'subscribe':
       await runSubscription(command);
       break;
@@ -184,6 +188,16 @@ async function runWatch({ id, channel, scope, join }: Command): Promise<void> {
   subscriptions.set(id, { close: () => controller.abort() });
   for await (const update of requireClient().watchPresence({ channel, scope, join: join ?? undefined, signal: controller.signal })) {
     emit('presence', id, { ...update });
+  }
+  emit('ended', id, {});
+}
+
+async function runLiveMap({ id, channel, prefix }: Command): Promise<void> {
+  const watch = requireClient().watch({ channel, prefix });
+  subscriptions.set(id, { close: () => watch.return() });
+  for await (const update of watch) {
+    const entries = [...update.entries.values()].map((entry) => [entry.scope, { ...encodeEvent(entry), stream_epoch: String(entry.streamEpoch) }]);
+    emit('map', id, { ...update, entries: Object.fromEntries(entries) });
   }
   emit('ended', id, {});
 }

@@ -17,4 +17,5 @@ export type { BackoffOptions } from './retry.js';
 export type { Page, PageRequest, StreamName, StreamState } from './streams.js';
 export { Subscription, type Start, type SubscribeOptions } from './subscription.js';
 export { PermanentFailure, RetryAfter, type Enqueued, type EnqueueOptions, type FailOptions, type LeaseOptions, type Task, type TaskLease } from './tasks.js';
+export type { MapEntry, MapUpdate, WatchOptions } from './watch.js';
 export type { TaskHandler, WorkOptions } from './worker.js';

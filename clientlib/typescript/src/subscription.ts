@@ -1,13 +1,12 @@
 import { create } from '@bufbuild/protobuf';
-import { durationMs } from '@bufbuild/protobuf/wkt';
 
 import { checkText, toFanfareError, FanfareError, GapError, IdleTimeoutError } from './errors.js';
 import { frameFromProto, gapFromProto, positionFromProto, subscribedFromProto, type Event, type Frame, type Gap, type Subscribed } from './events.js';
 import { SubscribeRequestSchema, type Frame as WireFrame, type SubscribeRequest, type SubscribeResponse } from './gen/fanfare/v1/fanfare_pb.js';
-import { MovedError } from './health.js';
 import { checkKeys } from './options.js';
 import { Position } from './position.js';
-import { Backoff, backoffResetMs, isPermanent, sleep, type BackoffOptions } from './retry.js';
+import { Reconnector, type ReconnectDeps } from './reconnect.js';
+import { sleep } from './retry.js';
 import { endOnReturn, onAbort } from './signals.js';
 
 /**
@@ -41,11 +40,8 @@ export interface SubscribeOptions {
 export type OpenCall = (request: SubscribeRequest, signal: AbortSignal) => AsyncIterable<SubscribeResponse>;
 
 /** The client functions that a subscription depends on. */
-export interface SubscriptionDeps {
+export interface SubscriptionDeps extends ReconnectDeps {
   open: OpenCall;
-  /** Reports whether to retry with a new token. */
-  tryRefresh: (error: FanfareError) => boolean;
-  backoff: BackoffOptions | undefined;
   onStart: (subscription: Subscription) => void;
   onEnd: (subscription: Subscription) => void;
 }
@@ -78,20 +74,15 @@ export class Subscription implements AsyncIterableIterator<Event> {
   readonly #join: SubscribeOptions['join'];
   readonly #signal: AbortSignal | undefined;
   readonly #deps: SubscriptionDeps;
-  readonly #backoff: Backoff;
+  readonly #reconnector: Reconnector;
   readonly #controller = new AbortController();
   readonly #events: AsyncGenerator<Event, undefined, undefined>;
 
   #started = false;
   #unregisterSignal = () => {};
   #position: Position | undefined;
-  /** The reconnect delay from the server's Reconnect notice. */
-  #requestedDelay: number | undefined;
-  /** The time of the current call's Subscribed notice, or undefined until it arrives. */
-  #subscribedAt: number | undefined;
   /** True if the server could not resume from our position and has yet to send the gap notice. */
   #expectsGap = false;
-  #everSubscribed = false;
   #sawEphemeral = false;
   #sequenceErrors = 0;
 
@@ -106,7 +97,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
     this.#join = copyJoin(options.join);
     this.#signal = options.signal;
     this.#deps = deps;
-    this.#backoff = new Backoff(deps.backoff);
+    this.#reconnector = new Reconnector(deps);
     this.#events = this.#run();
   }
 
@@ -185,9 +176,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
     const { signal } = this.#controller;
     try {
       while (!signal.aborted) {
-        let failure = new FanfareError('UNAVAILABLE', 'the server ended the call unexpectedly');
-        this.#requestedDelay = undefined;
-        this.#subscribedAt = undefined;
+        let failure: FanfareError | undefined;
         this.#expectsGap = false;
         try {
           for await (const response of this.#deps.open(this.#buildRequest(), signal)) {
@@ -204,25 +193,17 @@ export class Subscription implements AsyncIterableIterator<Event> {
         if (signal.aborted) {
           return undefined;
         }
-        const permanent = isPermanent(failure, this.#everSubscribed) && !this.#deps.tryRefresh(failure);
-        if (permanent || this.#sequenceErrors >= maxSequenceErrors) {
+        if (this.#sequenceErrors >= maxSequenceErrors) {
           throw failure;
         }
-        const retryIn = this.#nextDelay(failure);
-        yield { type: 'interrupted', error: failure, retryIn };
-        await sleep(retryIn, signal);
+        const interrupted = this.#reconnector.handleEnd(failure);
+        yield interrupted;
+        await sleep(interrupted.retryIn, signal);
       }
       return undefined;
     } finally {
       this.#end();
     }
-  }
-
-  #nextDelay(failure: FanfareError): number {
-    if (this.#subscribedAt !== undefined && performance.now() - this.#subscribedAt > backoffResetMs) {
-      this.#backoff.reset();
-    }
-    return failure instanceof MovedError ? 0 : this.#backoff.next(failure.retryIn ?? this.#requestedDelay);
   }
 
   /**
@@ -262,7 +243,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
    */
   #handleFrame(wireFrame: WireFrame): Frame | undefined {
     const frame = frameFromProto(wireFrame);
-    if (this.#subscribedAt === undefined) {
+    if (!this.#reconnector.accepted) {
       throw this.#recordSequenceError('received a frame before Subscribed');
     }
     if (frame.ephemeral) {
@@ -279,7 +260,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
       this.#position = frame.position;
       this.#sequenceErrors = 0;
     }
-    this.#backoff.reset();
+    this.#reconnector.markProgress();
     return frame;
   }
 
@@ -313,16 +294,15 @@ export class Subscription implements AsyncIterableIterator<Event> {
         break;
       }
       case 'reconnect':
-        this.#requestedDelay = notice.value.retryIn && durationMs(notice.value.retryIn);
+        this.#reconnector.requestDelay(notice.value.retryIn);
         break;
       default: // ignore notices added by newer servers
     }
   }
 
   *#handleSubscribed(subscribed: Subscribed, token: string): Generator<Event, void, undefined> {
-    const reconnected = this.#everSubscribed;
-    this.#subscribedAt = performance.now();
-    this.#everSubscribed = true;
+    const reconnected = this.#reconnector.everAccepted;
+    this.#reconnector.markAccepted();
     this.#sawEphemeral ||= subscribed.ephemeral;
     if (this.#position === undefined || subscribed.resumed) {
       this.#position = resumePosition(this.#position ?? subscribed.resumeAfter, token);
@@ -364,14 +344,14 @@ export class Subscription implements AsyncIterableIterator<Event> {
 }
 
 /** Returns a function that takes each event, and logs the interruptions that are not routine. */
-export function interruptionLogger({ channel, scope }: Subscription): (event: Event | undefined) => void {
+export function interruptionLogger({ channel, scope }: { channel: string; scope: string }, call = 'subscribe to channel %j, scope %j'): (event: Event | undefined) => void {
   let subscribed = false;
   let failures = 0;
   return (event) => {
     if (event?.type === 'interrupted') {
       failures = subscribed ? Number(event.error instanceof IdleTimeoutError) : failures + 1;
       if (Number.isInteger(Math.log2(failures))) {
-        console.warn('fanfare: subscribe to channel %j, scope %j failed (attempt %d): %s; retrying in %d ms',
+        console.warn(`fanfare: ${call} failed (attempt %d): %s; retrying in %d ms`,
           channel, scope, failures, event.error.message, Math.round(event.retryIn));
       }
     }
