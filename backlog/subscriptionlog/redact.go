@@ -29,7 +29,8 @@ const quotedValue = `'(?:\\+.|''|[^'])*'?|\\?"[^"]*"?|\{(?:\}\}|[^}])*\}?`
 // Redacting returns a logger that writes to logger, and applies [Redact] to each message, string
 // and error.
 func Redacting(logger *slog.Logger) *slog.Logger {
-	if _, ok := logger.Handler().(redactingHandler); ok {
+	switch logger.Handler().(type) {
+	case redactingHandler, boundedHandler: // the latter redacts only the lines that it keeps
 		return logger
 	}
 	return slog.New(redactingHandler{logger.Handler()})

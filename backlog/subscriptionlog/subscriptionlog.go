@@ -1,5 +1,6 @@
 // Package subscriptionlog logs the start and end of subscriptions, in the same form for gRPC and
-// SSE. docs/operations/troubleshooting.md describes the lines.
+// SSE. Problems are warnings, and the default log has only those; see [Bounded].
+// docs/operations/troubleshooting.md describes the lines.
 //
 // This package is not part of the supported Go API and may change in any release.
 package subscriptionlog
@@ -23,6 +24,11 @@ const (
 	TokenRevoked = "TOKEN_REVOKED"
 )
 
+const (
+	routineLevel = slog.LevelInfo
+	problemLevel = slog.LevelWarn
+)
+
 // Client identifies a subscriber. It must hold no credential.
 type Client struct {
 	// Subject is empty unless the signature of the client's token or URL is valid.
@@ -31,6 +37,9 @@ type Client struct {
 	Protocol string
 	// Address is that of the direct peer, which may be a proxy.
 	Address string
+	// RenewsToken is true if the client was told when its credential expires, so that it can
+	// reconnect before. For other clients, an expiry is routine.
+	RenewsToken bool
 }
 
 // Entry follows one subscription. A nil Entry logs nothing. It is not safe for concurrent use.
@@ -71,7 +80,9 @@ func (e *Entry) Advance(position backlog.Position) {
 	e.sent = position
 	if !e.started {
 		e.started, e.start = true, position
-		e.log("subscription started", slog.String("position", position.String()))
+		if e.enabled(routineLevel) {
+			e.log(routineLevel, "subscription started", slog.String("position", position.String()))
+		}
 	}
 }
 
@@ -80,7 +91,7 @@ func (e *Entry) Gap(position backlog.Position) {
 	if e == nil {
 		return
 	}
-	e.log("subscription gap", slog.String("from", e.sent.String()), slog.String("position", position.String()))
+	e.log(problemLevel, "subscription gap", slog.String("from", e.sent.String()), slog.String("position", position.String()))
 	e.sent = position
 }
 
@@ -91,20 +102,41 @@ func (e *Entry) End(reason string, err error) {
 		return
 	}
 	e.ended = true
+	level := e.endLevel(reason)
+	if !e.enabled(level) {
+		return
+	}
 	attrs := []slog.Attr{slog.String("reason", reason)}
 	if err != nil {
 		attrs = append(attrs, slog.String("error", err.Error()))
 	}
 	if !e.started {
-		e.log("subscription rejected", attrs...)
+		e.log(level, "subscription rejected", attrs...)
 		return
 	}
-	e.log("subscription ended", append(attrs,
+	e.log(level, "subscription ended", append(attrs,
 		slog.String("from", e.start.String()), slog.String("position", e.sent.String()),
 		slog.String("duration", time.Since(e.requested).Round(time.Millisecond).String()))...)
 }
 
-func (e *Entry) log(message string, details ...slog.Attr) {
+// endLevel tells the ends that a healthy client meets from the others.
+func (e *Entry) endLevel(reason string) slog.Level {
+	switch reason {
+	case Disconnected, Closed, "DRAINING", "MAX_CALL_AGE":
+		return routineLevel
+	case "TOKEN_EXPIRED":
+		if e.started && !e.client.RenewsToken {
+			return routineLevel
+		}
+	}
+	return problemLevel
+}
+
+func (e *Entry) enabled(level slog.Level) bool {
+	return e != nil && e.logger.Enabled(context.Background(), level)
+}
+
+func (e *Entry) log(level slog.Level, message string, details ...slog.Attr) {
 	attrs := []slog.Attr{slog.String("subject", e.client.Subject)}
 	scopeKey := "scope"
 	if e.watch {
@@ -116,5 +148,5 @@ func (e *Entry) log(message string, details ...slog.Attr) {
 	}
 	attrs = append(attrs, details...)
 	attrs = append(attrs, slog.String("protocol", e.client.Protocol), slog.String("peer.address", e.client.Address))
-	Redacting(e.logger).LogAttrs(context.Background(), slog.LevelInfo, message, attrs...)
+	Redacting(e.logger).LogAttrs(context.Background(), level, message, attrs...)
 }

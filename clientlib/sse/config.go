@@ -139,7 +139,8 @@ type Config struct {
 	// The remaining fields serve Fanfare's own servers. Applications should leave them unset.
 
 	// SubscriptionLogger, if not nil, receives the start, gaps and end of each stream of every
-	// request, and every rejected request, at INFO and without sampling. Its handler runs on the
+	// request, and every rejected request, without sampling. Problems, including the interruptions
+	// that browsers report, are at WARN, and the rest at INFO. Its handler runs on the
 	// goroutines that deliver events, so it must not block.
 	//
 	// Experimental: this field may change in any release.

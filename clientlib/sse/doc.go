@@ -119,7 +119,7 @@
 //
 // A watch follows the newest frame of every stream under a scope prefix; see [clientlib.Client.Watch]
 // and [Config.AuthorizeWatch]. Each response sends every set again, so events have no id. The only other
-// parameter is heartbeat. The watches are independent, and these events have their "index":
+// parameters are heartbeat and reconnect. The watches are independent, and these events have their "index":
 //
 //	message            A frame as with format=json, plus "stream_epoch". It replaces the stream's entry.
 //	fanfare.removed    {"stream"}
@@ -130,6 +130,9 @@
 //	                   The watch has ended. Request it again only if there is a retry_in_ms.
 //
 // # Heartbeats
+//
+// A client may say why it is back with reconnect=CAUSE,STALE_MS,FAILED_FETCHES, which only
+// [Config.SubscriptionLogger] receives.
 //
 // By default (heartbeat=comment), an idle connection gets a comment at each heartbeat
 // interval. EventSource hides comments, so a script cannot tell an

@@ -307,12 +307,12 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 	req, err := parse(r, h.config.MaxStreams, h.config.Parameters)
 	if invalid := asInvalidField(err); invalid != nil {
 		// The message is not logged, because it can quote any part of the URL.
-		h.newLogEntry(r, "", clientlib.Stream{}).End(invalid.Reason, nil)
+		h.newLogEntry(r, nil, "", clientlib.Stream{}).End(invalid.Reason, nil)
 		h.writeError(w, http.StatusBadRequest, *invalid)
 		return
 	}
 	if h.client == nil {
-		h.newLogEntry(r, "", clientlib.Stream{}).End(reasonUnavailable, nil)
+		h.newLogEntry(r, nil, "", clientlib.Stream{}).End(reasonUnavailable, nil)
 		h.newConn(w, r, req, Grant{}).respondWithReconnect(reasonUnavailable)
 		return
 	}
@@ -334,6 +334,7 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 	}
 	c := h.newConn(w, r, req, grant)
 	if err == nil && r.Method == http.MethodGet {
+		h.logInterruption(r, &req, grant.Subject)
 		c.log = h.newRequestLog(r, grant.Subject, &req)
 	}
 	switch {

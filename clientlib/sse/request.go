@@ -46,6 +46,9 @@ type streamRequest struct {
 	json     bool
 	// heartbeatEvents is true if heartbeats are sent as SSE events instead of SSE comments.
 	heartbeatEvents bool
+	// interruption is the client's report of why it is back. It is only logged, so no value of it
+	// fails the request.
+	interruption string
 }
 
 // start is the point in a stream at which delivery begins. It duplicates clientlib.Start,
@@ -93,7 +96,7 @@ func parseRequest(r *http.Request, maxStreams int, extra []string) (streamReques
 	if err := checkParameters(query, streamParameters, extra); err != nil {
 		return streamRequest{}, err
 	}
-	var req streamRequest
+	req := streamRequest{interruption: query.Get(reconnectField)}
 	if req.streams, err = parseStreams(r.URL.EscapedPath(), query, maxStreams); err != nil {
 		return streamRequest{}, err
 	}
@@ -116,12 +119,14 @@ func parseRequest(r *http.Request, maxStreams int, extra []string) (streamReques
 	return req, cmp.Or(req.refusals...)
 }
 
+const reconnectField = "reconnect"
+
 // startParameters lists the query parameters that select a start. Like "join", each has an
 // indexed form, NAME.N, that applies to the N-th stream.
 var startParameters = []string{"after", "last", "from"}
 
 // streamParameters lists the query parameters that select the streams and how they are sent.
-var streamParameters = []string{"channel", "scope", "stream", "after", "last", "from", "format", "heartbeat", "per_stream", joinField, memberField}
+var streamParameters = []string{"channel", "scope", "stream", "after", "last", "from", "format", "heartbeat", "per_stream", joinField, memberField, reconnectField}
 
 // lastEventIDParameters lists the query parameters that EventSource polyfills send instead
 // of the Last-Event-ID header.

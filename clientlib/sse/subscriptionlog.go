@@ -2,6 +2,7 @@ package sse
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"net/http"
 	"os"
@@ -11,8 +12,7 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-// requestLog has one entry for each stream of a request. It is nil unless
-// Config.SubscriptionLogger is set.
+// requestLog has one entry for each stream of a request. It is nil if nothing is logged.
 type requestLog []*subscriptionlog.Entry
 
 func (h *Handler) newRequestLog(r *http.Request, subject string, req *streamRequest) requestLog {
@@ -23,29 +23,52 @@ func (h *Handler) newRequestLog(r *http.Request, subject string, req *streamRequ
 	for i, stream := range req.streams {
 		// Invalid streams are not authorized, so anyone could fill the log with them.
 		if backlog.StreamName(stream).Validate() == nil {
-			log[i] = h.newLogEntry(r, cmp.Or(subject, rejectedSubject(req.refusals[i])), stream)
-			if req.watch {
-				log[i].ForWatch()
-			}
+			log[i] = h.newLogEntry(r, req, cmp.Or(subject, rejectedSubject(req.refusals[i])), stream)
 		}
 	}
 	return log
 }
 
-func (h *Handler) newLogEntry(r *http.Request, subject string, stream clientlib.Stream) *subscriptionlog.Entry {
-	client := subscriptionlog.Client{Subject: subject, Protocol: "sse", Address: r.RemoteAddr}
-	return subscriptionlog.New(h.config.SubscriptionLogger, client, backlog.StreamName(stream))
+// newLogEntry returns the entry for one of req's streams. req is nil if no stream is known.
+func (h *Handler) newLogEntry(r *http.Request, req *streamRequest, subject string, stream clientlib.Stream) *subscriptionlog.Entry {
+	client := subscriptionlog.Client{Subject: subject, Protocol: "sse", Address: r.RemoteAddr, RenewsToken: req != nil && req.heartbeatEvents}
+	entry := subscriptionlog.New(h.config.SubscriptionLogger, client, backlog.StreamName(stream))
+	if req != nil && req.watch {
+		entry.ForWatch()
+	}
+	return entry
+}
+
+// logInterruption logs the reconnect parameter of a request whose credential is genuine, in one line.
+func (h *Handler) logInterruption(r *http.Request, req *streamRequest, subject string) {
+	if req.interruption == "" {
+		return
+	}
+	var streams []backlog.StreamName
+	for _, stream := range req.streams {
+		if name := backlog.StreamName(stream); name.Validate() == nil {
+			streams = append(streams, name)
+		}
+	}
+	if len(streams) > 0 {
+		h.newLogEntry(r, req, subject, clientlib.Stream(streams[0])).Interrupted(req.interruption, streams[1:])
+	}
 }
 
 // logRejection logs a request that failed authorization. req may be nil. Without a valid credential
 // it logs one line and no stream, because a mangled URL can put a signature into a stream's name.
 func (h *Handler) logRejection(r *http.Request, req *streamRequest, grant Grant, err error) {
 	subject := cmp.Or(rejectedSubject(err), grant.Subject)
-	log := requestLog{h.newLogEntry(r, subject, clientlib.Stream{})}
+	log := requestLog{h.newLogEntry(r, nil, subject, clientlib.Stream{})}
 	if req != nil && (subject != "" || isForbidden(err)) {
+		h.logInterruption(r, req, subject)
 		log = h.newRequestLog(r, subject, req)
 	}
-	log.end(logReason(err))
+	if errors.Is(err, context.Canceled) {
+		log.end(subscriptionlog.Disconnected, nil)
+	} else {
+		log.end(logReason(err))
+	}
 }
 
 func rejectedSubject(err error) string {

@@ -28,7 +28,7 @@ const (
 	upstreamWatchBytes = 32 << 10
 )
 
-var watchParameters = []string{"channel", "prefix", "heartbeat"}
+var watchParameters = []string{"channel", "prefix", "heartbeat", reconnectField}
 
 // parseWatchRequest is like parseRequest. Each element of streams holds a prefix as its scope.
 func parseWatchRequest(r *http.Request, maxWatches int, extra []string) (req streamRequest, err error) {
@@ -36,7 +36,7 @@ func parseWatchRequest(r *http.Request, maxWatches int, extra []string) (req str
 	if err != nil {
 		return req, badField("query", "has invalid percent-encoding")
 	}
-	req = streamRequest{watch: true, perStream: true}
+	req = streamRequest{watch: true, perStream: true, interruption: query.Get(reconnectField)}
 	if err := checkParameters(query, watchParameters, extra); err != nil {
 		return req, err
 	}

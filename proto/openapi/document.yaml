@@ -54,6 +54,7 @@ paths:
         - $ref: '#/components/parameters/from'
         - $ref: '#/components/parameters/format'
         - $ref: '#/components/parameters/heartbeat'
+        - $ref: '#/components/parameters/reconnect'
         - $ref: '#/components/parameters/perStream'
         - $ref: '#/components/parameters/join'
         - $ref: '#/components/parameters/member'
@@ -130,6 +131,7 @@ paths:
         - $ref: '#/components/parameters/from'
         - $ref: '#/components/parameters/format'
         - $ref: '#/components/parameters/heartbeat'
+        - $ref: '#/components/parameters/reconnect'
         - $ref: '#/components/parameters/perStream'
         - $ref: '#/components/parameters/join'
         - $ref: '#/components/parameters/member'
@@ -159,6 +161,7 @@ paths:
         - {name: channel, in: query, required: true, description: One for each watch., schema: &names {type: array, maxItems: 50, items: {type: string}}}
         - {name: prefix, in: query, required: true, description: One for each channel. It may be empty., schema: *names}
         - $ref: '#/components/parameters/heartbeat'
+        - $ref: '#/components/parameters/reconnect'
       security: *subscriberSecurity
       responses:
         '200':
@@ -227,7 +230,7 @@ paths:
                 properties:
                   url:
                     type: string
-                    description: The path and query, including the signature. Clients may append the parameters `after`, `last`, `from`, `format`, `heartbeat` and `per_stream`.
+                    description: The path and query, including the signature. Clients may append the parameters `after`, `last`, `from`, `format`, `heartbeat`, `per_stream` and `reconnect`.
                   expires:
                     type: string
                     format: date-time
@@ -299,6 +302,11 @@ components:
         heartbeat and M is the value of the SSE retry field. Treat the connection as dead
         after two or three missed heartbeats.
       schema: {type: string, enum: [comment, event], default: comment}
+    reconnect:
+      name: reconnect
+      in: query
+      description: CAUSE,STALE_MS,FAILED_FETCHES tells the server's log why the client is back, for how long it was not current, and how many of its fetches failed. CAUSE is closed, silent, token, refused, offline or fetch. No value fails the request.
+      schema: {type: string}
     perStream:
       name: per_stream
       in: query

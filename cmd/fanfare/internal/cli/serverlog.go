@@ -25,6 +25,7 @@ func (o *serverOptions) startLog(w io.Writer) (logger *slog.Logger, flush func()
 	}
 	queue := logqueue.New()
 	o.monitoring.DroppedLogLines = queue.Dropped
+	o.subscriptionLogger = subscriptionlog.Bounded(o.newLogger(queue.LowPriority(), level))
 	if o.logSubscriptions {
 		o.subscriptionLogger = o.newLogger(queue.LowPriority(), slog.LevelInfo)
 	}

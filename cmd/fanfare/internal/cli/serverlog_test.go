@@ -185,7 +185,48 @@ func TestServerLog_RejectionsNameSubjectByDefault(t *testing.T) {
 	}
 	httpStatus(t, s.url()+"/v1/events/other/s", "Authorization", "Bearer "+token)
 	s.await(`"SSE request rejected" subject=ann .*reason=PERMISSION_DENIED`)
-	require.NotContains(t, s.stop().stderr, "subscription rejected")
+}
+
+func TestServerLog_HasOnlyProblemsByDefault(t *testing.T) {
+	t.Parallel()
+	flags := []string{"--jwt-secret-file", tempFile(t, testSecret), "--signed-url-key-file", tempFile(t, testSecret)}
+	s := startServer(t, flags...)
+	edge := s.withToken(signToken(t, "--subject edge --edge --subscribe c")).start(edgeOnFreePort, flags...)
+	admin, healthy := s.withToken(signToken(t, "--subject admin --admin --publish c")), signToken(t, "--subject healthy --subscribe c")
+	position, err := clientlib.ParsePosition(strings.TrimSpace(admin.mustRun("publish c s --data x")))
+	require.NoError(t, err)
+	position.Sequence = 9
+	signer, err := sse.NewSigner([]byte(testSecret))
+	require.NoError(t, err)
+	signed, err := signer.Sign(&url.URL{Path: "/v1/events/c/s", RawQuery: "subject=signed"}, time.Now().Add(time.Minute))
+	require.NoError(t, err)
+
+	s.withToken(healthy).mustRun("subscribe c s --count 1")
+	ann := s.withToken(signToken(t, "--subject ann --subscribe c"))
+	ann.run("subscribe other s").expect(exitFailed)
+	s.await(`WARN msg="subscription rejected" subject=ann channel=other scope=s reason=PERMISSION_DENIED .*protocol=grpc`)
+	ann.run("watch other s/").expect(exitFailed)
+	s.await(`"subscription rejected" subject=ann channel=other prefix=s/ reason=PERMISSION_DENIED `)
+	ann.mustRun("subscribe c s --count 1 --from " + position.String())
+	s.await(`"subscription gap" subject=ann channel=c scope=s `)
+
+	for subject, process := range map[string]*job{"bob": s.job, "eve": edge} {
+		base, bearer := process.url(), "Bearer "+signToken(t, "--subscribe c --subject "+subject)
+		openEvents(t, base+"/v1/events/c/s", "Authorization", "Bearer "+healthy).await("^data: x$")
+		openEvents(t, base+"/v1/events?stream=c/s&stream=c/t&reconnect=silent,16000,2", "Authorization", bearer)
+		process.await(`"subscription interrupted" subject=` + subject + ` channel=c scope=s cause=silent stale=16s failed_fetches=2 others=c/t protocol=sse`)
+		openEvents(t, base+"/v1/watch?channel=c&prefix=&reconnect=%0Ajunk", "Authorization", bearer)
+		process.await(`"subscription interrupted" subject=` + subject + ` channel=c prefix="" cause=unknown protocol=sse`)
+		openEvents(t, base+signed.String()+"&reconnect=closed,1,0")
+		process.await(`"subscription interrupted" subject=signed channel=c scope=s cause=closed `)
+		require.Equal(t, http.StatusUnauthorized, httpStatus(t, base+"/v1/events/c/s?reconnect=offline,1,0"))
+		admin.mustRun("revoke " + subject)
+		process.await(`"subscription ended" subject=` + subject + ` channel=c prefix="" reason=TOKEN_REVOKED `)
+	}
+	log := edge.stop().stderr + s.stop().stderr
+	for _, absent := range []string{"subject=healthy", "subject=edge", "subscription started", "cause=offline"} {
+		require.NotContains(t, log, absent)
+	}
 }
 
 func TestServerLog_BlockedLogDoesNotDelayDelivery(t *testing.T) {

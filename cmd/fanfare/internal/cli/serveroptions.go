@@ -58,7 +58,7 @@ type serverOptions struct {
 
 	// The fields below are derived from the flags.
 	signer                     *sse.Signer  // nil without signingKeyFiles
-	subscriptionLogger         *slog.Logger // set by startLog; nil without logSubscriptions
+	subscriptionLogger         *slog.Logger // set by startLog
 	httpSet, maxConnectionsSet bool         // whether the user set --http and --http-max-connections
 }
 
@@ -81,7 +81,7 @@ func (o *serverOptions) addFlags(cmd *cobra.Command) {
 	f.BoolVar(&o.monitoring.Pprof, "pprof", false, "serve Go profiles under /debug/pprof/ on --metrics-addr")
 	f.StringVar(&o.logLevel, "log-level", "info", "minimum log level: debug, info, warn or error")
 	f.StringVar(&o.logFormat, "log-format", "text", "log format: text or json")
-	f.BoolVar(&o.logSubscriptions, "log-subscriptions", false, "log the start, gaps and end of every subscription, and every rejected one, with the user's subject, whatever the log level")
+	f.BoolVar(&o.logSubscriptions, "log-subscriptions", false, "also log the start and normal end of every subscription, without a rate limit and whatever the log level")
 }
 
 // check validates the flags and loads the key files.

@@ -39,6 +39,7 @@ type subscribeOptions struct {
 	feed  string
 	from  string
 	last  uint64
+	since sinceFlag
 	count uint64
 	json  bool
 	join  joinOptions
@@ -96,7 +97,7 @@ When its token expires, it rereads --token-file.`,
 		Example: `  fanfare subscribe chat/messages lobby
   fanfare subscribe chat/messages lobby --from live
   fanfare subscribe --feed chat/messages
-  fanfare subscribe orders 4711 --last 10 --count 10 --json
+  fanfare subscribe orders 4711 --since 15m --json
   fanfare subscribe orders 4711 --from 6121518418436913241-17    # resume after this position`,
 		Args: o.validateArgs,
 		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
@@ -116,6 +117,7 @@ When its token expires, it rereads --token-file.`,
 	f.StringVar(&o.feed, "feed", "", "follow all scopes of `CHANNEL` through its feed")
 	f.StringVar(&o.from, "from", "oldest", "where to `START`: \"oldest\" (all stored frames), \"live\" (new frames only), or a position (EPOCH-SEQUENCE) to resume after")
 	f.Uint64Var(&o.last, "last", 0, "start with the newest `N` frames (not with --from)")
+	f.Var(&o.since, "since", "start with the first frame stored at or after `TIME`: a duration such as 15m, a local time such as 14:02 or \"2027-01-31 14:02\", or an RFC 3339 timestamp (not with --from or --last)")
 	f.Uint64Var(&o.count, "count", 0, "exit after `N` frames (default: no limit)")
 	f.BoolVar(&o.json, "json", false, "print one JSON object per event")
 	markCommandLineOnly(cmd, "feed")
@@ -164,6 +166,14 @@ func (p *program) subscribe(ctx context.Context, o *subscribeOptions, stream cli
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer term.WatchPipe(p.stdout, cancel)()
+
+	if !o.since.IsZero() {
+		if start, err = findStart(ctx, client, stream, o.since.Time); ctx.Err() != nil {
+			return nil
+		} else if err != nil {
+			return o.explainError(ctx, err)
+		}
+	}
 
 	bar := p.progressBar(p.stdout)
 	printer := &eventPrinter{

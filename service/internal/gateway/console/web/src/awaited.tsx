@@ -44,7 +44,8 @@ function Details({ replica, searched }: { replica: Replica; searched: boolean })
           ? `No subscriber on this replica is waiting for a first frame${searched ? ' of a matching stream' : ''}.`
           : 'If a stream below should have frames, check its name, the database and the table’s trigger.'}
         {count > streams.length && ` Showing ${streams.length} of ${formatCount(count)}; search to find the others.`} To
-        trace subscribers on every replica, run each with <code>--log-subscriptions</code>.
+        trace a subscriber, search the logs: they have problems by default, and every subscription with{' '}
+        <code>--log-subscriptions</code>.
       </p>
       {count > 0 && (
         <table class="streams" aria-labelledby="awaited-title">
