@@ -262,7 +262,7 @@ func TestPrintedCommands_KeepNames(t *testing.T) {
 	s := startServer(t)
 	for _, channel := range []string{"a$(echo x)", "-it's  `echo x`"} {
 		subscriber := s.start("subscribe --", channel, "*")
-		feed := s.start("", shellWords(t, subscriber.await(`use: fanfare (.*)\n`)[1])...)
+		feed := s.start("", shellWords(t, subscriber.await(`use: fanfare (subscribe .*)\n`)[1])...)
 		s.mustRun("", shellWords(t, feed.await(`enable it with: fanfare (.*) \(\w+, \w+\)\n`)[1])...)
 		require.Contains(t, fieldValues(decodeLines(t, s.mustRun("policy list --json")), "channel"), channel)
 	}
