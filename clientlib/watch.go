@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"iter"
+	"maps"
+	"slices"
 	"strconv"
 	"sync"
 	"time"
@@ -130,8 +132,9 @@ func (m *liveMap) handle(event WatchEvent) {
 func (m *liveMap) take() (update MapUpdate, differs bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if len(m.entries) == 0 {
-		m.entries = make(map[string]MapEntry, len(m.pending))
+	if m.entries == nil && len(m.pending) > 0 { // the first set has no removals, and need not be copied
+		update.Changed = slices.AppendSeq(make([]string, 0, len(m.pending)), maps.Keys(m.pending))
+		m.entries, m.pending = m.pending, nil
 	}
 	for scope, entry := range m.pending {
 		switch old, existed := m.entries[scope]; {
