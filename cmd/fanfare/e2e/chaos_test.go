@@ -50,11 +50,12 @@ func TestStreamChaos(t *testing.T) {
 	c.startGroupedPublishers()
 	c.startLifecycles()
 	c.causeRequiredEvents()
-	presence := c.startPresence()
+	presence, watchers := c.startPresence(), c.startWatchers()
 	for i, round := range planChaos(seed, length) {
 		c.runRound(i, round)
 	}
 	c.finish()
+	c.finishWatchers(watchers)
 	run := c.recorder.History()
 	c.allowNeighboringEpochs(run)
 	gapless := servicetest.GaplessExcept(func(s backlog.StreamName) bool { return mayHaveGaps(s) || losesRows(s) })

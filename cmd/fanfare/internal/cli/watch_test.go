@@ -42,3 +42,47 @@ func TestSubscribe_WarnsOfPatternWithoutFrames(t *testing.T) {
 		require.Equal(t, 1, strings.Count(stderr, "warning"))
 	}
 }
+
+func TestWatch_IsCountedLimitedAndLogged(t *testing.T) {
+	t.Parallel()
+	flags := []string{"--jwt-secret-file", tempFile(t, testSecret), "--log-subscriptions", "--quota-subscriptions", "2"}
+	s := startServer(t, flags...)
+	admin := s.withToken(signToken(t, "--subject admin --admin --publish c"))
+	admin.mustRun("publish c acme/1 --data one")
+	token := signToken(t, "--subject ann --subscribe c=acme/*")
+	ann := s.withToken(token)
+
+	ann.run("watch c acm").expect(exitFailed, "PERMISSION_DENIED")
+	s.await(`"subscription rejected" subject=ann channel=c prefix=acm reason=PERMISSION_DENIED `)
+	watches := []*job{ann.start("watch c acme/"), ann.start("watch c acme/")}
+	for _, watch := range watches {
+		watch.await("watching 1 stream")
+	}
+	s.await(`"subscription started" subject=ann channel=c prefix=acme/ protocol=`)
+	require.Regexp(t, `\nfanfare_watch_bytes [1-9]`, awaitMetrics(t, s.url(), "fanfare_watches 2", "fanfare_watch_prefixes 1"))
+	third := ann.start("watch c acme/1")
+	third.await("quota")
+	watches[0].stop()
+	s.await(`"subscription ended" subject=ann channel=c prefix=acme/ reason=DISCONNECTED duration=`)
+	third.await("watching 1 stream")
+	third.stop()
+
+	// The browsers of an edge share one watch of the replica.
+	edge := s.withToken(signToken(t, "--subject edge --edge --subscribe c")).start(edgeOnFreePort, flags...)
+	url := edge.url() + "/v1/watch?channel=c&prefix=acme/"
+	browsers := []eventStream{openEvents(t, url, "Authorization", "Bearer "+token), openEvents(t, url, "Authorization", "Bearer "+token)}
+	for _, browser := range browsers {
+		browser.await("^event: fanfare.synced")
+	}
+	openEvents(t, url, "Authorization", "Bearer "+token).await("LIMIT_REACHED")
+	edge.await(`"subscription started" subject=ann channel=c prefix=acme/ protocol=`)
+	awaitMetrics(t, edge.url(), "fanfare_sse_watches 2", "fanfare_sse_watch_prefixes 1")
+	awaitMetrics(t, s.url(), "fanfare_watches 2", "fanfare_watch_prefixes 1")
+
+	admin.mustRun("revoke ann")
+	for _, process := range []*job{s.job, edge} {
+		process.await(`"subscription ended" subject=ann channel=c prefix=acme/ reason=TOKEN_REVOKED `)
+	}
+	awaitMetrics(t, edge.url(), "fanfare_sse_watches 0", "fanfare_sse_watch_bytes 0")
+	awaitMetrics(t, s.url(), "fanfare_watches 0", "fanfare_watch_bytes 0")
+}
