@@ -26,6 +26,8 @@ const (
 	releasePollInterval = time.Millisecond
 	// cancelGrace is how long a query may outlast its context.
 	cancelGrace = time.Second
+	// pingAfterIdle is the idle time after which a connection is checked before its use, as in pgxpool.
+	pingAfterIdle = time.Second
 	// refusalLogInterval is the minimum time between a pool's warnings about refusals.
 	refusalLogInterval = time.Minute
 )
@@ -47,6 +49,9 @@ type pool struct {
 	// turn is held by the first waiter. The others queue for it in order of arrival.
 	turn      slots
 	waitNanos atomic.Int64 // the total time that calls have spent in that queue, or in awaitSlot
+
+	// lostAt is when a call last found its connection dead. Those that were idle then probably are too.
+	lostAt atomic.Pointer[time.Time]
 
 	mu        sync.Mutex // guards the fields below
 	refusal   error      // the latest refusal, or nil if the pool has connected since
@@ -70,6 +75,10 @@ func newPool(ctx context.Context, config *pgxpool.Config, lender *pool, logger *
 		defer p.mu.Unlock()
 		p.refusal = nil
 		return nil
+	}
+	config.ShouldPing = func(_ context.Context, conn pgxpool.ShouldPingParams) bool {
+		lostAt := p.lostAt.Load()
+		return conn.IdleDuration > pingAfterIdle || lostAt != nil && conn.IdleDuration >= time.Since(*lostAt)
 	}
 	var err error
 	if p.conns, err = pgxpool.NewWithConfig(ctx, config); err != nil {
@@ -131,17 +140,26 @@ func waitError(err error) error {
 }
 
 // use calls fn with a connection, which it then releases. The context of fn ends cancelGrace later
-// than ctx.
+// than ctx. If the connection turns out to be dead, the error is a connectionLostError.
 func (p *pool) use(ctx context.Context, fn func(context.Context, *pgxpool.Conn) error) error {
 	conn, err := p.acquire(ctx)
 	if err != nil {
 		return err
 	}
 	defer conn.Release()
-	ctx, cancel := withCancelGrace(ctx)
+	queryCtx, cancel := withCancelGrace(ctx)
 	defer cancel()
-	return fn(ctx, conn)
+	if err = fn(queryCtx, conn); err != nil && ctx.Err() == nil && conn.Conn().IsClosed() {
+		p.lostAt.Store(new(time.Now()))
+		return connectionLostError{err}
+	}
+	return err
 }
+
+// connectionLostError marks a failure that another connection may not have, as after a failover.
+type connectionLostError struct{ error }
+
+func (e connectionLostError) Unwrap() error { return e.error }
 
 // isOverloaded reports whether a read that has been queued since the given time should be refused,
 // because it had to wait and its deadline is too near for the query.

@@ -278,3 +278,35 @@ func TestPing_MissingGrantResetsPoolsRarely(t *testing.T) {
 		require.Equal(t, wantReset, fx.store.lastReset.After(last), elapsed)
 	}
 }
+
+// pgxpool does not check a connection that was in use during the last second.
+func TestPool_ReadSurvivesStaleConnections(t *testing.T) {
+	t.Parallel()
+	url := newMigratedDatabase(t)
+	proxy := pgtest.Proxy(t, url)
+	s := openStoreOn(t, Config{URL: proxy.URL(url)})
+	stream := publication("s", "").Stream
+	for name, cut := range map[string]func(){"closed": proxy.Cut, "reset": proxy.Reset} {
+		for _, pool := range []*pool{s.loadPool, s.pagePool} {
+			var conns []*pgxpool.Conn
+			for range pool.stat().MaxConns() {
+				conn, err := pool.acquire(t.Context())
+				require.NoError(t, err)
+				conns = append(conns, conn)
+			}
+			for _, conn := range conns {
+				conn.Release()
+			}
+		}
+		cut()
+		_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: stream}})
+		require.NoError(t, err, name)
+		_, err = s.ListGroups(t.Context(), "", backlog.GroupName{}, 1)
+		require.NoError(t, err, name)
+	}
+
+	proxy.Refuse()
+	proxy.Cut()
+	_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: stream}})
+	require.ErrorIs(t, err, backlog.ErrUnavailable)
+}
