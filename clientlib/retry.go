@@ -113,11 +113,12 @@ func (r *retryPolicy) onFailure(e *Error) (delay time.Duration, permanent bool) 
 	r.acceptedAt = time.Time{}
 	r.failures++
 	// A new token might fix an authentication error, and a route that has worked might return.
-	mayRecover := r.auth.requestRefresh(e) || r.everAccepted && e.mayBeProxyRefusal()
+	serverDelay, refresh := r.auth.requestRefresh(e)
+	mayRecover := refresh || r.everAccepted && e.mayBeProxyRefusal()
 	if e.isPermanent() && !mayRecover {
 		return 0, true
 	}
-	return r.backoff.next(e.RetryIn), false
+	return r.backoff.next(serverDelay), false
 }
 
 // maxImmediateRetries keeps a deployment that is full everywhere from getting a request per replica.

@@ -36,7 +36,7 @@ func TestAuthState_ConcurrentRejectionsShareOneRefresh(t *testing.T) {
 			a := &states[i]
 			wg.Go(func() {
 				rejection := &Error{Code: codes.Unauthenticated}
-				assert.True(t, a.requestRefresh(rejection))
+				assert.True(t, retries(a, rejection))
 				ctx, err := a.authorize(t.Context())
 				assert.NoError(t, err)
 				md, _ := metadata.FromOutgoingContext(ctx)
@@ -46,6 +46,36 @@ func TestAuthState_ConcurrentRejectionsShareOneRefresh(t *testing.T) {
 		wg.Wait()
 		require.Equal(t, 1, refreshes)
 	})
+}
+
+func retries(a *authState, e *Error) bool {
+	_, retry := a.requestRefresh(e)
+	return retry
+}
+
+func TestAuthState_WaitsForBackdatedTokens(t *testing.T) {
+	// Each token is rejected as revoked. The waits in seconds precede the second and later tokens.
+	for tokens, want := range map[string][]time.Duration{"abcdd": {0, 30, 30, 30}, "aa": {0}} {
+		next := 0
+		cache := newTokenCache(func(_ context.Context, refresh bool) (string, error) {
+			if refresh {
+				next++
+			}
+			return tokens[next : next+1], nil
+		}, maxTokenWait)
+		a := authState{tokens: &cache}
+		var waits []time.Duration
+		for {
+			_, err := a.authorize(t.Context())
+			require.NoError(t, err)
+			delay, retry := a.requestRefresh(&Error{Code: codes.Unauthenticated, Revoked: true, reissueIn: 30 * time.Second})
+			if !retry {
+				break
+			}
+			waits = append(waits, delay/time.Second)
+		}
+		require.Equal(t, want, waits, tokens)
+	}
 }
 
 func TestAuthState_CachedTokenDoesNotUseUpRefresh(t *testing.T) {
@@ -65,11 +95,11 @@ func TestAuthState_CachedTokenDoesNotUseUpRefresh(t *testing.T) {
 			if i == 0 {
 				cache.get(t.Context(), a.current) // another operation refreshes the token
 			}
-			require.Equal(t, i < 2, a.requestRefresh(rejection), want)
+			require.Equal(t, i < 2, retries(&a, rejection), want)
 		}
 		a.onAccepted() // the next expiry gets the same attempts
 	}
-	require.True(t, a.requestRefresh(rejection))
+	require.True(t, retries(&a, rejection))
 }
 
 func TestAuthState_UsersKeepTheirOwnTokens(t *testing.T) {
@@ -90,7 +120,7 @@ func TestAuthState_UsersKeepTheirOwnTokens(t *testing.T) {
 	bob := &authState{tokens: &cache}
 	require.Equal(t, "bob-0", authorize(bob, "bob"))
 	require.Equal(t, "alice-0", authorize(&authState{tokens: &cache}, "alice"))
-	require.True(t, bob.requestRefresh(&Error{Code: codes.Unauthenticated}))
+	require.True(t, retries(bob, &Error{Code: codes.Unauthenticated}))
 	require.Equal(t, "bob-1", authorize(bob, "bob"))
 }
 

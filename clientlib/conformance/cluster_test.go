@@ -162,10 +162,15 @@ func authFlags(t *testing.T) []string {
 // signToken returns a token with all permissions.
 func signToken(t *testing.T, subject string, lifetime time.Duration) string {
 	t.Helper()
+	return signBackdatedToken(t, subject, lifetime, 0)
+}
+
+func signBackdatedToken(t *testing.T, subject string, lifetime, backdate time.Duration) string {
+	t.Helper()
 	allStreams := []map[string]string{{"channel": "*", "scope": "*"}}
 	token, err := jwt.NewWithClaims(jwt.SigningMethodHS256, jwt.MapClaims{
 		"sub": subject,
-		"iat": time.Now().Unix(),
+		"iat": time.Now().Add(-backdate).Unix(),
 		"exp": time.Now().Add(lifetime).Unix(),
 		"fanfare": map[string]any{
 			"subscribe": allStreams, "publish": allStreams, "seal": allStreams, "presence": allStreams, "work": allStreams,

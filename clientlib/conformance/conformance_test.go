@@ -119,7 +119,7 @@ func runCase(t *testing.T, c *cluster, command []string, tc testCase, session bo
 	}
 	defer r.publishers.Wait()
 	if tc.ReissueTokens {
-		defer r.reissueTokens()()
+		defer r.reissueTokens(time.Duration(tc.BackdateTokens))()
 	}
 	for _, step := range tc.Steps {
 		r.runStep(step)
@@ -173,8 +173,10 @@ type testCase struct {
 	Tokens []duration `json:"tokens"`
 	// ReissueTokens keeps replacing the agent's token with a new one, whose subject is the
 	// case's channel.
-	ReissueTokens bool   `json:"reissue_tokens"`
-	Steps         []step `json:"steps"`
+	ReissueTokens bool `json:"reissue_tokens"`
+	// BackdateTokens is how far the "iat" claim of those tokens is set back.
+	BackdateTokens duration `json:"backdate_tokens"`
+	Steps          []step   `json:"steps"`
 }
 
 // step is one action of a test case. Exactly one field is set.

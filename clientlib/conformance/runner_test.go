@@ -231,10 +231,10 @@ func (r *runner) sendPipelined(p publishStep) (wait func()) {
 }
 
 // reissueTokens gives the agent a newly issued token every 100 ms, until stop is called.
-func (r *runner) reissueTokens() (stop func()) {
+func (r *runner) reissueTokens(backdate time.Duration) (stop func()) {
 	r.sender = r.channel
 	issue := func() {
-		r.agent.send(message{"op": "tokens", "tokens": []string{signToken(r.t, r.channel, time.Hour)}})
+		r.agent.send(message{"op": "tokens", "tokens": []string{signBackdatedToken(r.t, r.channel, time.Hour, backdate)}})
 	}
 	issue()
 	done := make(chan struct{})

@@ -31,6 +31,9 @@ class AuthState:
         self._refresh_attempted = False
         # Set by `mark_cached`, and cleared when the server accepts a token.
         self._tried_cached = False
+        # The first token that was rejected since the server last accepted one, or else the latest
+        # one after which the call waited for a reissue.
+        self._outdated_token = ""
         self.ever_accepted = False
 
     def needs_refresh(self, latest_token: str) -> bool:
@@ -66,19 +69,25 @@ class AuthState:
 
         The caller must first wait for ``error.retry_in``. A retry time means that the token
         was revoked so recently that its replacement may be rejected too. Such a rejection
-        does not use up the one refresh.
+        does not use up the one refresh. Neither does that of a new token whose issuer backdates
+        it to before the revocation, for which this method sets ``error.retry_in``.
         """
-        if error is None or error.code is not grpc.StatusCode.UNAUTHENTICATED:
+        if error is None or error.code is not grpc.StatusCode.UNAUTHENTICATED or not self._has_token:
             return False
-        if not self._has_token or (self._refresh_attempted and not error.retry_in):
-            return False
+        if self._refresh_attempted and not error.retry_in:
+            if not error._reissue_in or self._sent_token == self._outdated_token:
+                return False
+            error.retry_in, self._outdated_token = error._reissue_in, self._sent_token
+        else:
+            self._refresh_attempted = not error.retry_in
         self._rejected_token = self._sent_token
-        self._refresh_attempted = not error.retry_in
+        self._outdated_token = self._outdated_token or self._sent_token
         return True
 
     def mark_accepted(self) -> None:
         """Records that the server accepted the token."""
         self._refresh_attempted = self._tried_cached = False
+        self._outdated_token = ""
         self.ever_accepted = True
 
 

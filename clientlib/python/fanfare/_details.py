@@ -62,6 +62,8 @@ class Details:
     field: str = ""
     position: str = ""
     retry_in: Optional[float] = None
+    revoked: bool = False
+    reissue_in: float = 0.0
 
 
 def parse_details(metadata: Iterable[tuple[str, Union[str, bytes]]]) -> Details:
@@ -85,6 +87,9 @@ def _merge_detail(details: Details, name: str, value: bytes) -> None:
             details.reason = info.reason
             metadata = {entry.key: entry.value for entry in info.metadata}
             details.position = metadata.get("head", metadata.get("position", ""))
+            details.revoked = metadata.get("revoked") == "true"
+            if (milliseconds := metadata.get("reissue_in_ms", "")).isdecimal():
+                details.reissue_in = int(milliseconds) / 1000
     elif name == "google.rpc.RetryInfo":
         delay = _parse("RetryInfo", value).delay
         details.retry_in = max(0.0, delay.seconds + delay.nanos / 1e9)

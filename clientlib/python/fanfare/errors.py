@@ -32,7 +32,12 @@ class FanfareError(Exception):
         field: The path of the invalid field, such as "frames[3].payload".
         position: The position that the error refers to, if any.
         retry_in: The retry delay suggested by the server, in seconds.
+        revoked: Whether the reason is "TOKEN_EXPIRED" because the token was revoked.
     """
+
+    revoked: bool = False
+    # The seconds after which a new token from an issuer that backdates tokens may work.
+    _reissue_in: float = 0.0
 
     def __init__(
         self,
@@ -181,7 +186,7 @@ def from_rpc_error(error: Union[grpc.RpcError, AttemptFailed]) -> FanfareError:
     if code is grpc.StatusCode.UNAVAILABLE and not details.reason and not message.startswith(_UNSENT_PREFIXES):
         # Only the debug string includes the cause of a disconnect, such as a GOAWAY.
         message = f"{message} [{error.debug_error_string()}]"
-    return _CLASS_BY_REASON.get(details.reason, FanfareError)(
+    converted = _CLASS_BY_REASON.get(details.reason, FanfareError)(
         code,
         message,
         reason=details.reason,
@@ -189,6 +194,8 @@ def from_rpc_error(error: Union[grpc.RpcError, AttemptFailed]) -> FanfareError:
         position=_parse_position(details),
         retry_in=details.retry_in,
     )
+    converted.revoked, converted._reissue_in = details.revoked, details.reissue_in
+    return converted
 
 
 def outcome_unknown(cause: FanfareError) -> OutcomeUnknown:

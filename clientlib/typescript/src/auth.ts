@@ -132,6 +132,11 @@ export class AuthState {
    * accepted. That replacement may be stale too, so trying it does not use up the one refresh.
    */
   #triedCached = false;
+  /**
+   * The first token that was rejected since the server last accepted one, or else the latest one
+   * after which the call waited for a reissue.
+   */
+  #outdatedToken: string | undefined;
 
   constructor(tokens: TokenCache | undefined) {
     this.#tokens = tokens;
@@ -159,17 +164,25 @@ export class AuthState {
    *
    * The caller must first wait for `error.retryIn`. A retry time means that the token was
    * revoked so recently that its replacement may be rejected too. Such a rejection does not use
-   * up the one refresh.
+   * up the one refresh. Neither does that of a new token whose issuer backdates it to before the
+   * revocation, for which this method sets `error.retryIn`.
    */
   tryRefresh(error: FanfareError): boolean {
     if (error.code !== 'UNAUTHENTICATED' || this.#tokens === undefined) {
       return false;
     }
     if (this.#refreshAttempted && !error.retryIn) {
-      return false;
+      const reissueIn = Number(error.metadata.reissue_in_ms);
+      if (!(reissueIn > 0) || this.#sentToken === this.#outdatedToken) {
+        return false;
+      }
+      Object.assign(error, { retryIn: reissueIn });
+      this.#outdatedToken = this.#sentToken;
+    } else {
+      this.#refreshAttempted = !error.retryIn;
     }
     this.#rejectedToken = this.#sentToken;
-    this.#refreshAttempted = !error.retryIn;
+    this.#outdatedToken ??= this.#sentToken;
     return true;
   }
 
@@ -182,6 +195,7 @@ export class AuthState {
   markAccepted(): void {
     this.#refreshAttempted = false;
     this.#triedCached = false;
+    this.#outdatedToken = undefined;
   }
 }
 
