@@ -21,13 +21,9 @@ func (p *program) revokeCommand() *cobra.Command {
 Every server and edge ends their connections and rejects them as expired. Tokens
 that are issued more than three seconds later work.
 
-The command prints the time until which the revocation holds, by default 48 hours
-from now. A token that is still valid then works again. The command requires the
-admin permission.`,
-		Example: `  fanfare revoke alice
-
-  # Keep future revocations for a week:
-  fanfare policy set fanfare.revocations --retention-age 168h`,
+Tokens without an "iat" claim, even new ones, are refused until the time that the
+command prints, by default for 48 hours. The command requires the admin permission.`,
+		Example: `  fanfare revoke alice`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) != 1 {
 				return usagef("expected one argument, SUBJECT; got %d", len(args))

@@ -79,7 +79,7 @@ function DeadLetters({ letters }: { letters: DeadLetter[] }) {
               <Command label="Fix the cause, then resend in SQL:" text={`select fanfare.resend(${letter.id});`} />
             ) : (
               <Command
-                label="Fix the cause and repeat any table change or revocation, then delete in SQL:"
+                label="Fix the cause and repeat any table change, then delete in SQL:"
                 text={`delete from fanfare.dead_letters where id = ${letter.id};`}
               />
             )}
