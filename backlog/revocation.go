@@ -159,3 +159,13 @@ func (p *Policy) validateForRevocations() error {
 	}
 	return checkAge("retention_age", p.RetentionAge)
 }
+
+// RevokedMetadata returns the metadata of the error for a revoked token, which is the same in every
+// protocol. If reissueIn is positive, the client may get another token after that time.
+func RevokedMetadata(reissueIn time.Duration) map[string]string {
+	metadata := map[string]string{"revoked": "true"}
+	if reissueIn > 0 {
+		metadata["reissue_in_ms"] = strconv.FormatInt(reissueIn.Milliseconds(), 10)
+	}
+	return metadata
+}

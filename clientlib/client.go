@@ -26,6 +26,8 @@ type Client struct {
 	searches   replicaSearches
 	groups     publishGroups
 
+	reportHandlers reportHandlers
+
 	// goroutines tracks the goroutines that Close waits for.
 	goroutines sync.WaitGroup
 	// closing is closed by Close, with mu held.
@@ -54,10 +56,10 @@ func New(conn grpc.ClientConnInterface, options ...Option) *Client {
 
 func newClient(conn grpc.ClientConnInterface, cfg config) *Client {
 	c := &Client{
-		config: cfg, conn: conn, stub: fanfarev1.NewFanfareServiceClient(conn),
-		taskStub: fanfarev1.NewTaskServiceClient(conn),
-		closing:  make(chan struct{}), cancels: map[uint64]context.CancelCauseFunc{},
+		config: cfg, conn: conn, taskStub: fanfarev1.NewTaskServiceClient(conn),
+		closing: make(chan struct{}), cancels: map[uint64]context.CancelCauseFunc{},
 	}
+	c.stub = fanfarev1.NewFanfareServiceClient(reportingConn{conn, &c.reportHandlers})
 	c.tokenCache = newTokenCache(c.tokenSource, min(maxTokenWait, c.idleTimeout))
 	c.tokenCache.fixed = c.fixedToken
 	if c.multiplexed {

@@ -103,10 +103,7 @@ func (e *rpcError) GRPCStatus() *status.Status {
 		info.Metadata = map[string]string{"state": string(e.taskState)}
 	}
 	if e.revoked {
-		info.Metadata = map[string]string{"revoked": "true"}
-		if e.reissueIn > 0 {
-			info.Metadata["reissue_in_ms"] = strconv.FormatInt(e.reissueIn.Milliseconds(), 10)
-		}
+		info.Metadata = backlog.RevokedMetadata(e.reissueIn)
 	}
 	details := []protoadapt.MessageV1{info}
 	if e.retryIn > 0 {

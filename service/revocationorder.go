@@ -98,6 +98,10 @@ func (g revocationGate) Announce(announcements []backlog.Announcement) {
 	g.Sink.Announce(announcements)
 }
 
+// firstReportPeriod is how far back a call's first report lists revocations. The relay's other calls
+// may not have reported them yet, and it would otherwise have to doubt all of its users.
+const firstReportPeriod = 3 * time.Second
+
 // revocationReporter produces a call's RevocationReport fields. A nil reporter has none.
 type revocationReporter struct {
 	revocations *auth.Revocations
@@ -158,9 +162,14 @@ func (r *revocationReporter) next() (field []byte, reported uint64) {
 			report = &fanfarev1.RevocationReport{Listed: revocationProtos(added)}
 		}
 	} else {
+		var listed []backlog.Revocation
 		var newest time.Time
-		newest, reported = r.revocations.Newest()
-		report.Newest = &timestamppb.Timestamp{}
+		var period time.Duration
+		if r.mayList() {
+			period = firstReportPeriod
+		}
+		listed, newest, reported = r.revocations.Latest(period)
+		report.Listed, report.Newest = revocationProtos(listed), &timestamppb.Timestamp{}
 		if !newest.IsZero() {
 			report.Newest = timestamppb.New(newest)
 		}

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
@@ -154,4 +155,39 @@ func TestStaleRevocations_PauseWorkersAndPublishers(t *testing.T) {
 		require.NotNil(t, next().GetClaim())
 		require.Nil(t, publish())
 	})
+}
+
+func TestRevocationReporter_ListsSubjectsOnlyForEdges(t *testing.T) {
+	t.Parallel()
+	for _, isEdge := range []bool{true, false} {
+		synctest.Test(t, func(t *testing.T) {
+			revocations := loadedRevocations()
+			reporter := &revocationReporter{revocations: revocations, mayList: func() bool { return isEdge }}
+			revoke := func(subject string) time.Time {
+				time.Sleep(time.Minute)
+				revocations.Add(subject, time.Now(), time.Now())
+				return time.Now()
+			}
+			next := func(subject string) *fanfarev1.RevocationReport {
+				field, reported := reporter.next()
+				reporter.onSent(reported)
+				var response fanfarev1.WatchResponse
+				require.NoError(t, proto.Unmarshal(field, &response))
+				if listed := response.GetRevocations().GetListed(); isEdge {
+					require.Len(t, listed, 1)
+					require.Equal(t, subject, listed[0].GetSubject())
+				} else {
+					require.Empty(t, listed)
+				}
+				return response.GetRevocations()
+			}
+			newestUnlisted := map[bool]time.Time{true: revoke("alice"), false: revoke("bob")}[isEdge]
+			first := next("bob")
+			require.True(t, first.GetIncomplete())
+			require.WithinDuration(t, newestUnlisted, first.GetNewest().AsTime(), 0)
+			require.False(t, reporter.isDue())
+			revoke("carol")
+			require.Equal(t, !isEdge, next("carol").GetIncomplete())
+		})
+	}
 }

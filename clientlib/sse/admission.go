@@ -90,7 +90,7 @@ func (c *conn) admit(ctx context.Context) bool {
 	case c.handler.draining():
 		c.respondWithReconnect(reasonDraining)
 	case c.expired():
-		c.respondWithReconnect(reasonTokenExpired)
+		c.respondWithReconnect(c.expiryReason())
 	default:
 		c.handler.logError(ctx, slog.LevelWarn, "SSE request waited too long to start", errOverloaded, "subject", c.grant.Subject)
 		c.respondWithReconnect(reasonUnavailable)

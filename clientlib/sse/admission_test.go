@@ -100,7 +100,12 @@ func TestAdmission_EndsWait(t *testing.T) {
 				time.AfterFunc(time.Second, func() { f.Drain(ctx) })
 			}
 			start := time.Now()
-			f.open(streamPath, "Last-Event-ID", "1-1").expectReconnect(tt.reason, "1-1")
+			if b := f.open(streamPath, "Last-Event-ID", "1-1"); tt.grant.Watch == nil {
+				b.expectReconnect(tt.reason, "1-1")
+			} else {
+				b.expectRevoked()
+				require.Equal(t, "1-1", b.lastEventID())
+			}
 			require.Equal(t, tt.after, time.Since(start))
 		})
 	}

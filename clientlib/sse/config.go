@@ -145,6 +145,11 @@ type Config struct {
 	//
 	// Experimental: this field may change in any release.
 	SubscriptionLogger *slog.Logger
+	// ChecksRevocations is true if Authorize and [Grant.Watch] enforce revocations, so that the handler
+	// need not follow them.
+	//
+	// Experimental: this field may change in any release.
+	ChecksRevocations bool
 	// Loops, if not nil, receives the relays that cannot subscribe.
 	//
 	// Experimental: this field may change in any release.
@@ -180,7 +185,12 @@ func AllowAll(*http.Request, []clientlib.Stream) (Grant, error) { return Grant{}
 
 // Grant is the result of a successful [Config.Authorize].
 type Grant struct {
-	// Subject, if not empty, names the user in the log.
+	// Subject names the user, in the log and for [clientlib.Client.Revoke] and the SQL function
+	// fanfare.revoke. Revoking it ends the response before any frame that commits with the
+	// revocation or later, and the client's next request calls Authorize again.
+	//
+	// If Subject is empty, every revocation ends the response, but at a bounded rate: 500 responses
+	// at once, then 500 a second, and then none for 5 seconds. Frames continue until then.
 	Subject string
 	// Identity, if not empty, names the user or tenant. The connections of one identity may
 	// together use half of [Config.MaxReplayBytes] and start 50 streams at a time. They may use a
@@ -209,11 +219,11 @@ type Grant struct {
 
 	// Watch, if not nil, is called before the event stream starts, and the returned stop
 	// function when it ends. Calling revoke, from any goroutine, ends the stream as if Expires
-	// had passed, and adds retryIn to the client's reconnect delay. revoke does not block.
+	// had passed, and tells the client to wait for retryIn. revoke does not block.
 	//
 	// Experimental: this field may change in any release.
 	Watch func(revoke func(retryIn time.Duration)) (stop func())
-	// Paused, if not nil, is called before each write of frames, and must not block. While it
+	// Paused, if not nil, is called before and after frames are taken, and must not block. While it
 	// returns true, frames are held back, heartbeats and memberships continue, and it is called
 	// again every second. Use it while revocations cannot be checked. The client gets a
 	// fanfare.status event when the result changes.
@@ -247,10 +257,14 @@ type Rejection struct {
 	Cause error
 	// Subject, if not empty, names the user in the log. Set it only if the credential is authentic.
 	Subject string
-	// Revoked marks, for the log, a TOKEN_EXPIRED that is due to a revocation.
+	// Revoked marks a TOKEN_EXPIRED that is due to a revocation, for the client and the log.
 	//
 	// Experimental: this field may change in any release.
 	Revoked bool
+	// ReissueIn, if positive and Revoked is true, is sent as reissue_in_ms.
+	//
+	// Experimental: this field may change in any release.
+	ReissueIn time.Duration
 }
 
 // Error returns Message.

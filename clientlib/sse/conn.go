@@ -48,6 +48,8 @@ type conn struct {
 	handler *Handler
 	request streamRequest
 	grant   Grant
+	// arrived precedes the request's authorization.
+	arrived time.Time
 	log     requestLog
 	// budget is the share of the grant's identity, or else the handler's budget. addConn sets it.
 	budget *budget
@@ -107,8 +109,11 @@ type responseOutput struct {
 }
 
 type grantEnd struct {
-	retryIn       time.Duration // see Grant.Watch
-	revoked       bool
+	// retryIn is the whole reconnect delay if revoked is true, and otherwise an addition to it.
+	retryIn time.Duration
+	revoked bool
+	// doubtful is true if a revocation may or may not apply to the grant.
+	doubtful      bool
 	writeDeadline time.Time
 }
 
@@ -178,6 +183,10 @@ func (c *conn) serve(r *http.Request) {
 	if c.grant.Watch != nil {
 		c.onRelease(c.grant.Watch(c.revoke))
 	}
+	if reauthorizer := c.handler.reauthorizer; reauthorizer != nil {
+		reauthorizer.add(c)
+		c.onRelease(func() { reauthorizer.remove(c) })
+	}
 	if !c.begin(ctx) {
 		return
 	}
@@ -234,7 +243,7 @@ func (c *conn) begin(ctx context.Context) bool {
 			c.respondWithReconnect(reasonDraining)
 			return false
 		case c.expired():
-			c.respondWithReconnect(reasonTokenExpired)
+			c.respondWithReconnect(c.expiryReason())
 			return false
 		case joinErr != nil:
 			c.respondToJoinError(joinErr)
@@ -443,7 +452,7 @@ func (c *conn) respondWithReconnectMessage(reason, message string) {
 	c.handler.toldToReconnect.Add(1)
 	c.logReconnect(reason)
 	c.writeHeader()
-	b := appendReconnect(nil, reason, message, c.reconnectDelay(reason))
+	b := c.encodeReconnect(reason, message)
 	if c.request.resuming {
 		b = insertID(b, c.id)
 	}
@@ -483,7 +492,7 @@ func (c *conn) writePending(ctx context.Context) bool {
 		case c.handler.draining():
 			return c.sendReconnect(reasonDraining)
 		case c.expired():
-			return c.sendReconnect(reasonTokenExpired)
+			return c.sendReconnect(c.expiryReason())
 		case joinErr != nil:
 			return c.sendReconnect(reasonLimitReached) // a full stream or, rarely, a rejection that the next request reports
 		}
@@ -498,7 +507,15 @@ func (c *conn) writePending(ctx context.Context) bool {
 		}
 		done, err := c.collect(b)
 		if len(b.events) > 0 {
-			if !c.writeBatch(b) {
+			// A revocation or a pause can arrive at any time before the frames that it applies to. The
+			// client resumes from the last event that was written.
+			paused := !b.paused && c.grant.Paused != nil && c.grant.Paused()
+			switch {
+			case c.grantEnd.Load() != nil:
+				return c.sendReconnect(c.expiryReason())
+			case paused:
+				return c.sendReconnect(reasonUnavailable)
+			case !c.writeBatch(b):
 				return false
 			}
 			c.endFinishedStreams()
@@ -596,7 +613,25 @@ func (c *conn) expired() bool {
 	return c.grantEnd.Load() != nil || !c.grant.Expires.IsZero() && !time.Now().Before(c.grant.Expires)
 }
 
-func (c *conn) revoke(retryIn time.Duration) { c.endGrant(grantEnd{retryIn: retryIn, revoked: true}) }
+// expiryReason returns the reason with which an expired response ends.
+func (c *conn) expiryReason() string {
+	if end := c.grantEnd.Load(); end != nil && end.doubtful {
+		return reasonMaxAge // clients reconnect quietly
+	}
+	return reasonTokenExpired
+}
+
+// isRevocation reports whether a response that ends for this reason does so because of a revocation.
+func (c *conn) isRevocation(reason string) bool {
+	end := c.grantEnd.Load()
+	return reason == reasonTokenExpired && end != nil && end.revoked
+}
+
+func (c *conn) revoke(retryIn time.Duration) {
+	if c.grantEnd.Load() == nil { // a repeat must not delay other clients
+		c.endGrant(grantEnd{retryIn: retryIn + c.handler.pacedDelay(), revoked: true})
+	}
+}
 
 // endGrant ends the grant, and limits the write in progress, which a slow reader could otherwise
 // prolong for many minutes. It is safe for concurrent use and does not wait for the client.
@@ -611,23 +646,29 @@ func (c *conn) endGrant(end grantEnd) {
 	}
 }
 
-// reconnectDelay returns the delay for a fanfare.reconnect event.
-func (c *conn) reconnectDelay(reason string) time.Duration {
-	if reason == reasonMaxAge {
+// encodeReconnect returns a fanfare.reconnect event.
+func (c *conn) encodeReconnect(reason, message string) []byte {
+	var delay time.Duration
+	var metadata map[string]string
+	switch {
+	case c.isRevocation(reason):
+		metadata = backlog.RevokedMetadata(0)
+	case reason == reasonMaxAge:
 		// Nothing has failed, and the ages are already spread out.
-		return 100*time.Millisecond + rand.N(400*time.Millisecond)
+		delay = 100*time.Millisecond + rand.N(400*time.Millisecond)
+	default:
+		delay = c.handler.retryDelay()
 	}
-	delay := c.handler.retryDelay()
 	if end := c.grantEnd.Load(); end != nil {
 		delay += end.retryIn
 	}
-	return delay
+	return appendReconnect(nil, reason, message, delay, metadata)
 }
 
 // sendReconnect writes a final fanfare.reconnect event. It always returns false.
 func (c *conn) sendReconnect(reason string) bool {
 	c.logReconnect(reason)
-	b := appendReconnect(nil, reason, "", c.reconnectDelay(reason))
+	b := c.encodeReconnect(reason, "")
 	if !c.request.watch {
 		b = insertID(b, c.id)
 	}

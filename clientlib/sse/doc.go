@@ -94,7 +94,8 @@
 //	fanfare.reconnect  {"reason", "retry_in_ms"}
 //	                   The response ends and EventSource will reconnect. reason is
 //	                   DRAINING, MAX_CALL_AGE, TOKEN_EXPIRED, LIMIT_REACHED or
-//	                   UNAVAILABLE; treat other values the same way.
+//	                   UNAVAILABLE; treat other values the same way. After a revocation,
+//	                   the event also has "metadata": {"revoked": "true"}.
 //
 // # Independent streams
 //

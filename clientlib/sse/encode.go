@@ -203,13 +203,14 @@ func encodeHeartbeat(interval, retry time.Duration, expires time.Time) []byte {
 	}{interval.Milliseconds(), retry.Milliseconds(), expiresIn}))
 }
 
-func appendReconnect(b []byte, reason, message string, retry time.Duration) []byte {
+func appendReconnect(b []byte, reason, message string, retry time.Duration, metadata map[string]string) []byte {
 	b = appendRetry(b, retry)
 	return append(b, encodeEvent(eventReconnect, jsonLine(struct {
-		Reason  string `json:"reason"`
-		Retry   int64  `json:"retry_in_ms"`
-		Message string `json:"message,omitempty"`
-	}{reason, retry.Milliseconds(), message}))...)
+		Reason   string            `json:"reason"`
+		Retry    int64             `json:"retry_in_ms"`
+		Message  string            `json:"message,omitempty"`
+		Metadata map[string]string `json:"metadata,omitempty"`
+	}{reason, retry.Milliseconds(), message, metadata}))...)
 }
 
 func appendRetry(b []byte, retry time.Duration) []byte {

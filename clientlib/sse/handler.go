@@ -37,6 +37,10 @@ type Handler struct {
 	wakeToken      *turns.Token
 	watches        *livemap.Set
 	sampler        logsample.Sampler
+	pacer          reconnectPacer
+	// reauthorizer is nil in a placeholder, and with Config.ChecksRevocations.
+	reauthorizer *reauthorizer
+	stopReports  func()
 	// tasks tracks the background goroutines that Close waits for.
 	tasks sync.WaitGroup
 
@@ -108,6 +112,10 @@ func New(client *clientlib.Client, config Config) *Handler {
 		MaxBytes: int64(h.config.MaxWatchBytes), StartTimeout: h.config.SubscribeTimeout,
 	})
 	h.cors = withCORS(h.config.AllowedOrigins, http.HandlerFunc(h.serveRequest))
+	if client != nil && !config.ChecksRevocations {
+		h.reauthorizer = newReauthorizer(h)
+		h.stopReports = client.OnRevocations(h.reauthorizer.apply)
+	}
 	return h
 }
 
@@ -161,6 +169,9 @@ func (h *Handler) Close() {
 	h.mu.Unlock()
 	h.tasks.Wait()
 	h.watches.Wait()
+	if h.stopReports != nil {
+		h.stopReports()
+	}
 }
 
 func (h *Handler) draining() bool { return h.drainStarted.Load() }
@@ -316,6 +327,7 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 		h.newConn(w, r, req, Grant{}).respondWithReconnect(reasonUnavailable)
 		return
 	}
+	arrived := time.Now()
 	grant, err := h.authorizeStreams(r, &req)
 	if err == nil {
 		err = grant.authorizeJoins(r, &req)
@@ -333,6 +345,7 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	c := h.newConn(w, r, req, grant)
+	c.arrived = arrived
 	if err == nil && r.Method == http.MethodGet {
 		h.logInterruption(r, &req, grant.Subject)
 		c.log = h.newRequestLog(r, grant.Subject, &req)
@@ -436,6 +449,9 @@ func (h *Handler) logError(ctx context.Context, level slog.Level, msg string, er
 
 func (h *Handler) writeRejection(w http.ResponseWriter, r *http.Request, rejection *Rejection) {
 	body := errorBody{Message: rejection.Message, Reason: rejection.reason(), RetryIn: rejection.RetryIn.Milliseconds()}
+	if rejection.Revoked {
+		body.Metadata = backlog.RevokedMetadata(rejection.ReissueIn)
+	}
 	if rejection.Status == http.StatusUnauthorized {
 		w.Header().Set("WWW-Authenticate", "Bearer")
 	}
@@ -465,6 +481,8 @@ type errorBody struct {
 	Reason  string `json:"reason,omitempty"`
 	Field   string `json:"field,omitempty"`
 	RetryIn int64  `json:"retry_in_ms,omitempty"`
+	// Metadata is set for a revoked credential.
+	Metadata map[string]string `json:"metadata,omitempty"`
 }
 
 // asInvalidField returns the body for an error that blames a request field, or else nil.

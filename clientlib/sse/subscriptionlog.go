@@ -127,7 +127,7 @@ func (l requestLog) sent(events []outEvent) {
 
 // logReconnect logs that the client is being told to reconnect.
 func (c *conn) logReconnect(reason string) {
-	if end := c.grantEnd.Load(); reason == reasonTokenExpired && end != nil && end.revoked {
+	if c.isRevocation(reason) {
 		reason = subscriptionlog.TokenRevoked
 	}
 	c.log.end(reason, nil)
@@ -139,7 +139,7 @@ func (c *conn) logBroken(writeErr error) {
 	case c.handler.isClosed():
 		c.log.end(reasonDraining, nil)
 	case c.expired():
-		c.logReconnect(reasonTokenExpired)
+		c.logReconnect(c.expiryReason())
 	case errors.Is(writeErr, os.ErrDeadlineExceeded):
 		c.log.end(reasonSlowSubscriber, nil)
 	default:

@@ -108,7 +108,7 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	}
 	if cfg.Gateway.Verifier != nil || cfg.Gateway.Signer != nil {
 		cfg.Gateway.Revocations = cmp.Or(cfg.Gateway.Revocations, auth.NewRevocations(0))
-		options = append(options, applyRevocationsFirst(cfg.Gateway.Revocations)...)
+		options = append(options, grpc.WithChainUnaryInterceptor(catchUpAfterPresence(cfg.Gateway.Revocations)))
 	}
 	conn, err := Dial(cfg.Servers, cfg.Credentials, options...)
 	if err != nil {
@@ -133,6 +133,9 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	e.gateway = newGateway(lis, cfg.Gateway, cfg.Logger)
 	client := clientlib.New(conn, clientlib.WithTokenSource(cfg.Token), clientlib.WithSession(), clientlib.WithLogger(cfg.Logger))
 	lifecycle.OnStop(func() { _ = client.Close() })
+	if cfg.Gateway.Revocations != nil {
+		client.OnRevocations(e.applyReport)
+	}
 	cfg.Presence.Logger = cfg.Logger
 	cfg.Presence.Loops = &e.loops
 	holder := presence.New(presence.RemoteStore{Conn: conn, Token: cfg.Token}, cfg.Presence)

@@ -93,55 +93,23 @@ func revocationsFromProto(revocations []*fanfarev1.Revocation) []backlog.Revocat
 	return out
 }
 
-// applyRevocationsFirst returns options for the connection that carries the browsers' data. They keep
-// data from reaching the gateway before the revocations that committed with it or earlier.
-func applyRevocationsFirst(revocations *auth.Revocations) []grpc.DialOption {
-	unary := func(ctx context.Context, method string, request, response any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+// applyReport keeps frames from reaching the gateway before the revocations that committed with them
+// or earlier.
+func (e *edge) applyReport(report *fanfarev1.RevocationReport) {
+	revocations := e.cfg.Gateway.Revocations
+	revocations.AddAll(revocationsFromProto(report.GetListed()))
+	if report.GetIncomplete() {
+		revocations.CatchUp()
+	}
+}
+
+// catchUpAfterPresence does the same for the members of a stream.
+func catchUpAfterPresence(revocations *auth.Revocations) grpc.UnaryClientInterceptor {
+	return func(ctx context.Context, method string, request, response any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
 		err := invoke(ctx, method, request, response, conn, options...)
 		if err == nil && method == fanfarev1.FanfareService_GetPresence_FullMethodName {
 			revocations.CatchUp()
 		}
 		return err
 	}
-	streaming := func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
-		stream, err := open(ctx, desc, conn, method, options...)
-		if err != nil {
-			return nil, err
-		}
-		return reportingStream{stream, revocations}, nil
-	}
-	return []grpc.DialOption{grpc.WithChainUnaryInterceptor(unary), grpc.WithChainStreamInterceptor(streaming)}
-}
-
-// reportingStream asks for reports of revocations, and applies each before the rest of its response.
-type reportingStream struct {
-	grpc.ClientStream
-	revocations *auth.Revocations
-}
-
-func (s reportingStream) SendMsg(m any) error {
-	switch request := m.(type) {
-	case *fanfarev1.SubscribeRequest:
-		request.ReportRevocations = true
-	case *fanfarev1.WatchRequest:
-		request.ReportRevocations = true
-	case *fanfarev1.SessionRequest:
-		if subscribe := request.GetSubscribe().GetRequest(); subscribe != nil {
-			subscribe.ReportRevocations = true
-		}
-	}
-	return s.ClientStream.SendMsg(m)
-}
-
-func (s reportingStream) RecvMsg(m any) error {
-	err := s.ClientStream.RecvMsg(m)
-	if response, ok := m.(interface {
-		GetRevocations() *fanfarev1.RevocationReport
-	}); ok && err == nil && response.GetRevocations() != nil {
-		s.revocations.AddAll(revocationsFromProto(response.GetRevocations().GetListed()))
-		if response.GetRevocations().GetIncomplete() {
-			s.revocations.CatchUp()
-		}
-	}
-	return err
 }

@@ -77,7 +77,8 @@ type Revocations struct {
 	// recent holds the revocations that were added last.
 	recent      []backlog.Revocation
 	recentBytes int
-	newest      time.Time
+	// newestUnlisted is the time of the newest revocation that has left recent.
+	newestUnlisted time.Time
 }
 
 // everySubject is the key of the watchers from WatchAll.
@@ -129,12 +130,12 @@ func (r *Revocations) AddAll(revocations []backlog.Revocation) {
 
 func (r *Revocations) rememberLocked(added backlog.Revocation) {
 	const overhead = 32 // bytes, for the encoded times
-	if added.Created.After(r.newest) {
-		r.newest = added.Created
-	}
 	r.recent = append(r.recent, added)
 	for r.recentBytes += len(added.Subject) + overhead; r.recentBytes > maxRecentBytes; r.recent = r.recent[1:] {
 		r.recentBytes -= len(r.recent[0].Subject) + overhead
+		if r.recent[0].Created.After(r.newestUnlisted) {
+			r.newestUnlisted = r.recent[0].Created
+		}
 	}
 }
 
@@ -159,11 +160,20 @@ func (r *Revocations) Since(from uint64) (added []backlog.Revocation, complete b
 	return slices.Clone(r.recent[len(r.recent)-int(next-from):]), true, next
 }
 
-// Newest returns the time of the newest revocation that has been added, and the result of Added.
-func (r *Revocations) Newest() (created time.Time, added uint64) {
+// Latest returns the revocations of the last period, or as many as Since can list. It also returns the
+// time of the newest other revocation that has been added, and the result of Added.
+func (r *Revocations) Latest(period time.Duration) (listed []backlog.Revocation, newestOther time.Time, added uint64) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	return r.newest, r.added.Load()
+	newestOther, now := r.newestUnlisted, time.Now()
+	for _, recent := range r.recent {
+		if period > 0 && now.Sub(recent.Created) < period {
+			listed = append(listed, recent)
+		} else if recent.Created.After(newestOther) {
+			newestOther = recent.Created
+		}
+	}
+	return listed, newestOther, r.added.Load()
 }
 
 func (r *Revocations) appendWatchersLocked(wakes []func(), subject string) []func() {

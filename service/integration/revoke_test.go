@@ -24,6 +24,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/backlog/sqlitebacklog"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -37,6 +38,8 @@ import (
 
 // revocationMaxAge is the production value in the long tests.
 var revocationMaxAge = testenv.Scale(time.Second, 10*time.Second)
+
+const revocationSecret = "a secret that has at least 32 bytes"
 
 var revocationRoom = backlog.StreamName{Channel: "room"}
 
@@ -52,12 +55,22 @@ type revocationFixture struct {
 	pool, listen, upstream *pgtest.ProxyServer
 	replica, edge          app.Addresses
 	client                 fanfarev1.FanfareServiceClient
-	logs                   testenv.Logs // of the replica and the edge
+	logs                   testenv.Logs         // of the replica and the edge
+	sets                   [2]*auth.Revocations // likewise
+	// Tests may change these before start. With sqlite, the replica does not use database.
+	maxAge time.Duration
+	sqlite *sqlitebacklog.Config
 }
 
-func newRevocationFixture(t *testing.T) *revocationFixture {
-	secret := []byte("a secret that has at least 32 bytes")
-	fx := &revocationFixture{t: t, database: pgtest.NewDatabase(t)}
+// newRevocationFixture starts a PostgreSQL server of its own if there are settings.
+func newRevocationFixture(t *testing.T, settings ...string) *revocationFixture {
+	secret := []byte(revocationSecret)
+	fx := &revocationFixture{t: t, maxAge: revocationMaxAge}
+	if len(settings) > 0 {
+		fx.database = pgtest.Start(t, settings...).NewDatabase(t)
+	} else {
+		fx.database = pgtest.NewDatabase(t)
+	}
 	var err error
 	fx.key, err = auth.ParseSecret("", secret)
 	require.NoError(t, err)
@@ -72,13 +85,14 @@ func newRevocationFixture(t *testing.T) *revocationFixture {
 
 // start starts the replica, which polls if pollInterval is positive, and the edge.
 func (fx *revocationFixture) start(pollInterval time.Duration) {
+	fx.sets = [2]*auth.Revocations{auth.NewRevocations(fx.maxAge), auth.NewRevocations(fx.maxAge)}
 	logger := fx.logs.Logger()
 	gateway := app.GatewayConfig{Verifier: fx.verifier, Signer: fx.signer, Cookie: "session"}
 	presence := app.PresenceConfig{Grace: testenv.Scale(time.Millisecond, app.DefaultPresenceGrace)}
 	fx.replica = fx.run(func(ctx context.Context, onReady func(app.Addresses)) error {
 		cfg := app.ServeConfig{
-			GRPCAddress: "127.0.0.1:0", HTTPAddress: "127.0.0.1:0", Gateway: gateway, Logger: logger, OnReady: onReady,
-			Service: service.Config{Verifier: fx.verifier, Revocations: auth.NewRevocations(revocationMaxAge), MaxSubscriptions: 1000, Presence: presence},
+			SQLite: fx.sqlite, GRPCAddress: "127.0.0.1:0", HTTPAddress: "127.0.0.1:0", Gateway: gateway, Logger: logger, OnReady: onReady,
+			Service: service.Config{Verifier: fx.verifier, Revocations: fx.sets[0], MaxSubscriptions: 1000, Presence: presence},
 		}
 		cfg.PostgreSQL.Store.URL, cfg.PostgreSQL.Store.Logger = fx.pool.URL(fx.database), logger
 		cfg.PostgreSQL.Listener.URL, cfg.PostgreSQL.PollInterval = fx.listen.URL(fx.database), pollInterval
@@ -87,7 +101,7 @@ func (fx *revocationFixture) start(pollInterval time.Duration) {
 	fx.client = fanfarev1.NewFanfareServiceClient(clienttest.Connect(fx.t, []string{fx.replica.GRPC}))
 	fx.upstream = pgtest.Proxy(fx.t, fx.replica.GRPC)
 	token := fx.token("service:edge")
-	gateway.Revocations = auth.NewRevocations(revocationMaxAge)
+	gateway.Revocations = fx.sets[1]
 	fx.edge = fx.run(func(ctx context.Context, onReady func(app.Addresses)) error {
 		return app.Edge(ctx, app.EdgeConfig{
 			Servers: []string{fx.upstream.Addr()}, HTTPAddress: "127.0.0.1:0", Gateway: gateway, Presence: presence, Logger: logger, OnReady: onReady,
@@ -110,9 +124,9 @@ func (fx *revocationFixture) run(process func(context.Context, func(app.Addresse
 }
 
 func (fx *revocationFixture) token(subject string) string {
-	room := []auth.Permission{{Channel: revocationRoom.Channel}}
+	room := []auth.Permission{{Channel: revocationRoom.Channel, Scope: "*"}}
 	token, err := auth.Sign(fx.key, auth.Grant{Subject: subject, Lifetime: time.Hour, Permissions: auth.Permissions{
-		Subscribe: room, Publish: room, Presence: room, Edge: subject == "service:edge",
+		Subscribe: room, Publish: room, Presence: room, Edge: subject == "service:edge", Admin: subject == "service:edge",
 	}})
 	require.NoError(fx.t, err)
 	return token

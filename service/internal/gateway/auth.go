@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -133,6 +134,18 @@ func (a *authorizer) revocableGrant(expires time.Time, subject string, issued ti
 	}
 }
 
+// mayDeliver reports whether data that has just been read may be sent under the grant.
+func mayDeliver(grant sse.Grant) bool {
+	if grant.Watch == nil {
+		return true
+	}
+	paused := grant.Paused() // first, because a pause can end with a revocation
+	var revoked atomic.Bool
+	stop := grant.Watch(func(time.Duration) { revoked.Store(true) })
+	stop()
+	return !paused && !revoked.Load()
+}
+
 // signedURLCaller returns the caller whose quota applies to a verified URL. A URL without
 // an identity parameter is treated as a separate caller, with its own quota.
 func signedURLCaller(query url.Values) limits.Caller {
@@ -196,7 +209,10 @@ func toRejection(err error) error {
 	subject := auth.RejectedSubject(err)
 	switch {
 	case isRevoked:
-		return &sse.Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: revoked.Error(), RetryIn: revoked.RetryIn, Subject: subject, Revoked: true}
+		return &sse.Rejection{
+			Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: revoked.Error(), Subject: subject,
+			Revoked: true, RetryIn: revoked.RetryIn, ReissueIn: revoked.ReissueIn,
+		}
 	case errors.Is(err, auth.ErrExpired):
 		return &sse.Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "token expired", Cause: err, Subject: subject}
 	case errors.Is(err, auth.ErrInvalid):

@@ -523,6 +523,7 @@ func (g *Gateway) attach(client *clientlib.Client, config sse.Config, holder *pr
 		g.config.Rejections.Record(context.Background(), limits.WatchMemory, "value", limit, "identity", identity)
 	}
 	config.MaxConnections = math.MaxInt // beginEventStream enforces the limit
+	config.ChecksRevocations = true
 	config.Loops = g.config.Loops
 	config.OnHijackedClose = func(conn net.Conn) { g.onConnState(conn, http.StateClosed) }
 	config.OnMaxRelays = func(ctx context.Context, limit int) {

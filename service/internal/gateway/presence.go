@@ -31,6 +31,8 @@ const (
 	snapshotTimeout  = 10 * time.Second
 )
 
+var errSnapshotWithheld = errors.New("the credential may have been revoked during the read")
+
 // joiner implements [sse.Presence] for one request.
 type joiner struct {
 	gateway *Gateway
@@ -143,7 +145,7 @@ func (h *snapshotHandler) serveGet(w http.ResponseWriter, r *http.Request) {
 		transcode.RejectField(w, invalid.Field, invalid.Error())
 		return
 	}
-	_, caller, _, err := h.routes.access.authorize(r, []clientlib.Stream{clientlib.Stream(stream.Presence())})
+	grant, caller, _, err := h.routes.access.authorize(r, []clientlib.Stream{clientlib.Stream(stream.Presence())})
 	if err != nil {
 		h.routes.events.Reject(w, r, err)
 		return
@@ -154,7 +156,7 @@ func (h *snapshotHandler) serveGet(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	defer account.Release(limits.QuotaCalls)
-	if err := h.writeSnapshot(r.Context(), w, stream, account); err != nil && r.Context().Err() == nil {
+	if err := h.writeSnapshot(r.Context(), w, stream, grant, account); err != nil && r.Context().Err() == nil {
 		h.sampler.Log(r.Context(), h.logger, slog.LevelWarn, "cannot read presence", "error", err)
 		w.Header().Set("Retry-After", "1")
 		transcode.Reject(w, http.StatusServiceUnavailable, "presence is temporarily unavailable; retry later")
@@ -162,7 +164,7 @@ func (h *snapshotHandler) serveGet(w http.ResponseWriter, r *http.Request) {
 }
 
 // writeSnapshot writes nothing if it returns an error.
-func (h *snapshotHandler) writeSnapshot(ctx context.Context, w http.ResponseWriter, stream backlog.StreamName, account *limits.Account) error {
+func (h *snapshotHandler) writeSnapshot(ctx context.Context, w http.ResponseWriter, stream backlog.StreamName, grant sse.Grant, account *limits.Account) error {
 	ctx, cancel := context.WithTimeout(ctx, snapshotTimeout)
 	defer cancel()
 	// The read lasts until the response is written, which bounds the memory that one identity
@@ -179,6 +181,9 @@ func (h *snapshotHandler) writeSnapshot(ctx context.Context, w http.ResponseWrit
 	h.reads.Release(1)
 	if err != nil {
 		return err
+	}
+	if !mayDeliver(grant) {
+		return errSnapshotWithheld // the client's retry learns why
 	}
 	w.Header().Set("Content-Type", "application/json")
 	_ = json.NewEncoder(w).Encode(struct { // fails only if the client disconnected

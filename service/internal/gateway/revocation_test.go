@@ -41,13 +41,13 @@ func TestRevocation_RetryTimeReachesBrowsers(t *testing.T) {
 	f.revocations.Add("alice", time.Now().Add(time.Hour), time.Now().Add(2*time.Hour))
 	events, err := io.ReadAll(stream.Body)
 	require.NoError(t, err)
-	match := regexp.MustCompile(`"reason":"TOKEN_EXPIRED","retry_in_ms":(\d+)`).FindSubmatch(events)
+	match := regexp.MustCompile(`"reason":"TOKEN_EXPIRED","retry_in_ms":(\d+),"metadata":{"revoked":"true"}`).FindSubmatch(events)
 	require.NotNil(t, match, "%s", events)
 	retryIn, err := strconv.Atoi(string(match[1]))
 	require.NoError(t, err)
 	require.InEpsilon(t, time.Hour.Milliseconds(), retryIn, 0.1)
 
-	for _, path := range []string{"/v1/events?channel=c", "/v1/streams"} {
+	for _, path := range []string{"/v1/events?channel=c", "/v1/watch?channel=c&prefix=", "/v1/presence?channel=c", "/v1/streams"} {
 		response := open(path)
 		var body map[string]any
 		require.NoError(t, json.NewDecoder(response.Body).Decode(&body))
@@ -55,6 +55,7 @@ func TestRevocation_RetryTimeReachesBrowsers(t *testing.T) {
 		require.Equal(t, http.StatusUnauthorized, response.StatusCode, path)
 		require.Equal(t, "TOKEN_EXPIRED", body["reason"], path)
 		require.InEpsilon(t, time.Hour.Milliseconds(), body["retry_in_ms"], 0.1, path)
+		require.Equal(t, map[string]any{"revoked": "true", "reissue_in_ms": "30000"}, body["metadata"], path)
 	}
 }
 
@@ -101,4 +102,15 @@ func TestRevocation_NamesMissingIssueTime(t *testing.T) {
 			}
 		}
 	}
+}
+
+func TestMayDeliver_SeesRevocationAfterAuthorization(t *testing.T) {
+	t.Parallel()
+	a := &authorizer{revocations: auth.NewRevocations(time.Hour)}
+	grant := a.revocableGrant(time.Time{}, "alice", time.Now())
+	require.False(t, mayDeliver(grant), "the revocations are stale")
+	a.revocations.MarkCurrent(time.Now())
+	require.True(t, mayDeliver(grant))
+	a.revocations.Add("alice", time.Now(), time.Now())
+	require.False(t, mayDeliver(grant))
 }
