@@ -70,6 +70,22 @@ const NeverStoredRetention = time.Hour
 // DefaultBounds apply unless a policy overrides them.
 var DefaultBounds = Bounds{Backlog: 1000, StreamRetention: 7 * 24 * time.Hour}
 
+// The limits of [KeepsAllFrames].
+const (
+	WholeStreamFrames = 16384
+	WholeStreamBytes  = 2 << 20
+	WholeStreamAge    = time.Hour
+)
+
+// KeepsAllFrames reports whether an untrimmed stream that has outgrown the default backlog has a
+// backlog of WholeStreamFrames instead. Such a stream may be finite, like a generated answer, and
+// is then useless without its start. age is the time from its first frame until its seal, or until
+// now. The rule applies only if no policy sets the channel's backlog.
+func KeepsAllFrames(channel string, frames, payloadBytes int64, age time.Duration) bool {
+	return frames > int64(DefaultBounds.Backlog) && frames <= WholeStreamFrames && payloadBytes <= WholeStreamBytes &&
+		age < WholeStreamAge && !IsReserved(channel)
+}
+
 // HasBounds reports whether p sets at least one bound.
 func (p *Policy) HasBounds() bool {
 	return p.Backlog != nil || p.RetentionAge != nil || p.StreamRetention != nil || p.FeedBacklog != nil

@@ -34,7 +34,7 @@ var ErrBatchOutOfOrder = errors.New("presence batch is out of order")
 
 // PresenceStore records which members are present on which streams. A holder is the process
 // that has a member's connection. A member is present for as long as any holder reports it.
-// A member's info is the one that any holder reported last.
+// A member's info is the one that was reported last by a holder that still has the member.
 //
 // [Store.Run] removes the holders whose lease has ended, once the store has been in unbroken
 // contact with the database for a full lease. Until then, such a holder can still renew.

@@ -25,6 +25,9 @@ type TaskStore interface {
 	// instead. ClaimTasks stops when the number of claimed tasks reaches limit (1 to
 	// MaxClaimTasks) or their total size reaches MaxClaimBytes. In either case the result
 	// "more" is true, because further tasks may be due.
+	//
+	// A task whose lease has expired twice in a row may be crashing its worker. Once one such
+	// task of a group is down to its last attempt, they are claimed one at a time.
 	ClaimTasks(ctx context.Context, group GroupName, limit int, lease time.Duration) (claims []Claim, more bool, err error)
 
 	// ClaimTask leases one task, even if it is delayed. It returns a *TaskNotOpenError if
@@ -140,12 +143,27 @@ type NewTask struct {
 	// ReleaseKeyOnClaim makes the first claim clear the task's UniqueKey, which must be set.
 	// Retries and requeues of the task therefore never conflict with a newer task.
 	ReleaseKeyOnClaim bool
+	// IdempotencyKey and GeneratedKey are as in a [Publication]. Enqueuing the same content in the
+	// same group again returns the first result's ID as a duplicate, even if that task has
+	// finished. Other content fails with a *TaskKeyConflictError.
+	IdempotencyKey string
+	GeneratedKey   bool
+}
+
+// TaskKeyConflictError reports that an idempotency key was used for a task with other content.
+type TaskKeyConflictError struct {
+	// ID identifies the task first enqueued with the key.
+	ID int64
+}
+
+func (e *TaskKeyConflictError) Error() string {
+	return fmt.Sprintf("idempotency key already used with different content for task %d", e.ID)
 }
 
 // Enqueued is the result of Enqueue.
 type Enqueued struct {
 	ID int64
-	// Duplicate is true if ID is an existing task with the same unique key.
+	// Duplicate is true if ID is an existing task with the same unique key or idempotency key.
 	Duplicate bool
 }
 

@@ -32,7 +32,7 @@ func (t *NewTask) Validate(maxFrameBytes int) error {
 // publication converts t to a Publication, so that tasks can reuse the validation and size
 // calculation for frames.
 func (t *NewTask) publication() Publication {
-	return Publication{Stream: StreamName{Channel: t.Group.Channel}, Payload: t.Payload, ContentType: t.ContentType, Headers: t.Headers}
+	return Publication{Stream: StreamName{Channel: t.Group.Channel}, Payload: t.Payload, ContentType: t.ContentType, Headers: t.Headers, IdempotencyKey: t.IdempotencyKey}
 }
 
 // Size returns the size of t in bytes, as used for batch and queue limits.

@@ -80,8 +80,12 @@ func testPresenceChanges(h *harness) {
 	h.report(1, 1, join("ann", "a"), elsewhere, join("Bo", "<\"é\n"), leave("absent"))
 	h.report(2, 1, join("ann", "a"), leave("Bo")) // neither changes the members
 	h.report(2, 2, join("ann", "b"))
-	h.report(2, 3, leave("ann")) // holder 1 still has ann, and the latest info stays
-	equalAll(h, "members", h.members(room), []backlog.Member{{Name: "Bo", Info: "<\"é\n"}, {Name: "ann", Info: "b"}})
+	h.report(3, 1, join("ann", "c"))
+	equal(h, "info", h.members(room)[1].Info, "c")
+	h.report(3, 2, leave("ann")) // the latest remaining info returns
+	equal(h, "info", h.members(room)[1].Info, "b")
+	h.report(2, 3, leave("ann"))
+	equalAll(h, "members", h.members(room), []backlog.Member{{Name: "Bo", Info: "<\"é\n"}, {Name: "ann", Info: "a"}})
 	h.report(1, 2, leave("ann"), leave("Bo"))
 	assert.Empty(h, h.members(room))
 	assert.Len(h, h.members(elsewhere.Stream), 1)
@@ -90,6 +94,9 @@ func testPresenceChanges(h *harness) {
 	equalAll(h, "frames", payloads(frames), []string{
 		`{"joined":[{"name":"ann","info":"a"},{"name":"Bo","info":"<\"é\n"}],"updated":[],"left":[],"count":2}`,
 		`{"joined":[],"updated":[{"name":"ann","info":"b"}],"left":[],"count":2}`,
+		`{"joined":[],"updated":[{"name":"ann","info":"c"}],"left":[],"count":2}`,
+		`{"joined":[],"updated":[{"name":"ann","info":"b"}],"left":[],"count":2}`,
+		`{"joined":[],"updated":[{"name":"ann","info":"a"}],"left":[],"count":2}`,
 		`{"joined":[],"updated":[],"left":["ann","Bo"],"count":0}`,
 	})
 	expectSameContent(h, frames[0], backlog.Publication{Payload: frames[0].Payload, ContentType: "application/json", EventType: "presence"})

@@ -15,6 +15,7 @@ var sealingTests = []test{
 	{"WithLastFrame", testSealWithLastFrame},
 	{"InBatch", testSealInBatch},
 	{"Retention", testSealedRetention},
+	{"KeepsAllFramesByDefault", testKeepsAllFrames},
 }
 
 func withSeal(p backlog.Publication) backlog.Publication {
@@ -44,6 +45,47 @@ func expectSealed(h *harness, stream backlog.StreamName, last backlog.Position) 
 	equal(h, "sealed", state.Sealed, true)
 	equal(h, "closed", state.Closed, false)
 	equal(h, "second seal", h.seal(stream), backlog.SealOutcome{Last: last, AlreadySealed: true})
+}
+
+func testKeepsAllFrames(h *harness) {
+	fill := func(stream backlog.StreamName) backlog.StreamName {
+		h.publishMany(stream, 750)
+		h.publishMany(stream, 750)
+		return stream
+	}
+	expectBase := func(stream backlog.StreamName, want uint64) {
+		h.Helper()
+		state := h.state(stream)
+		equal(h, stream.Scope+": base", state.Base.Sequence, want)
+		equal(h, stream.Scope+": floor", state.Floor, want)
+		changed, err := h.Changed(h.context(), 0, []backlog.StreamState{state})
+		require.NoError(h, err)
+		require.Empty(h, changed, stream.Scope)
+	}
+	h.setPolicy(backlog.Policy{Channel: "limited", Backlog: new(uint64(1000))})
+	sealed, open, large := fill(streamName("c", "sealed")), fill(streamName("c", "open")), fill(streamName("c", "large"))
+	limited, reopened := fill(streamName("limited", "policy")), streamName("c", "reopened")
+	h.publishMany(reopened, 1)
+	h.close(reopened)
+	h.hooks.Age(h.T, h.Store, reopened, 2*backlog.WholeStreamAge)
+	fill(reopened)
+	h.seal(sealed)
+	h.hooks.Sweep(h.T, h.Store)
+	for _, stream := range []backlog.StreamName{sealed, open, large, reopened} {
+		expectBase(stream, 0)
+	}
+	expectBase(limited, 500)
+
+	for range 2 {
+		h.publish(backlog.Publication{Stream: large, Payload: make([]byte, backlog.WholeStreamBytes/2)})
+	}
+	h.hooks.Age(h.T, h.Store, large, time.Minute)
+	h.hooks.Age(h.T, h.Store, sealed, 2*backlog.WholeStreamAge)
+	h.hooks.Age(h.T, h.Store, open, 2*backlog.WholeStreamAge)
+	h.hooks.SweepDue(h.T, h.Store)
+	expectBase(sealed, 0)
+	expectBase(open, 500)
+	expectBase(large, 502)
 }
 
 func testSealKeepsFrames(h *harness) {

@@ -23,12 +23,14 @@ func RunTasks(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) 
 		{"claim order and limits", testClaimOrder},
 		{"lease expiry and stale lease tokens", testLeases},
 		{"last lease expires without a worker", testLastLeaseExpires},
+		{"a task that crashes its worker dies alone", testCrashingTask},
 		{"leases do not expire just after an outage", testLeasesAfterOutage},
 		{"claim updates", testClaimUpdates},
 		{"backoff", testBackoff},
 		{"claim, requeue and cancel in each state", testTaskStates},
 		{"unique keys", testUniqueKeys},
 		{"unique key released on claim", testReleaseKeyOnClaim},
+		{"idempotency keys", testTaskIdempotencyKeys},
 		{"concurrent workers", testConcurrentWorkers},
 		{"listing tasks and groups", testTaskLists},
 		{"summary", testTaskSummary},
@@ -196,6 +198,39 @@ func testTaskStates(h *harness) {
 	h.expectNotOpen(errorOf(h.tryUpdateClaim(claim, backlog.ActionExtend, lease)), backlog.TaskCanceled)
 }
 
+func testTaskIdempotencyKeys(h *harness) {
+	expectDuplicate := func(task backlog.NewTask, id int64) {
+		h.Helper()
+		result, err := h.tasks().Enqueue(h.context(), task)
+		require.NoError(h, err)
+		assert.Equal(h, backlog.Enqueued{ID: id, Duplicate: true}, result)
+	}
+	task := backlog.NewTask{Group: emailsGroup, Payload: []byte("receipt"), UniqueKey: "unique", IdempotencyKey: "order"}
+	id := h.enqueue(task)
+	// This key's result is the existing task, so its retry must not store one either.
+	merged := task
+	merged.IdempotencyKey, merged.GeneratedKey = "generated", true
+	expectDuplicate(merged, id)
+	h.updateClaim(h.claimTask(id), backlog.ActionComplete, 0)
+	expectDuplicate(merged, id)
+	task.Headers = map[string]string{"traceparent": "of the retry"}
+	expectDuplicate(task, id)
+
+	task.Payload = []byte("other")
+	assert.Equal(h, &backlog.TaskKeyConflictError{ID: id}, errorOf(h.tasks().Enqueue(h.context(), task)))
+	h.publish(keyed(streamName(emailsGroup.Channel, emailsGroup.Group), "order", "a frame's key is separate"))
+
+	task.Group, task.UniqueKey = reportsGroup, ""
+	results := inParallel(20, func(int) backlog.Enqueued {
+		result, err := h.tasks().Enqueue(h.context(), task)
+		assert.NoError(h, err)
+		return result
+	})
+	repeat := backlog.Enqueued{ID: results[0].ID, Duplicate: true}
+	assert.Len(h, slices.DeleteFunc(results, func(r backlog.Enqueued) bool { return r == repeat }), 1)
+	h.expectClaims(emailsGroup, 10, false)
+}
+
 func testUniqueKeys(h *harness) {
 	for _, state := range taskStates {
 		task := backlog.NewTask{Group: emailsGroup, UniqueKey: string(state)}
@@ -340,6 +375,32 @@ func testTaskSummary(h *harness) {
 	h.updateClaim(h.claimTask(waitingID), backlog.ActionFailPermanently, 0)
 	assert.Equal(h, 2*lease, summarize().OldestDueAge.Round(lease), "a task whose lease has expired counts as due")
 	assert.WithinDuration(h, h.task(waitingID).Finished, summarize().LastDead, 0)
+}
+
+func testCrashingTask(h *harness) {
+	var ids []int64
+	for range 4 {
+		ids = append(ids, h.enqueue(backlog.NewTask{Group: emailsGroup, MaxAttempts: 5}))
+	}
+	crashing := ids[1]
+	// Until the last attempt, a worker that is killed repeatedly costs no throughput.
+	for range 4 {
+		h.expectClaims(emailsGroup, 4, true, ids...)
+		h.ageTasks(lease)
+	}
+	for _, id := range ids {
+		claim := h.expectClaims(emailsGroup, 4, false, id)[0]
+		// Only the suspects wait.
+		unrelated := h.enqueue(backlog.NewTask{Group: emailsGroup})
+		h.updateClaim(h.expectClaims(emailsGroup, 4, false, unrelated)[0], backlog.ActionComplete, 0)
+		if id == crashing {
+			h.ageTasks(lease)
+			h.hooks.Sweep(h.T, h.Store)
+		} else {
+			h.updateClaim(claim, backlog.ActionComplete, 0)
+		}
+	}
+	h.expectTasks(backlog.TaskFilter{State: backlog.TaskDead, Limit: 9}, false, crashing)
 }
 
 func testLastLeaseExpires(h *harness) {

@@ -143,7 +143,7 @@ func classifyTxError(err error) (txOutcome, error) {
 func classifyRollback(pgErr *pgconn.PgError, err error) (txOutcome, error) {
 	var commitErr *commitError
 	switch pgErr.Code {
-	case codeLockNotAvailable, codeDeadlockDetected, codeSerializationFailure:
+	case codeLockNotAvailable, codeDeadlockDetected, codeSerializationFailure, codeSendsPending:
 		return txLocked, unavailable(err)
 	case codeCompletionUnknown:
 		return txUnknown, fmt.Errorf("%w: %w", backlog.ErrOutcomeUnknown, err)

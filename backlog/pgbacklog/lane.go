@@ -179,12 +179,17 @@ func (c *committer) commitLane(ctx context.Context, l *lane) {
 		batch, lockTimeout = c.dequeueWithDeadlines(&l.queue)
 		return batch, lockTimeout
 	})
-	endAttempt(c.laneLoop, len(batch), err)
+	flushed := hasCode(err, codeSendsPending) // the turn has published sends instead of the batch
+	if flushed {
+		c.laneLoop.End(nil)
+	} else {
+		endAttempt(c.laneLoop, len(batch), err)
+	}
 	outcome, err := classifyTxError(err)
 	c.logOutcome(outcome, len(batch), err)
 	if len(batch) > 0 || err != nil {
 		_, failedAtCommit := errors.AsType[*commitError](err) // waited for the NOTIFY lock
-		c.recordLockWait(l, outcome == txLocked && !failedAtCommit && otherLockedStream(err, l.stream) == nil)
+		c.recordLockWait(l, outcome == txLocked && !flushed && !failedAtCommit && otherLockedStream(err, l.stream) == nil)
 	}
 
 	var completed completions
@@ -199,6 +204,8 @@ func (c *committer) commitLane(ctx context.Context, l *lane) {
 		l.recordOutcome(outcome, 0)
 	}
 	switch {
+	case flushed:
+		l.failures = 0
 	case outcome == txCommitted && len(batch) > 0:
 		l.lockAcquired = true
 		delete(c.lockedUntil, l.stream)

@@ -151,7 +151,7 @@ var releasedChecksums = map[int]string{1: "13d75488c8f0921b", 2: "cad7b3f614d046
 
 // migrationLocks maps a schema version to the existing tables that its migration alters, indexes
 // or drops. An upgrade locks them first, with retries, so that it cannot deadlock with an application.
-var migrationLocks = map[int][]string{2: {"tasks"}, 4: {"retired_streams"}, 5: {"outbox"}, 6: {"outbox"}, 11: {"announcement_config"}}
+var migrationLocks = map[int][]string{2: {"tasks"}, 4: {"retired_streams"}, 5: {"outbox"}, 6: {"outbox"}, 11: {"announcement_config", "members", "tasks"}}
 
 // migrationWeakLocks is like migrationLocks, for tables that need only SHARE UPDATE EXCLUSIVE. That
 // lock interrupts autovacuum, but blocks neither readers nor writers.

@@ -512,7 +512,7 @@ func TestMigrate_RefusesSharedSchema(t *testing.T) {
 
 // triggerFunctions are the functions that every role which writes to a streamed table may call.
 var triggerFunctions = []string{
-	"send_row_convert", "send_row_key", "send_row_report_missing", "send_row_to_all_scopes", "send_signals", "signal",
+	"send_row_convert", "send_row_key", "send_row_overtaken", "send_row_report_missing", "send_row_to_all_scopes", "send_signals", "signal",
 }
 
 // publicObjects returns the objects of the default schema that PUBLIC can use, apart from

@@ -85,7 +85,7 @@ func (c *committer) runOperation(ctx context.Context, op *operation) error {
 			return &streamLockedError{stream, errStatementTimeout}
 		}
 		timeouts.rowLock = c.nextRowLockTimeout(opItem)
-		return c.runOnce(ctx, conn, op, timeouts)
+		return c.runOnce(ctx, conn, opItem, timeouts)
 	})
 	var lockedErr *streamLockedError
 	if errors.As(err, &lockedErr) {
@@ -147,19 +147,24 @@ func (c *committer) nextRowLockTimeout(opItem *item) time.Duration {
 // runInLane runs an operation from a lane. It locks the lane's stream first, so that it
 // holds no other locks during the long wait.
 func (c *committer) runInLane(ctx context.Context, conn *pgxpool.Conn, opItem *item, maxWait time.Duration) error {
-	timeouts := lockTimeouts{maxWait: maxWait, rowLock: c.laneLockTimeout()}
+	timeouts := lockTimeouts{maxWait: maxWait, rowLock: c.laneLockTimeout(), lastSend: opItem.lastSend}
 	if len(opItem.op.streams) > 1 {
 		stream := opItem.lane.stream
 		timeouts.firstStream = &stream
 		timeouts.firstRowLock = timeouts.rowLock
 		timeouts.rowLock = c.nextRowLockTimeout(opItem)
 	}
-	return c.runOnce(ctx, conn, opItem.op, timeouts)
+	return c.runOnce(ctx, conn, opItem, timeouts)
 }
 
-// runOnce makes one attempt, and returns a *streamLockedError if a stream was locked.
-func (c *committer) runOnce(ctx context.Context, conn *pgxpool.Conn, op *operation, timeouts lockTimeouts) error {
+// runOnce makes one attempt, and returns a *streamLockedError if a stream was locked or has
+// many pending sends.
+func (c *committer) runOnce(ctx context.Context, conn *pgxpool.Conn, opItem *item, timeouts lockTimeouts) error {
+	op := opItem.op
 	err := op.run(ctx, conn, timeouts)
+	if stream, pending := recordPendingSends(err, opItem); pending {
+		return &streamLockedError{stream, err}
+	}
 	if !isStreamLockTimeout(err) {
 		return err
 	}

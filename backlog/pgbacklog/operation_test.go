@@ -91,7 +91,7 @@ func TestOperation_CachesLockedStreams(t *testing.T) {
 			streams: []backlog.StreamName{{Channel: "c"}},
 			run:     func(context.Context, *pgxpool.Conn, lockTimeouts) error { return errLockTimeout },
 		}
-		require.ErrorAs(t, c.runOnce(t.Context(), nil, op, lockTimeouts{}), new(*streamLockedError))
+		require.ErrorAs(t, c.runOnce(t.Context(), nil, &item{op: op}, lockTimeouts{}), new(*streamLockedError))
 		_, cached := c.knownLockedStream(op)
 		require.True(t, cached)
 		require.Less(t, c.nextRowLockTimeout(&item{}), initialRowLockTimeout)

@@ -375,7 +375,8 @@ func TestSequencer_JoinsLockQueueOfContendedStream(t *testing.T) {
 func TestSeal_FlushDoesNotDelayOtherStreams(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))
-	fx.send(fx.conn, "a", "sent")
+	sent := numberedPayloads(100) // more than a group commit publishes itself
+	fx.send(fx.conn, "a", sent...)
 	blocker := fx.begin("read committed")
 	pgtest.Exec(t, blocker, "select from fanfare.outbox for update")
 	last := publication("a", "last")
@@ -385,7 +386,7 @@ func TestSeal_FlushDoesNotDelayOtherStreams(t *testing.T) {
 	require.True(t, sealed.isPending())
 	pgtest.Exec(t, blocker, "commit")
 	sealed.requireSuccess(t)
-	require.Equal(t, []string{"sent", "last"}, storedPayloads(t, fx.conn, "a"))
+	require.Equal(t, append(sent, "last"), storedPayloads(t, fx.conn, "a"))
 }
 
 // A bulk send is split into rounds so that other publishers can run in between. Its frames
@@ -398,9 +399,9 @@ func TestSequencer_BulkSend(t *testing.T) {
 	fx.send(fx.conn, "a", numberedPayloads(1100)...)
 	require.Equal(t, sequencerMoreRows, fx.runRound())
 	// A round moves 512 frames, which follow "first" as sequences 2 to 513.
-	require.EqualValues(t, 514, mustPublish(t, fx.Store, publication("a", "between rounds")).Position.Sequence)
+	require.Equal(t, 513, pgtest.Query[int](t, fx.conn, "select head from fanfare.streams"))
 	fx.runUntil(sequencerIdle)
-	require.Equal(t, 1101, pgtest.Query[int](t, fx.conn, "select count(*) from fanfare.channel_frames where sequence > 1"))
+	require.Equal(t, 1100, pgtest.Query[int](t, fx.conn, "select count(*) from fanfare.channel_frames where sequence > 1"))
 
 	// A round also stops once it has moved 1 MiB.
 	largePayload := strings.Repeat("x", 600<<10)
@@ -807,6 +808,19 @@ func TestSequencer_DeadLetters(t *testing.T) {
 	}
 }
 
+// A limit of the server, such as the one on multixact members, says nothing about the frame.
+func TestSequencer_RetriesAfterServerLimit(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	fx.execute(t, `create function public.refuse() returns trigger language plpgsql as 'begin raise program_limit_exceeded; end';
+		create trigger refuse before insert on fanfare.channel_frames execute function public.refuse()`)
+	fx.send(fx.conn, "a", "1")
+	_, err := fx.sequencer.round(t.Context())
+	requireCode(t, err, codeProgramLimit)
+	fx.execute(t, "drop trigger refuse on fanfare.channel_frames")
+	fx.runUntilStored("a", "1")
+}
+
 func TestClose_FlushesOutbox(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))
@@ -821,9 +835,8 @@ func TestClose_FlushesOutbox(t *testing.T) {
 	require.Equal(t, []string{"1"}, storedPayloads(t, fx.conn, "rpc"))
 	require.Zero(t, fx.stats())
 
-	// A sequencer round reads an outbox row and then waits for the lock that
-	// serializes batches. Meanwhile close_stream publishes the same row, so the round must
-	// fail instead of publishing it again.
+	// A sequencer round finds an outbox row and then waits for the lock that serializes batches.
+	// Meanwhile close_stream publishes the same row, so the round must not publish it again.
 	fx.send(fx.conn, "race", "1")
 	closer, conn := fx.begin("read committed"), pgtest.Dial(t, fx.url)
 	pgtest.Exec(t, closer, "lock table fanfare.batch_lock in share update exclusive mode")
@@ -834,7 +847,8 @@ func TestClose_FlushesOutbox(t *testing.T) {
 	})
 	testenv.Eventually(t, "the round to wait", func() bool { return pgtest.Query[bool](t, fx.conn, "select pg_blocking_pids($1) <> '{}'", pid) })
 	pgtest.Exec(t, closer, "select fanfare.close_stream('c', 'race'); commit")
-	requireCode(t, <-roundErr, codeSerializationFailure)
+	require.NoError(t, <-roundErr)
+	require.Equal(t, []string{"1"}, storedPayloads(t, fx.conn, "race"))
 	require.Equal(t, 3, pgtest.Query[int](t, fx.conn, "select count(*) from fanfare.streams where closed"))
 }
 

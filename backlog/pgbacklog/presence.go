@@ -24,7 +24,7 @@ const presenceSQL = `
 select pg_is_in_recovery(), coalesce(s.epoch # s.head_origin, 0), coalesce(s.head, 0), m.names, m.infos
   from (select array_agg(d.member) as names, array_agg(d.info) as infos
           from (select distinct on (member) member, info from fanfare.members
-                 where channel = $1::text and scope = $2::text order by member) d) m
+                 where channel = $1::text and scope = $2::text order by member, rank desc) d) m
   left join (select * from fanfare.streams where channel = $3::text and scope = $2::text order by generation desc limit 1) s on true`
 
 var errPresenceLocked = errors.New("timed out waiting for the presence lock")

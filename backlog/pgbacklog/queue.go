@@ -41,6 +41,9 @@ type item struct {
 	// attempts counts how often an operation has been tried. Only the goroutine that runs the
 	// operation accesses this field.
 	attempts int
+	// lastSend is the ID of the last outbox row that can precede the item, or 0 if that is not known.
+	// Only the goroutine that runs the item writes this field.
+	lastSend int64
 	// lockTimedOut is true if the last attempt failed on lock contention.
 	lockTimedOut bool
 	lane         *lane // nil in the shared queue
@@ -269,7 +272,8 @@ func (c *committer) dequeueLocked(completed *completions, q *queue) []*item {
 	if q.batchLimit >= c.cfg.MaxBatchFrames {
 		q.batchLimit = 0
 	}
-	batch := c.items.TakeLocked(completed, q.waiting, commitqueue.Size{Count: cmp.Or(q.batchLimit, c.cfg.MaxBatchFrames), Bytes: c.cfg.MaxBatchBytes})
+	count := q.limitToLastSend(cmp.Or(q.batchLimit, c.cfg.MaxBatchFrames))
+	batch := c.items.TakeLocked(completed, q.waiting, commitqueue.Size{Count: count, Bytes: c.cfg.MaxBatchBytes})
 	if q == &c.shared {
 		c.inFlight = batch
 	}

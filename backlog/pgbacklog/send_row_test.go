@@ -310,3 +310,64 @@ func BenchmarkSendRow(b *testing.B) {
 		b.ReportMetric(values[len(values)/2], unit)
 	}
 }
+
+func TestSendRow_MarksChangeThatNestedTriggerOvertook(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	pgtest.Exec(t, conn, `create table t (id int primary key, v int); insert into t values (1, 0), (2, 0), (3, 0);
+		select fanfare.stream_table('t', columns => '{v}');
+		create function bump() returns trigger language plpgsql as 'begin update t set v = v + 10 where id < 3; return null; end';
+		create trigger bump after update on t for each row when (new.id = 1 and new.v = 1) execute function bump()`)
+	pgtest.Exec(t, conn, "begin; update t set v = 1")
+	pgtest.Exec(t, conn, "update t set v = 5 where id = 2; commit")
+	require.Equal(t, []string{"1: 1", "1: 11", "2: 11", "2: reload", "3: 1", "2: 5"}, pgtest.Query[[]string](t, conn, `select array(
+		select concat(j#>>'{new,id}', ': ', coalesce(j#>>'{new,v}', case when j ? 'truncated' then 'reload' end))
+		  from fanfare.outbox, cast(convert_from(payload, 'UTF8') as jsonb) j order by id)`))
+}
+
+func createWideTable(columns, listed int) string {
+	return fmt.Sprintf(`do $$ begin execute format('create table t (id int primary key, %%s)',
+		(select string_agg(format('c%%s int default 0', i), ', ') from generate_series(1, %d) i)); end $$;
+		insert into t (id) select generate_series(1, 100);
+		select fanfare.stream_table('t', columns => array(select 'c' || generate_series(1, %d)))`, columns, listed)
+}
+
+func TestSendRow_ManyColumns(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	pgtest.Exec(t, conn, createWideTable(30, 20)+`; update t set c1 = 1 where id = 1; update t set c30 = 1 where id = 2;
+		alter table t drop c20; delete from t where id = 3`)
+	require.Equal(t, []string{"update 21 21", "delete 1 0"}, pgtest.Query[[]string](t, conn, `select array(
+		select concat_ws(' ', j->>'op', jsonb_array_length(jsonb_path_query_array(j, '$.old ? (@ != null).*')),
+		                 jsonb_array_length(jsonb_path_query_array(j, '$.new ? (@ != null).*')))
+		  from fanfare.outbox, cast(convert_from(payload, 'UTF8') as jsonb) j order by id)`))
+}
+
+func BenchmarkSendRow_Columns(b *testing.B) {
+	for _, n := range []int{2, 8, 9, 20, 50, 200} {
+		b.Run(fmt.Sprint(n), func(b *testing.B) {
+			conn := pgtest.Dial(b, newMigratedDatabase(b))
+			pgtest.Exec(b, conn, createWideTable(n+5, n))
+			for b.Loop() {
+				pgtest.Exec(b, conn, "update t set c1 = c1 + 1")
+			}
+			b.ReportMetric(float64(b.Elapsed().Microseconds())/float64(100*b.N), "µs/row")
+		})
+	}
+}
+
+func BenchmarkSnapshot_OtherTables(b *testing.B) {
+	for _, n := range []int{0, 100, 1000} {
+		b.Run(fmt.Sprint(n), func(b *testing.B) {
+			conn := pgtest.Dial(b, newMigratedDatabase(b))
+			pgtest.Exec(b, conn, createWideTable(2, 2)+"; delete from t where id > 20")
+			for i := range n {
+				pgtest.Exec(b, conn, fmt.Sprintf("create table o%[1]d (id int primary key); select fanfare.stream_table('o%[1]d', columns => '{}')", i))
+			}
+			pgtest.Exec(b, conn, "analyze")
+			for b.Loop() {
+				pgtest.Exec(b, conn, "select fanfare.snapshot('t', '')")
+			}
+		})
+	}
+}

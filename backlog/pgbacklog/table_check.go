@@ -4,6 +4,7 @@ import (
 	"context"
 	_ "embed"
 	"log/slog"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -37,7 +38,25 @@ func queueTableProblems(batch *pgx.Batch, schema string, timeout time.Duration, 
 		*result, err = pgx.CollectRows(rows, pgx.RowToStructByPos[tableProblem])
 		return err
 	})
+	batch.Queue(qualify(schema, tablesWithoutTriggersSQL)).Query(func(rows pgx.Rows) error {
+		lost := tableProblem{
+			Problem: "its triggers are gone, as after the table was recreated",
+			Remedy:  "call stream_table with this channel, or unstream_table with this channel if that was meant",
+			Fatal:   true,
+		}
+		others := *result
+		_, err := pgx.ForEachRow(rows, []any{&lost.Table, &lost.Channel}, func() error {
+			// After a swap, the old table's problem has the better remedy.
+			if !slices.ContainsFunc(others, func(p tableProblem) bool { return p.Channel == lost.Channel && p.Fatal }) {
+				*result = append(*result, lost)
+			}
+			return nil
+		})
+		return err
+	})
 }
+
+const tablesWithoutTriggersSQL = `select name, channel from fanfare._tables_without_triggers()`
 
 const (
 	tableCheckInterval = time.Minute

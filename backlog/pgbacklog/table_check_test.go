@@ -253,7 +253,7 @@ func TestTableCheck_Migrations(t *testing.T) {
 				continue
 			}
 			t.Run(tc.name+"/"+form, func(t *testing.T) {
-				pgtest.Exec(t, fx.conn, "drop schema if exists app, clone cascade; create schema app;"+cmp.Or(tc.table, "create table t (id int primary key, s int)"))
+				pgtest.Exec(t, fx.conn, "delete from streamed_tables; drop schema if exists app, clone cascade; create schema app;"+cmp.Or(tc.table, "create table t (id int primary key, s int)"))
 				pgtest.Exec(t, fx.conn, "set test.form = '"+form+"'; select stream('t', 's')")
 				writer, write := fx.conn, cmp.Or(tc.write, "insert into t (id, s) values (%[1]d, %[1]d)")
 				if tc.subscribe {
@@ -337,6 +337,7 @@ func TestTableCheck_ToleratesMalformedCatalogEntries(t *testing.T) {
 	pgtest.Exec(t, conn, `create table "T ""é\" (); alter table t rename b to c; alter table t rename "a, ""b\" to b`)
 	requireProblems("belongs to a table", "former name b belongs to another column")
 
+	pgtest.Exec(t, conn, "delete from fanfare.streamed_tables") // leave the comment as the only record
 	for _, comment := range []string{
 		"", "text", "[]", `{"scope": 1, "table": null}`, `{"scope": ["\u0000"], "table": "\x"}`, "{\"scope\": [\"\n\"], \"table\": \"\t\"}", `{"scope": ["a", ], "table": "`,
 	} {

@@ -21,8 +21,9 @@ import (
 )
 
 const (
-	enqueueTasksSQL = `select task_id, duplicate from fanfare._enqueue_tasks(
-	$1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::interval[], $7::int[], $8::text[], $9::boolean[])`
+	enqueueTasksSQL = `select task_id, duplicate, conflict from fanfare._enqueue_tasks(
+	$1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::interval[], $7::int[], $8::text[], $9::boolean[],
+	$10::text[], $11::boolean[])`
 	updateClaimsSQL = `select status, state, due from fanfare._update_claims(
 	$1::bigint[], $2::text[], $3::text[], $4::text[], $5::text[], $6::interval[], $7::text[])`
 	notifyGroupsSQL = `select pg_notify(fanfare._notify_channel(c) || '_tasks', g) from fanfare.announcement_config c, unnest($1::text[]) g`
@@ -126,6 +127,8 @@ func (s *Store) commitEnqueues(ctx context.Context, conn *pgxpool.Conn, batch []
 	delays := make([]time.Duration, n)
 	attempts := make([]int32, n)
 	releaseKeys := make([]bool, n)
+	idempotencyKeys := make([]string, n)
+	generatedKeys := make([]bool, n)
 	for i, r := range batch {
 		t := &r.input
 		channels[i] = t.Group.Channel
@@ -133,17 +136,21 @@ func (s *Store) commitEnqueues(ctx context.Context, conn *pgxpool.Conn, batch []
 		contentTypes[i] = t.ContentType
 		keys[i] = t.UniqueKey
 		releaseKeys[i] = t.ReleaseKeyOnClaim
+		idempotencyKeys[i], generatedKeys[i] = t.IdempotencyKey, t.GeneratedKey
 		payloads[i] = t.Payload
 		delays[i] = t.Delay
 		attempts[i] = int32(cmp.Or(t.MaxAttempts, backlog.DefaultMaxAttempts))
 		headers[i] = backlog.EncodeHeaders(t.Headers)
 	}
-	args := []any{channels, groups, payloads, contentTypes, headers, delays, attempts, keys, releaseKeys}
+	args := []any{channels, groups, payloads, contentTypes, headers, delays, attempts, keys, releaseKeys, idempotencyKeys, generatedKeys}
 	err := s.runTaskTransaction(ctx, conn, enqueueTasksSQL, args, scanEach(func(i int, row pgx.Row) error {
 		r := batch[i]
-		err := row.Scan((*zeronull.Int8)(&r.output.ID), &r.output.Duplicate)
+		var conflict bool
+		err := row.Scan((*zeronull.Int8)(&r.output.ID), &r.output.Duplicate, &conflict)
 		if r.output.ID == 0 {
 			r.Err = errTaskLocked
+		} else if conflict {
+			r.Err = &backlog.TaskKeyConflictError{ID: r.output.ID}
 		}
 		return err
 	}), nil)

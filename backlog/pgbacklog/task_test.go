@@ -446,3 +446,21 @@ func TestProbeTasks_FailsWhileResultsCannotBeStored(t *testing.T) {
 	pgtest.Exec(t, conn, `begin; lock fanfare.tasks in share mode`)
 	require.ErrorIs(t, probe(), backlog.ErrUnavailable)
 }
+
+func TestEnqueue_IdempotencyKeyIsSharedWithSQL(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	conn := pgtest.Dial(t, s.url)
+	const enqueue = `select format('%s %s', task_id, duplicate) from fanfare.enqueue('c', 'g', $1, headers => '{"a": "b"}', idempotency_key => 'k')`
+	require.Equal(t, "1 f", pgtest.Query[string](t, conn, enqueue, "x"))
+	pgtest.Exec(t, conn, "delete from fanfare.tasks")
+	require.Equal(t, "1 t", pgtest.Query[string](t, conn, enqueue, "x"))
+	_, err := conn.Exec(t.Context(), enqueue, "y")
+	requireCode(t, err, codeKeyConflict)
+
+	result, err := s.Enqueue(t.Context(), backlog.NewTask{
+		Group: backlog.GroupName{Channel: "c", Group: "g"}, Payload: []byte("x"), Headers: map[string]string{"a": "b"}, IdempotencyKey: "k",
+	})
+	require.NoError(t, err)
+	require.Equal(t, backlog.Enqueued{ID: 1, Duplicate: true}, result)
+}

@@ -59,7 +59,7 @@ func TestTrimStream_ArgumentsAndPrivileges(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	for _, arguments := range []string{
-		"'c', '', -1", "null, ''", "'', ''", "'c', null", "'c', repeat('x', 256)",
+		"'c', '', -1", "'c', '', null", "null, ''", "'', ''", "'c', null", "'c', repeat('x', 256)",
 		"'fanfare.revocations', ''", "'fanfare.other', ''", "'fanfare.presence.', ''",
 	} {
 		_, err := fx.conn.Exec(t.Context(), "select fanfare.trim_stream("+arguments+")")
@@ -127,7 +127,7 @@ func TestStatistics_HoldNoContent(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	fx.execute(t, `set search_path = fanfare;
-		select publish('c', 's', 's3cret', headers => '{"k": "s3cret"}'), send('c', 's', 's3cret', headers => '{"k": "s3cret"}'),
+		select publish('c', 'published', 's3cret', headers => '{"k": "s3cret"}'), send('c', 's', 's3cret', headers => '{"k": "s3cret"}'),
 		       enqueue('c', 'g', 's3cret', headers => '{"k": "s3cret"}') from generate_series(1, 4);
 		select _report_presence(3, 1, '1 day', '{c,c}', '{s,s}', '{a,b}', '{s3cret,s3cret}', 0), _dead_letter(1, ''), _dead_letter(2, '');
 		update tasks set last_error = 's3cret'`)
@@ -150,7 +150,7 @@ func TestStatistics_HoldNoContent(t *testing.T) {
 	require.Empty(t, columnsWithSecret())
 	require.Equal(t, columns, pgtest.Query[[]string](t, fx.conn, columnsSQL))
 	require.Equal(t, files, pgtest.Query[[]string](t, fx.conn, filesSQL), "no table or index may be rewritten")
-	fx.runUntilStored("s", slices.Repeat([]string{"s3cret"}, 6)...)
+	fx.runUntilStored("s", slices.Repeat([]string{"s3cret"}, 2)...)
 }
 
 // sqlUnderHeading returns the first SQL block under a heading of a document.

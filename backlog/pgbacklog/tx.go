@@ -146,18 +146,19 @@ func (c *committer) runPublish(ctx context.Context, mode string, dequeue func() 
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.cfg.TxTimeout)
 	defer cancel()
 	if items[0].op != nil {
-		return nil, c.runInLane(ctx, conn, items[0], limit)
+		return nil, c.flushPendingSends(ctx, conn, items, c.runInLane(ctx, conn, items[0], limit))
 	}
 	var timeouts lockTimeouts
 	if mode == modeLane {
-		timeouts.rowLock = c.laneLockTimeout()
+		timeouts.rowLock, timeouts.lastSend = c.laneLockTimeout(), commonLastSend(items)
 		if limit > 0 {
 			// The earliest deadline limits only the waits for locks. Applied to the publish itself,
 			// it would abort every batch that takes longer to store.
 			timeouts.firstStream, timeouts.firstRowLock, timeouts.firstWait = &items[0].publication.Stream, timeouts.rowLock, limit
 		}
 	}
-	return c.publish(ctx, conn, mode, items, timeouts)
+	results, err := c.publish(ctx, conn, mode, items, timeouts)
+	return results, c.flushPendingSends(ctx, conn, items, err)
 }
 
 // acquire returns a connection on which initLockTimeout has run, or a *notSentError.
@@ -210,6 +211,8 @@ type lockTimeouts struct {
 	// for several locks in turn, if other transactions want the stream too. firstWait also limits
 	// COMMIT's wait for the NOTIFY lock.
 	firstWait time.Duration
+	// lastSend, if not 0, limits the outbox rows to wait for; see item.lastSend.
+	lastSend int64
 }
 
 // lockTimeoutMillis returns the lock_timeout setting, capped by limit unless that is 0.
@@ -426,6 +429,9 @@ func (c *committer) transactOnce(ctx context.Context, conn *pgxpool.Conn, timeou
 	}
 	if timeouts.firstWait > 0 {
 		batch.Queue(resetStatementTimeoutSQL)
+	}
+	if timeouts.lastSend != 0 {
+		batch.Queue(lastSendSQL, strconv.FormatInt(timeouts.lastSend, 10))
 	}
 	setupCount := batch.Len()
 	batch.Queue(sql, args...)

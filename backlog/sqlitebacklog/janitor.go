@@ -236,7 +236,7 @@ func (j *janitor) findRetired(ctx context.Context, conn *sql.Conn, before int64)
 	defer rows.Close()
 	var retired []trimmer
 	for rows.Next() {
-		t := trimmer{store: j.store, storedBytes: math.MaxInt64} // size unknown
+		t := trimmer{store: j.store, streamSize: streamSize{storedBytes: math.MaxInt64}} // size unknown
 		if err := rows.Scan(&t.id, &t.head, &t.floor); err != nil {
 			return nil, err
 		}

@@ -56,6 +56,36 @@ func (set *policySet) setsStreamRetention(channel string) bool {
 	return slices.ContainsFunc(set.matching(channel), func(p backlog.Policy) bool { return p.StreamRetention != nil })
 }
 
+// firstCreatedSQL is an expression over the row s of streams. For an untrimmed stream that has outgrown the
+// default backlog, it is the creation time of the first frame. Otherwise it is 0.
+const firstCreatedSQL = `coalesce(iif(s.head > 1000 and s.floor = 0,
+	(select f.created from channel_frames f where f.stream_id = s.stream_id and f.sequence = 1), null), 0)`
+
+// streamSize holds the columns that decide whether a stream keeps all its frames.
+type streamSize struct {
+	head, storedBytes     int64
+	firstCreated, updated int64 // see firstCreatedSQL
+	sealed                bool
+}
+
+// boundsAtSize is like streamBounds, but applies backlog.KeepsAllFrames, and reports its result.
+func (s *Store) boundsAtSize(name backlog.StreamName, size streamSize) (bounds backlog.Bounds, whole bool) {
+	bounds = s.streamBounds(name)
+	if size.firstCreated == 0 {
+		return bounds, false
+	}
+	end := size.updated
+	if !size.sealed {
+		end = s.clock.now().UnixMicro()
+	}
+	whole = backlog.KeepsAllFrames(name.Channel, size.head, size.storedBytes, durationFromMicros(end-size.firstCreated)) &&
+		!slices.ContainsFunc(s.reads.policies.set.Load().matching(name.Channel), func(p backlog.Policy) bool { return p.Backlog != nil })
+	if whole {
+		bounds.Backlog = backlog.WholeStreamFrames
+	}
+	return bounds, whole
+}
+
 func (set *policySet) matching(channel string) (matching []backlog.Policy) {
 	if p, ok := set.exact[channel]; ok {
 		matching = append(matching, p)

@@ -19,11 +19,13 @@ const (
 	deleteHolderSQL  = `delete from holders where id = ?1`
 	heldMembersSQL   = `select channel, scope, member from members where holder = ?1 limit ?2`
 
-	memberInfoSQL   = `select info from members where channel = ?1 and scope = ?2 and member = ?3 limit 1`
-	insertMemberSQL = `insert or ignore into members (channel, scope, member, holder, info) values (?1, ?2, ?3, ?4, ?5)`
-	updateMemberSQL = `update members set info = ?4 where channel = ?1 and scope = ?2 and member = ?3`
+	memberInfoSQL = `select info from members where channel = ?1 and scope = ?2 and member = ?3 order by rank desc limit 1`
+	saveMemberSQL = `replace into members (channel, scope, member, holder, info, rank)
+		select ?1, ?2, ?3, ?4, ?5, coalesce(max(rank) + 1, 0) from members where channel = ?1 and scope = ?2 and member = ?3`
 	deleteMemberSQL = `delete from members where channel = ?1 and scope = ?2 and member = ?3 and holder = ?4`
-	membersSQL      = `select member, info from members where channel = ?1 and scope = ?2 group by member order by member`
+	// With max, SQLite takes the other columns from the row that has the maximum.
+	membersSQL = `select member, info from (
+		select member, info, max(rank) from members where channel = ?1 and scope = ?2 group by member) order by member`
 
 	roomSizeSQL   = `select size from rooms where channel = ?1 and scope = ?2`
 	saveRoomSQL   = `replace into rooms (channel, scope, size) values (?1, ?2, ?3)`
@@ -121,13 +123,19 @@ func (t *transaction) memberInfo(ctx context.Context, c backlog.PresenceChange) 
 }
 
 func (t *transaction) removeMember(ctx context.Context, holder uint64, c backlog.PresenceChange, diff *backlog.PresenceDiff) error {
+	oldInfo, _, err := t.memberInfo(ctx, c)
+	if err != nil {
+		return err
+	}
 	if deleted, err := t.execChanged(ctx, deleteMemberSQL, c.Stream.Channel, c.Stream.Scope, c.Member.Name, holder); !deleted {
 		return err
 	}
-	_, present, err := t.memberInfo(ctx, c)
+	info, present, err := t.memberInfo(ctx, c)
 	if !present {
 		diff.Left = append(diff.Left, c.Member.Name)
 		diff.Count--
+	} else if info != oldInfo {
+		diff.Updated = append(diff.Updated, backlog.Member{Name: c.Member.Name, Info: info})
 	}
 	return err
 }
@@ -143,11 +151,8 @@ func (t *transaction) addMember(ctx context.Context, holder uint64, c backlog.Pr
 		diff.Count++
 	case info != c.Member.Info:
 		diff.Updated = append(diff.Updated, c.Member)
-		if _, err := t.conn.ExecContext(ctx, updateMemberSQL, c.Stream.Channel, c.Stream.Scope, c.Member.Name, c.Member.Info); err != nil {
-			return false, err
-		}
 	}
-	_, err = t.conn.ExecContext(ctx, insertMemberSQL, c.Stream.Channel, c.Stream.Scope, c.Member.Name, holder, c.Member.Info)
+	_, err = t.conn.ExecContext(ctx, saveMemberSQL, c.Stream.Channel, c.Stream.Scope, c.Member.Name, holder, c.Member.Info)
 	return false, err
 }
 

@@ -332,7 +332,7 @@ func (s *Store) Changed(ctx context.Context, origin uint64, known []backlog.Stre
 		rows, err := snap.readStreams(ctx, names)
 		changed = nil
 		for i := range rows {
-			rows[i].bounds = s.streamBounds(rows[i].name)
+			rows[i].bounds, _ = s.boundsAtSize(rows[i].name, rows[i].size())
 			if state := rows[i].state(); state.ChangedFrom(&known[i]) {
 				changed = append(changed, i)
 			}

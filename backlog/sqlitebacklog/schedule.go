@@ -14,6 +14,7 @@ const never = math.MaxInt64
 
 const (
 	selectCandidatesSQL = `select s.channel, s.scope, s.head, s.floor, s.closed_at, s.updated, s.ephemeral, s.sealed,
+		s.stored_bytes, ` + firstCreatedSQL + `,
 		s.head = 0 and s.previous_epoch is null,
 		coalesce((select f.created from channel_frames f where f.stream_id = s.stream_id and f.sequence = s.floor + 1), s.created),
 		coalesce(s.cleanup_at, 9223372036854775807), s.cleanup_head, (select grace from settings),
@@ -57,11 +58,12 @@ func (s *Store) RetentionLag(ctx context.Context) (time.Duration, error) {
 
 // candidate is a row of selectCandidatesSQL.
 type candidate struct {
+	streamSize
 	name                   backlog.StreamName
-	head, floor            int64 // newest sequence, and highest deleted sequence
+	floor                  int64 // highest deleted sequence
 	closedAt               sql.NullInt64
-	updated, oldestCreated int64
-	ephemeral, sealed      bool
+	oldestCreated          int64
+	ephemeral              bool
 	neverStored            bool
 	cleanupAt, cleanupHead int64
 	grace                  int64
@@ -78,7 +80,7 @@ func findCandidates(ctx context.Context, conn *sql.Conn, query string, args ...a
 	for rows.Next() {
 		var c candidate
 		if err := rows.Scan(&c.name.Channel, &c.name.Scope, &c.head, &c.floor, &c.closedAt, &c.updated, &c.ephemeral, &c.sealed,
-			&c.neverStored, &c.oldestCreated, &c.cleanupAt, &c.cleanupHead, &c.grace, &c.hasMembers); err != nil {
+			&c.storedBytes, &c.firstCreated, &c.neverStored, &c.oldestCreated, &c.cleanupAt, &c.cleanupHead, &c.grace, &c.hasMembers); err != nil {
 			return nil, err
 		}
 		found = append(found, c)
@@ -102,7 +104,7 @@ func (s schedule) due() int64 { return min(s.trimAt, s.removeAt) }
 
 // scheduleOf mirrors pgbacklog's SQL function _cleanup_schedule.
 func (j *janitor) scheduleOf(c *candidate) schedule {
-	bounds := j.store.streamBounds(c.name)
+	bounds, whole := j.store.boundsAtSize(c.name, c.streamSize)
 	s := schedule{trimAt: never, removeAt: never, maxHead: c.floor + min(clampToInt64(bounds.Backlog), math.MaxInt64-c.floor)}
 	empty := c.floor == c.head
 	switch {
@@ -113,6 +115,12 @@ func (j *janitor) scheduleOf(c *candidate) schedule {
 		s.maxHead = c.head
 	case bounds.RetentionAge > 0:
 		s.trimAt = c.oldestCreated + max(bounds.RetentionAge.Microseconds(), c.grace) + 1
+	}
+	if whole {
+		s.maxHead = c.head // any frame could exceed the limit of bytes
+	}
+	if whole && !c.sealed {
+		s.trimAt = min(s.trimAt, c.firstCreated+backlog.WholeStreamAge.Microseconds())
 	}
 	if c.closedAt.Valid && !empty {
 		s.trimAt = min(s.trimAt, max(c.closedAt.Int64, c.oldestCreated)+c.grace+1)

@@ -203,7 +203,7 @@ func (l semaphore) release() { <-l }
 // streamColumns lists the columns of the streams table (aliased as s) in the order that
 // epochRow.columns expects.
 const streamColumns = `s.channel, s.scope, s.stream_id, s.epoch, s.previous_epoch, s.head, s.head_origin, s.floor, s.floor_origin,
-	s.closed, s.sealed, s.ever_closed, s.ephemeral, s.stored_bytes, s.created, s.updated`
+	s.closed, s.sealed, s.ever_closed, s.ephemeral, s.stored_bytes, s.created, s.updated, ` + firstCreatedSQL
 
 // Stream queries. A query that uses json_each takes a queryBatch as its parameter. CROSS
 // JOIN makes SQLite use the batch as the outer loop, so each tuple costs one lookup in
@@ -216,7 +216,7 @@ const (
 	// streamColumns. The total size of that epoch's frames is not recorded, so the query
 	// reports the largest int64 as stored_bytes.
 	retiredSQL = `select r.channel, r.scope, r.stream_id, r.epoch, null, r.head, r.head_origin, r.floor, r.floor_origin,
-		1, 0, 1, 0, 9223372036854775807, r.created, r.retired
+		1, 0, 1, 0, 9223372036854775807, r.created, r.retired, 0
 		from retired_streams r where r.channel = ?1 and r.scope = ?2 and r.epoch = ?3`
 	// nextEpochSQL takes [channel, scope, created, previous_epoch] tuples. A stream that expired and
 	// was created again has another "created" than the retired epochs of its predecessor.
@@ -251,13 +251,18 @@ type epochRow struct {
 	everClosed, ephemeral bool
 	storedBytes           int64
 	created, updated      int64 // microseconds since 1970
+	firstCreated          int64 // see firstCreatedSQL
 	bounds                backlog.Bounds
 	base                  backlog.Position
 }
 
 func (r *epochRow) columns() []any {
 	return []any{&r.name.Channel, &r.name.Scope, &r.id, &r.epoch, &r.previousEpoch, &r.head, &r.headOrigin, &r.floor, &r.floorOrigin,
-		&r.closed, &r.sealed, &r.everClosed, &r.ephemeral, &r.storedBytes, &r.created, &r.updated}
+		&r.closed, &r.sealed, &r.everClosed, &r.ephemeral, &r.storedBytes, &r.created, &r.updated, &r.firstCreated}
+}
+
+func (r *epochRow) size() streamSize {
+	return streamSize{head: r.head, storedBytes: r.storedBytes, firstCreated: r.firstCreated, updated: r.updated, sealed: r.sealed}
 }
 
 // state converts the row to a backlog.StreamState. The bounds and base fields are not
@@ -356,7 +361,7 @@ func (s *Store) applyBounds(ctx context.Context, snap *snapshot, rows []epochRow
 		if !row.exists {
 			continue
 		}
-		row.bounds = s.streamBounds(row.name)
+		row.bounds, _ = s.boundsAtSize(row.name, row.size())
 		base := max(row.floor, row.head-clampToInt64(row.bounds.Backlog))
 		if age := row.bounds.RetentionAge; age > 0 && base < row.head {
 			batch.add(row, row.id, base, s.clock.cutoff(age))

@@ -22,18 +22,25 @@ func (s *Store) Enqueue(ctx context.Context, task backlog.NewTask) (backlog.Enqu
 	// being written, and the caller may then reuse its buffer.
 	task.Payload = append([]byte{}, task.Payload...)
 	headers := backlog.EncodeHeaders(task.Headers)
+	key := newTaskKey(&task)
 	var result backlog.Enqueued
 	request := &item{task: func(ctx context.Context, tx taskTx) (rejection, err error) {
-		id, err := tx.findByKey(ctx, task.Group, task.UniqueKey)
+		id, rejection, err := tx.findByIdempotencyKey(ctx, key)
+		result = backlog.Enqueued{ID: id, Duplicate: true}
 		if err != nil || id != 0 {
-			result = backlog.Enqueued{ID: id, Duplicate: true}
+			return rejection, err
+		}
+		if result.ID, err = tx.findByKey(ctx, task.Group, task.UniqueKey); err == nil && result.ID == 0 {
+			if rejection := s.space.admit(len(task.Payload) + len(headers)); rejection != nil {
+				return rejection, nil
+			}
+			result, err = tx.enqueue(ctx, &task, headers)
+		}
+		if err != nil || key == nil {
 			return nil, err
 		}
-		if rejection := s.space.admit(len(task.Payload) + len(headers)); rejection != nil {
-			return rejection, nil
-		}
-		result, err = tx.enqueue(ctx, &task, headers)
-		return nil, err
+		s.keysAdded.Add(1)
+		return nil, tx.storeIdempotencyKey(ctx, key, result.ID)
 	}}
 	request.Bytes, request.Refusable = int64(task.Size()), true
 	if err := s.submitAndWait(ctx, request); err != nil {

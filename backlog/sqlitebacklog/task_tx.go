@@ -1,6 +1,7 @@
 package sqlitebacklog
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	cryptorand "crypto/rand"
@@ -13,6 +14,8 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
+const leaseExpired = "lease expired"
+
 const (
 	// scannedTask expects taskColumns followed by content_type, headers and payload.
 	taskColumns    = `tasks.id, channel, group_name, unique_key, state, attempt, max_attempts, created, due, finished, lease_token, last_error`
@@ -20,10 +23,16 @@ const (
 
 	taskSQL               = selectTasksSQL + `where tasks.id = ?`
 	taskWithoutContentSQL = `select ` + taskColumns + `, '', '', null from tasks where id = ?`
-	// nextDueTaskSQL reads one entry of the tasks_due index. If its last parameter is false, it
-	// skips expired leases.
-	nextDueTaskSQL = selectTasksSQL + `where channel = ? and group_name = ? and finished is null and due <= ?
-		and (? or state = 'waiting') order by due, tasks.id limit 1`
+	// nextDueTaskSQL reads one entry of the tasks_due index. If ?4 is false, it skips expired leases.
+	// ?5 is the result of nextSuspectSQL.
+	nextDueTaskSQL = selectTasksSQL + `where channel = ?1 and group_name = ?2 and finished is null and due <= ?3
+		and (state = 'waiting' or ?4 and (not (` + suspectSQL + `) or tasks.id = coalesce(?5, tasks.id))) order by due, tasks.id limit 1`
+	suspectSQL = `last_error = '` + leaseExpired + `' and attempt > 1 and (attempt < max_attempts or due > ?3)`
+	// nextSuspectSQL mirrors pgbacklog's SQL function _next_suspect.
+	nextSuspectSQL = `with suspects as materialized (
+		select id, due, attempt, max_attempts from tasks where channel = ?1 and group_name = ?2 and state = 'running' and ` + suspectSQL + `)
+		select case when max(attempt >= max_attempts - 1) is not 1 then null when max(due) > ?3 then 0
+		            else (select id from suspects order by due, id limit 1) end from suspects`
 	taskByKeySQL = `select id from tasks where channel = ? and group_name = ? and unique_key = ? and finished is null and unique_key <> ''`
 
 	insertTaskSQL    = `insert into tasks (channel, group_name, unique_key, release_key_on_claim, max_attempts, created, due) values (?, ?, ?, ?, ?, ?, ?)`
@@ -121,15 +130,64 @@ func (tx taskTx) findByKey(ctx context.Context, group backlog.GroupName, key str
 	return id, err
 }
 
+// taskKey is a task's row of idempotency_keys, which has the task's ID as its sequence.
+type taskKey struct {
+	hash     keyHash
+	digest   []byte
+	lifetime any // as for insertKeySQL
+}
+
+// newTaskKey returns nil if the task has no idempotency key. It mirrors pgbacklog's SQL function
+// _task_key_hash.
+func newTaskKey(task *backlog.NewTask) *taskKey {
+	if task.IdempotencyKey == "" {
+		return nil
+	}
+	content := publication{Publication: backlog.Publication{Payload: task.Payload, ContentType: task.ContentType, Headers: task.Headers}}
+	group := backlog.StreamName{Channel: "fanfare.tasks", Scope: task.Group.Channel + "\n" + task.Group.Group}
+	key := &taskKey{hash: hashKey(group, task.IdempotencyKey), digest: content.computeDigest()}
+	if task.GeneratedKey {
+		key.lifetime = backlog.GeneratedKeyWindow.Microseconds()
+	}
+	return key
+}
+
+// findByIdempotencyKey returns the ID of the task that was enqueued with key, or 0 if there is none.
+func (tx taskTx) findByIdempotencyKey(ctx context.Context, key *taskKey) (id int64, rejection, err error) {
+	if key == nil {
+		return 0, nil, nil
+	}
+	var digest []byte
+	found, err := scanOptional(tx.conn.QueryRowContext(ctx, selectKeySQL, key.hash[:]), &digest, new(int64), &id)
+	if found && !bytes.Equal(digest, key.digest) {
+		rejection = &backlog.TaskKeyConflictError{ID: id}
+	}
+	return id, rejection, err
+}
+
+func (tx taskTx) storeIdempotencyKey(ctx context.Context, key *taskKey, id int64) error {
+	_, err := tx.conn.ExecContext(ctx, insertKeySQL, key.hash[:], key.digest, int64(0), id, tx.now.UnixMicro(), key.lifetime)
+	return err
+}
+
 // claimDue leases up to limit tasks that are due. To keep the transaction short, it
 // examines at most MaxClaimTasks tasks. That count includes tasks that it marks as dead
 // because the lease of their last attempt has expired.
 func (tx taskTx) claimDue(ctx context.Context, group backlog.GroupName, limit int, lease time.Duration) (claims []backlog.Claim, more bool, err error) {
-	bytes := 0
-	for n := 0; n < backlog.MaxClaimTasks && len(claims) < limit && bytes < backlog.MaxClaimBytes; n++ {
+	size := 0
+	var nextSuspect sql.NullInt64
+	suspectsChecked := false
+	for n := 0; n < backlog.MaxClaimTasks && len(claims) < limit && size < backlog.MaxClaimBytes; n++ {
 		var row taskRow
-		if found, err := tx.load(ctx, &row, nextDueTaskSQL, group.Channel, group.Group, tx.now.UnixMicro(), tx.expireLeases); err != nil || !found {
+		if found, err := tx.load(ctx, &row, nextDueTaskSQL, group.Channel, group.Group, tx.now.UnixMicro(), tx.expireLeases, nextSuspect); err != nil || !found {
 			return claims, false, err
+		}
+		if row.State == backlog.TaskRunning && row.LastError == leaseExpired && !suspectsChecked {
+			suspectsChecked = true
+			if err := tx.conn.QueryRowContext(ctx, nextSuspectSQL, group.Channel, group.Group, tx.now.UnixMicro()).Scan(&nextSuspect); err != nil {
+				return nil, false, err
+			}
+			continue
 		}
 		rejection, err := tx.claim(ctx, &row, lease)
 		if err != nil {
@@ -137,7 +195,7 @@ func (tx taskTx) claimDue(ctx context.Context, group backlog.GroupName, limit in
 		}
 		if rejection == nil {
 			claims = append(claims, backlog.Claim(row))
-			bytes += row.size()
+			size += row.size()
 		}
 	}
 	return claims, true, nil
@@ -146,7 +204,7 @@ func (tx taskTx) claimDue(ctx context.Context, group backlog.GroupName, limit in
 func (tx taskTx) claim(ctx context.Context, row *taskRow, lease time.Duration) (rejection, err error) {
 	// For a running task, Due is the time at which its lease expires.
 	if tx.expireLeases && row.State == backlog.TaskRunning && !row.Due.After(tx.now) {
-		tx.fail(row, "lease expired", 0)
+		tx.fail(row, leaseExpired, 0)
 		if row.State == backlog.TaskDead {
 			return row.notOpenError(), tx.save(ctx, row)
 		}

@@ -18,8 +18,8 @@ func (b *trimBudget) exhausted() bool { return b.frames <= 0 || b.bytes <= 0 }
 var publishTrimBudget = trimBudget{frames: 2048, bytes: 256 << 20}
 
 const (
-	selectTrimStateSQL = `select s.stream_id, s.head, s.floor, s.closed_at, s.stored_bytes, g.grace, g.grace_rows, g.grace_bytes
-		from streams s, settings g where s.channel = ?1 and s.scope = ?2`
+	selectTrimStateSQL = `select s.stream_id, s.head, s.floor, s.closed_at, s.stored_bytes, s.updated, s.sealed, ` + firstCreatedSQL + `,
+		g.grace, g.grace_rows, g.grace_bytes from streams s, settings g where s.channel = ?1 and s.scope = ?2`
 	// firstUnexpiredSQL finds the first frame in a range created at or after a cutoff.
 	// Timestamps never decrease within a stream.
 	firstUnexpiredSQL = `select sequence from channel_frames
@@ -48,10 +48,11 @@ const (
 // trimmer deletes the oldest frames of one stream within a write transaction. head is the
 // stream's newest sequence number, and floor is its highest deleted sequence number.
 type trimmer struct {
+	streamSize
 	store                        *Store
 	conn                         *sql.Conn
 	budget                       *trimBudget
-	id, head, floor, storedBytes int64
+	id, floor                    int64
 	closedAt                     sql.NullInt64
 	grace, graceRows, graceBytes int64
 }
@@ -94,7 +95,7 @@ func (t *trimmer) trim(ctx context.Context, channel, scope string) (deleted int6
 // read loads the stream's row and the grace settings.
 func (t *trimmer) read(ctx context.Context, channel, scope string) (found bool, err error) {
 	return scanOptional(t.conn.QueryRowContext(ctx, selectTrimStateSQL, channel, scope),
-		&t.id, &t.head, &t.floor, &t.closedAt, &t.storedBytes, &t.grace, &t.graceRows, &t.graceBytes)
+		&t.id, &t.head, &t.floor, &t.closedAt, &t.storedBytes, &t.updated, &t.sealed, &t.firstCreated, &t.grace, &t.graceRows, &t.graceBytes)
 }
 
 // lastUnreplayable returns the highest sequence that new subscriptions cannot replay. It may
@@ -103,7 +104,7 @@ func (t *trimmer) lastUnreplayable(ctx context.Context, name backlog.StreamName)
 	if t.closedAt.Valid && t.closedAt.Int64 < t.store.clock.cutoff(durationFromMicros(t.grace)) {
 		return t.head, nil
 	}
-	bounds := t.store.streamBounds(name)
+	bounds, _ := t.store.boundsAtSize(name, t.streamSize)
 	limit := max(t.floor, t.head-clampToInt64(bounds.Backlog))
 	if bounds.RetentionAge == 0 {
 		return limit, nil

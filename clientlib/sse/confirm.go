@@ -239,6 +239,11 @@ func (r *relay) replayStartLocked(from start) clientlib.Position {
 	return p
 }
 
+// lacksSealedStart reports whether s asks for all of a sealed stream whose first frames are gone.
+func (s start) lacksSealedStart(state *clientlib.Subscribed) bool {
+	return s.kind == fromOldest && state.Sealed && state.Trimmed
+}
+
 // findStartLocked is like ring.find, for a confirmed request. The ring also holds frames that have
 // left the backlog, which only the clients that were already connected may receive.
 func (r *relay) findStartLocked(p clientlib.Position) (index uint64, ok bool) {

@@ -412,7 +412,7 @@ func (p *pageBuilder) handleSubscribed(e *clientlib.Subscribed) (complete bool) 
 	}
 	p.relay.expireIfUnsealed(e)
 	p.page.resumeAfter, p.page.trimmed = e.ResumeAfter, e.Trimmed
-	startsWithoutGap := p.from.kind != fromAfter || e.Resumed
+	startsWithoutGap := (p.from.kind != fromAfter || e.Resumed) && !p.from.lacksSealedStart(e)
 	p.expectsClosedEvent = p.from.kind == fromAfter && e.Resumed && !awaitsReopen(e.ResumeAfter, e.Head, e.Oldest) && p.relay.closedAt(e.Head)
 	if startsWithoutGap && !p.expectsClosedEvent && p.relay.contains(e.ResumeAfter) {
 		return true // the client can continue from the ring

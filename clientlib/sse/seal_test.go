@@ -138,3 +138,20 @@ func TestSeal_StreamIsReplacedDuringReplay(t *testing.T) {
 	stalledBrowser.await("fanfare.gap")
 	stalledBrowser.expectSealed(last, "new")
 }
+
+func TestSeal_LostStartIsAGap(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, sse.Config{})
+	_, err := f.replica.Client.SetPolicy(clienttest.Context(t), &fanfarev1.SetPolicyRequest{Policy: &fanfarev1.Policy{Channel: "orders", Backlog: new(uint64(2))}})
+	require.NoError(t, err)
+	liveBrowser := f.openCaughtUp(streamPath)
+	f.publish("1", "a", "b", "c")
+	last := f.seal("1")
+	f.holdSealedRelay()
+	liveBrowser.expectSealed(last, "a", "b", "c")
+	for _, server := range []*fixture{f, serveOn(t, newPipeListener(), f.client, sse.Config{})} { // with and without cached frames
+		b := server.open(streamPath)
+		b.await(`"reason":"TRIMMED"`)
+		b.expectSealed(last, "b", "c")
+	}
+}

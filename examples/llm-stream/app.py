@@ -24,7 +24,7 @@ MAX_FORM_BYTES = 8192
 
 
 def set_policy(target: str) -> None:
-    """Keep whole answers for a day. By default, a stream retains only its last 1,000 frames."""
+    """Keep whole answers for a day."""
     # An answer has a frame for the prompt, one per token, and a final "done" or "failed" frame.
     policy = fanfare_pb2.Policy(channel=CHANNEL, backlog=MAX_TOKENS + 2, stream_retention={"seconds": 24 * 3600})
     with grpc.insecure_channel(target) as channel:

@@ -72,8 +72,6 @@ def encode_response(response, subscribe):
             reason = pb.GapReason.Name(response.gap.reason if known else 0).removeprefix("GAP_REASON_")
             return encode_event("fanfare.gap", json.dumps({"reason": reason}), token)
         case "closed":
-            if subscribe.channel == "fanfare.feed":
-                token = None  # This token would hide the gap that follows a disabled feed.
             return encode_event("fanfare.closed", json.dumps({"sealed": response.closed.sealed}), token)
         case "caught_up":
             return encode_event("fanfare.caught_up", "{}")

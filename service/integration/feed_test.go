@@ -10,6 +10,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // Polling is off, so each step also shows that it wakes the sequencer.
@@ -46,7 +47,17 @@ func TestFeed_Lifecycle(t *testing.T) {
 		require.Equal(t, wantHeaders, marker.GetHeaders())
 
 		setFeedBacklog(nil)
-		sub.awaitNotice(func(r *fanfarev1.SubscribeResponse) bool { return r.GetClosed() != nil })
+		closed := sub.awaitNotice(func(r *fanfarev1.SubscribeResponse) bool { return r.GetClosed() != nil })
 		requireDisabled()
+
+		fx.publish(durable(testStream, "missed"))
+		setFeedBacklog(new(uint64(10)))
+		fx.publish(durable(testStream, "y"))
+		testenv.Eventually(t, "the feed to reopen", func() bool { return !fx.getStream(feed).GetClosed() })
+		resumed := fx.subscribe(&fanfarev1.SubscribeRequest{
+			Channel: feed.Channel, Scope: feed.Scope, Start: &fanfarev1.SubscribeRequest_ResumeToken{ResumeToken: closed.GetResumeToken()},
+		})
+		resumed.awaitGap()
+		resumed.requirePayloads("y")
 	})
 }

@@ -403,7 +403,8 @@ func TestRevocation_WithoutSequencer(t *testing.T) {
 		})
 	}
 	t.Logf("the revocation held after %s", time.Since(start))
-	fx.publish("second")
+	// At other isolation levels, a publish reads the outbox to find earlier sends.
+	pgtest.Exec(t, conn, "begin isolation level serializable; select fanfare.publish('room', '', 'second'); commit")
 	fx.requireReceived(bob, []string{"first", "second"})
 
 	// Only a lock that hides revocations makes the replica and the edge fail closed.

@@ -121,3 +121,18 @@ func TestSealStream_DetectedByPollingReplica(t *testing.T) {
 	fx.sealStream(testStream)
 	sub.requireSealed(last, "only")
 }
+
+func TestSealStream_KeepsLongAnswerWhole(t *testing.T) {
+	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
+		fx := newCluster(t, db, func(c *servicetest.Config) { c.Backlog = nil })
+		fx.publishN(testStream, 1500, 0)
+		fx.sealStream(testStream)
+		sub := fx.subscribe(fromOldest(testStream))
+		sub.requireSequences(1, 1500)
+		require.Empty(t, sub.gaps())
+
+		fx.setPolicyAndAwaitOldest(&fanfarev1.Policy{Channel: testStream.Channel, Backlog: new(uint64(1000))}, 501)
+		fx.subscribe(fromOldest(testStream)).requireGap(fanfarev1.GapReason_GAP_REASON_TRIMMED)
+		require.NotNil(t, fx.readFrames(testStream, nil).GetGap())
+	})
+}

@@ -75,7 +75,9 @@ create or replace function _raise_needs_repair() returns void language plpgsql s
 begin
   raise exception using errcode = '55000', message = format(
     'fanfare: settings or announcement key missing, as after a schema-only dump or TRUNCATE; '
-    'run fanfare migrate --schema %I', current_schema());
+    'run fanfare migrate --schema %s',
+    case when current_schema() ~ '^[A-Za-z0-9_]+$' then current_schema()::text
+         else $s$'$s$ || replace(current_schema(), $s$'$s$, $s$'\''$s$) || $s$'$s$ end); -- quoted for a shell
 end $$;
 
 -- Locks one of the views named *_lock until the transaction ends. Returns false, without

@@ -22,8 +22,9 @@ create or replace function _cleanup_schedule(s streams, p_grace interval)
 returns table (trim_at timestamptz, remove_at timestamptz, max_head bigint)
 language sql stable as $$
   select case when s.floor = s.head then null
-              when s.head - p.backlog > s.floor then oldest.created + p_grace
+              when s.head - coalesce(w.backlog, p.backlog) > s.floor then oldest.created + p_grace
               else least(s.closed_at + p_grace,
+                         case when w.backlog is not null and not s.sealed then oldest.created + '1 hour' end,
                          oldest.created + case when p.retention_age < p_grace then p_grace else p.retention_age end)
          end,
          -- See backlog.PresenceBounds. The last member's leave makes the stream due again.
@@ -44,10 +45,12 @@ language sql stable as $$
                    + case when s.ephemeral and not s.sealed then _last_used_update_interval() else '0' end
          end,
          case when s.floor = s.head and p.retention_age is not null then s.head
+              when w.backlog is not null then s.head -- any frame could exceed the limit of bytes
               when s.head - p.backlog > s.floor then 9223372036854775807
               else s.floor + least(p.backlog, 9223372036854775807 - s.floor)
          end
     from _policy(s.channel, s.scope) p,
+         (select case when s.head > 1000 and s.floor = 0 then _whole_backlog(s) end as backlog offset 0) w,
          (select coalesce(min(f.created), s.created) as created from channel_frames f
            where f.stream_id = s.stream_id and f.sequence = least(s.floor, s.head - 1) + 1) oldest
 $$;

@@ -307,46 +307,6 @@ begin
   return p_row;
 end $$;
 
--- Like _lock_stream, but also publishes the stream's frames from the outbox. Those frames
--- must be published before the stream is closed or sealed.
-create or replace function _lock_and_flush(p_channel text, p_scope text, p_lock_timeout_ms int, out r streams,
-  out row_tid tid)
-language plpgsql volatile as $$
-declare
-  v pg_catalog.record := _lock_stream(p_channel, p_scope, _lock_origin());
-begin
-  if _flush_outbox(p_channel, p_scope, null, p_lock_timeout_ms) then
-    v := _lock_stream(p_channel, p_scope, _server_origin());
-  end if;
-  r := v.r;
-  row_tid := v.row_tid;
-end $$;
-
--- For each locked stream that a batch will seal, publishes the frames that are still in
--- the outbox. That can take long, and a 'batch' holds a lock that all other batches need. In
--- 'batch' mode, such a stream is therefore skipped as if another transaction had locked it.
--- The first three parameters are the results of _lock_streams, and are returned with their
--- new values.
-create or replace function _flush_before_seals(inout rows streams[], inout tids tid[], inout frame_stream int[],
-  p_seal boolean[], p_mode text, p_lock_timeout_ms int)
-language plpgsql volatile as $$
-declare
-  v pg_catalog.record;
-  n int;
-begin
-  for n in select distinct f.stream from unnest(frame_stream, p_seal) f(stream, seal)
-            where f.seal and f.stream is not null loop
-    continue when not _has_outbox_rows(rows[n].channel, rows[n].scope);
-    if p_mode = 'batch' then
-      frame_stream := array_replace(frame_stream, n, null);
-    else
-      v := _lock_and_flush(rows[n].channel, rows[n].scope, p_lock_timeout_ms);
-      rows[n] := v.r;
-      tids[n] := v.row_tid;
-    end if;
-  end loop;
-end $$;
-
 -- Seals a stream, creating or reopening it as needed, and returns its head position.
 create or replace function _seal(p_channel text, p_scope text, p_lock_timeout_ms int, out epoch bigint,
   out sequence bigint, out already_sealed boolean)

@@ -1,5 +1,5 @@
 -- Idempotency keys. Keys have no locks of their own: the lock on a stream's row in the
--- streams table also protects that stream's keys.
+-- streams table also protects that stream's keys. The primary key protects those of tasks.
 --
 -- idempotency.go repeats _key_hash and _digest, so that replicas can do the hashing.
 
@@ -80,4 +80,39 @@ begin
   select p_key_hash[i], p_digest[i], p_epoch[i], p_sequence[i],
          _key_expiry(p_generated_key[i], p_now, (select idempotency_window from settings where only_row))
     from unnest(array_positions(p_status, 'stored')) i where p_key_hash[i] is not null;
+end $$;
+
+-- Returns the hash of a task's idempotency key, or null if it has none. The key's row has the task's ID
+-- as its sequence. The reserved channel keeps these hashes apart from those of frames.
+create or replace function _task_key_hash(p_channel text, p_group text, p_key text) returns uuid
+language sql stable as $$
+  select _key_hash('fanfare.tasks', p_channel || E'\n' || p_group, nullif(p_key, ''))
+$$;
+
+-- Stores a task's key and returns null, or returns the task's ID if the key is not new. It waits for
+-- a transaction that has stored the same key. Error: FN001 if that task had other content.
+create or replace function _reserve_task_key(p_hash uuid, p_digest bytea, p_now timestamptz) returns bigint
+language plpgsql volatile set enable_seqscan = off as $$
+declare
+  k pg_catalog.record;
+begin
+  loop -- the key can expire between the two statements
+    insert into idempotency_keys (key_hash, digest, epoch, sequence, expires)
+    values (p_hash, p_digest, 0, 0, _key_expiry(false, p_now, (select idempotency_window from settings where only_row)))
+    on conflict do nothing;
+    if found then return null; end if;
+    select sequence, digest = p_digest as same into k from idempotency_keys where key_hash = p_hash;
+    exit when found;
+  end loop;
+  if not k.same then
+    raise exception using errcode = 'FN001',
+      message = format('fanfare: idempotency key conflict: different content was enqueued as task %s', k.sequence);
+  end if;
+  return k.sequence;
+end $$;
+
+create or replace function _assign_task_key(p_hash uuid, p_id bigint) returns void
+language plpgsql volatile set enable_seqscan = off as $$
+begin
+  update idempotency_keys set sequence = p_id where key_hash = p_hash;
 end $$;

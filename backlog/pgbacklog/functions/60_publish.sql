@@ -46,19 +46,34 @@ language plpgsql volatile security definer set search_path from current
 declare
   v_ignored  pg_catalog.text := _begin_publish(p_mode, p_lock_timeout_ms);
   v_has_keys boolean := array_remove(p_key_hash, null) <> '{}';
-  v_origin   bigint := _lock_origin();
-  v_locked   pg_catalog.record := _lock_streams(p_channel, p_scope, p_mode <> 'batch', v_origin);
+  v_seals    boolean := (true = any (p_seal)) is true;
+  v_flush    boolean; -- outbox rows may have to go first; see 76_send_order.sql
+  v_origin   bigint;
+  v_locked   pg_catalog.record;
   v_now      pg_catalog.timestamptz;
   v_keys     pg_catalog.record; -- the result of _find_keys
   v_stream   int[];
   r          pg_catalog.record; -- the result of _number_frames
 begin
-  -- Before sealing a stream, publish its pending outbox frames. This is unnecessary if
-  -- the batch itself comes from the outbox, which publishes its rows in order.
-  if true = any (p_seal) and not p_from_outbox then
-    v_locked := _flush_before_seals(v_locked.rows, v_locked.tids, v_locked.frame_stream, p_seal, p_mode,
-                                    p_lock_timeout_ms);
+  -- The outbox is locked before the streams, as in a restore. Nobody can send to a reserved channel.
+  if p_from_outbox or starts_with(p_channel[1] collate "C", 'fanfare.') then
+    v_flush := false;
+  elsif v_seals and p_mode <> 'batch' then
+    v_flush := true;
+  else
+    v_flush := exists (
+      select from (select distinct f.channel collate "C", f.scope collate "C" from unnest(p_channel, p_scope) f(channel, scope)) s
+       where case when _follows_sends(s.channel)
+                  then exists (select from outbox o where o.scope = s.scope and o.channel = s.channel offset 0) end);
   end if;
+  if not v_flush then
+    v_locked := _lock_streams(p_channel, p_scope, p_mode <> 'batch', _lock_origin());
+  elsif p_mode = 'batch' then
+    v_locked := _try_lock_streams_and_flush(p_channel, p_scope, p_lock_timeout_ms);
+  else
+    v_locked := _lock_streams_and_flush(p_channel, p_scope, v_seals, p_lock_timeout_ms);
+  end if;
+  v_origin := _server_origin();
   v_stream := v_locked.frame_stream;
   v_now := clock_timestamp(); -- read after locking, so that timestamps follow sequence order
 
@@ -98,7 +113,7 @@ begin
   end if;
   v_ignored := _announce_frames(status, r.rows, v_stream, p_channel, p_scope, epoch, sequence, p_payload,
                                 p_content_type, p_event_type, p_headers, p_by_pointer, v_origin, _micros(v_now));
-  if true = any (p_seal) then v_ignored := _announce_seals(status, r.rows, v_stream, p_seal, v_origin); end if;
+  if v_seals then v_ignored := _announce_seals(status, r.rows, v_stream, p_seal, v_origin); end if;
 end $$;
 
 -- Decides the status and position of each frame, in order, without accessing any table.
@@ -242,9 +257,15 @@ declare
   v_config  pg_catalog.record; -- r is the row of announcement_config
   s         pg_catalog.record; -- a row of streams
 begin
-  if p_mode = 'batch' then
-    select t as r, t.ctid as row_tid into v_locked from streams t
-     where t.channel = p_channel and t.scope = p_scope order by t.generation desc limit 1 for no key update skip locked;
+  if _follows_sends(p_channel) then
+    -- The order of the tables is that of their locks.
+    select t as r, t.ctid as row_tid into v_locked
+      from (select exists (select from outbox where scope = p_scope and channel = p_channel)) o(has_rows), streams t
+     where t.channel = p_channel and t.scope = p_scope and not o.has_rows
+     order by t.generation desc limit 1 for no key update of t skip locked;
+    if not found and p_mode <> 'batch' and not _has_outbox_rows(p_channel, p_scope) then
+      v_locked := _lock_stream(p_channel, p_scope, _lock_origin());
+    end if;
   else
     v_locked := _lock_stream(p_channel, p_scope, _lock_origin());
   end if;
@@ -253,7 +274,7 @@ begin
 
   <<fast_path>>
   begin
-    exit fast_path when v_locked.row_tid is null; -- the stream is new, or another transaction has locked it
+    exit fast_path when v_locked.row_tid is null; -- the stream is new or locked, or has outbox rows
     s := v_locked.r;
     exit fast_path when s.closed or s.sealed or p_seal
        or s.head = 9223372036854775807 or p_expected is not null;

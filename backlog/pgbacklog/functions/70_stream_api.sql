@@ -296,7 +296,8 @@ end $$;
 -- Deletes a stream's frames up to the sequence "through", or all of them, in the caller's transaction,
 -- and returns how many. Frames that fanfare.send has queued for the stream are published first.
 -- Error: 22023 invalid argument.
-create or replace function trim_stream(channel text, scope text, through bigint default null) returns bigint
+create or replace function trim_stream(channel text, scope text, through bigint default 9223372036854775807)
+returns bigint
 language plpgsql volatile security definer set search_path from current as $$
 begin
   if channel collate "C" = 'fanfare.revocations' then
@@ -307,7 +308,9 @@ begin
   end if;
   -- A feed's scope is a channel, which can have the presence prefix.
   perform _check_text('scope', scope, 0, case channel collate "C" when 'fanfare.feed' then 272 else 255 end);
-  if through < 0 then
+  if through is null then -- as from a query that found no frame
+    raise exception using errcode = '22023', message = 'fanfare: through must not be null; omit it to delete all frames';
+  elsif through < 0 then
     raise exception using errcode = '22023', message = 'fanfare: through must not be negative';
   end if;
   return _trim_through(channel collate "C", scope, through);

@@ -18,6 +18,9 @@ $$;
 -- send_row can also request truncation, by making "truncated" the first field of the change. A
 -- null scope stands for every scope of the channel that has an open stream or an outbox row.
 --
+-- A null change sends nothing. It tells replicas that stream_table or unstream_table has changed the
+-- triggers of the source, which needs no further grant this way.
+--
 -- send_row marks a change that has no usable scope with a control character in the scope, so
 -- that resend refuses it too. chr(30) marks a missing column, and chr(31) an ambiguous "/".
 --
@@ -37,6 +40,10 @@ begin
              p_fast_path_only => true) then
       return;
     end if;
+  end if;
+  if change is null then
+    perform _record_table(source, channel collate "C");
+    return;
   end if;
   perform _check_text('channel', channel, 1, 255);
   if scope is null then
@@ -105,6 +112,7 @@ language plpgsql volatile security invoker set search_path from current
   set extra_float_digits = 1 as $$
 declare
   c_max_bytes     constant int := 16 << 20; -- of a row's text; above any frame size limit
+  c_few_columns   constant int := 8; -- beyond this, the copies that jsonb_set makes cost more than a query
   v_scope_columns pg_catalog.text[] := case when tg_argv[2] = '' then tg_argv[1]::text[]
                                             when tg_argv[1] <> '' then tg_argv[1 : 1] else '{}' end;
   v_columns       pg_catalog.text[] := case when tg_argv[2] = '' then tg_argv[3:]
@@ -117,6 +125,7 @@ declare
   v_name          pg_catalog.text;
   v_new_scope     pg_catalog.text;
   v_old_scope     pg_catalog.text;
+  v_unlisted      pg_catalog.text[];
   v_listed_new    pg_catalog.jsonb;
   v_listed_old    pg_catalog.jsonb;
   v_new_text      pg_catalog.text;
@@ -202,16 +211,26 @@ begin
   -- Convert the listed columns to text. Even a small jsonb value can exceed the limit of 1 GB,
   -- because a number such as 1e131071 is written with all of its digits.
   begin
-    v_listed_new := case when v_columns is null then v_new when v_new is not null then '{}' end;
-    v_listed_old := case when v_columns is null then v_old when v_old is not null then '{}' end;
-    foreach v_name in array coalesce(v_columns, '{}') loop
-      if jsonb_exists(coalesce(v_new, v_old), v_name) then
-        v_listed_new := jsonb_set(v_listed_new, array[v_name], v_new->v_name);
-        v_listed_old := jsonb_set(v_listed_old, array[v_name], v_old->v_name);
-      else
-        v_truncated := true;
-      end if;
-    end loop;
+    if v_columns is null then
+      v_listed_new := v_new;
+      v_listed_old := v_old;
+    elsif cardinality(v_columns) > c_few_columns then
+      v_unlisted := array(select jsonb_object_keys(coalesce(v_new, v_old)) except select unnest(v_columns));
+      v_listed_new := v_new - v_unlisted;
+      v_listed_old := v_old - v_unlisted;
+      if not jsonb_exists_all(coalesce(v_new, v_old), v_columns) then v_truncated := true; end if;
+    else
+      v_listed_new := case when v_new is not null then '{}' end;
+      v_listed_old := case when v_old is not null then '{}' end;
+      foreach v_name in array v_columns loop
+        if jsonb_exists(coalesce(v_new, v_old), v_name) then
+          v_listed_new := jsonb_set(v_listed_new, array[v_name], v_new->v_name);
+          v_listed_old := jsonb_set(v_listed_old, array[v_name], v_old->v_name);
+        else
+          v_truncated := true;
+        end if;
+      end loop;
+    end if;
     v_new_text := v_listed_new::text;
     v_old_text := v_listed_old::text;
     if greatest(octet_length(v_new_text), octet_length(v_old_text)) > c_max_bytes then raise program_limit_exceeded; end if;
@@ -220,6 +239,12 @@ begin
     v_new_text := send_row_key(tg_relid, v_new, v_columns);
     v_old_text := send_row_key(tg_relid, v_old, v_columns);
   end;
+
+  if pg_trigger_depth() > 1 or current_setting('fanfare.nested_' || tg_relid::text, true) <> '' then
+    -- stream_table lists the primary key first. The key of a trigger written by hand is not known.
+    v_name := case when tg_argv[2] = '' then v_columns[1] end;
+    if send_row_overtaken(tg_relid, v_old->v_name, v_new->v_name) then v_truncated := true; end if;
+  end if;
 
   v_start := case when v_truncated then '{"truncated": true, "op": "' else '{"op": "' end;
   if v_new_scope <> v_old_scope then

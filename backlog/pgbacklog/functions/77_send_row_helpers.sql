@@ -48,6 +48,35 @@ language sql stable security invoker set search_path from current as $$
   having p_row is not null
 $$;
 
+-- A statement's triggers fire after it has changed all rows. If one of them changes another of those
+-- rows, that later change is sent first. This function records the keys of such nested changes, and
+-- reports whether one has overtaken the caller's change, which subscribers then must not apply.
+--
+-- The setting lists the depths and keys for the current statement. Once it is full, "*" stands for all
+-- keys. A false alarm only causes a reload.
+create or replace function send_row_overtaken(p_table oid, p_old_key jsonb, p_new_key jsonb) returns boolean
+language plpgsql volatile security invoker set search_path from current as $$
+declare
+  v_setting pg_catalog.text collate "C" := 'fanfare.nested_' || p_table::text;
+  v_start   pg_catalog.text collate "C" := extract(epoch from statement_timestamp())::text || ' ';
+  v_list    pg_catalog.text collate "C" := current_setting(v_setting, true);
+  v_old     pg_catalog.text collate "C" := jsonb_hash(coalesce(p_old_key, p_new_key, 'null'))::text || ' ';
+  v_new     pg_catalog.text collate "C" := jsonb_hash(coalesce(p_new_key, p_old_key, 'null'))::text || ' ';
+  v_depth   pg_catalog.text collate "C";
+  v_ignored pg_catalog.text;
+begin
+  if starts_with(v_list, v_start) is not true then v_list := v_start; end if;
+  for i in 1 .. pg_trigger_depth() - 1 loop
+    v_depth := ' ' || i::text || ':';
+    continue when strpos(v_list, v_depth || '*') > 0;
+    v_list := v_list || case when octet_length(v_list) > 4000 then v_depth || '*'
+                             when v_old = v_new then v_depth || v_old else v_depth || v_old || v_depth || v_new end;
+    v_ignored := set_config(v_setting, v_list, true);
+  end loop;
+  v_depth := ' ' || pg_trigger_depth()::text || ':';
+  return strpos(v_list, v_depth || v_old) + strpos(v_list, v_depth || v_new) + strpos(v_list, v_depth || '*') > 0;
+end $$;
+
 -- Reports a missing scope column with a warning and a dead letter, once per transaction, table and
 -- channel. The setting works like those of signal.
 create or replace function send_row_report_missing(p_table regclass, p_channel text, p_column text) returns void

@@ -162,6 +162,10 @@ begin
     execute v_statement;
   end loop;
 
+  if has_function_privilege('send_change'::regproc, 'execute') then -- see 77_table_watch.sql
+    perform send_change(v_channel, null, null, "table");
+  end if;
+
   -- The recorded names reveal a migration that gives one of them to another table or column.
   if pg_has_role(v_class.relowner, 'usage') then -- only the owner may comment
     execute format('comment on trigger %I on %s is %L', v_name || '_truncate', "table",
@@ -195,6 +199,9 @@ begin
     execute format('drop trigger %I on %s', r.name, r.relation);
   end loop;
   if not found then raise notice 'fanfare: % has no matching trigger', "table"; end if;
+  if has_function_privilege('send_change'::regproc, 'execute') then -- see 77_table_watch.sql
+    perform send_change(channel collate "C", null, null, "table");
+  end if;
 end $$;
 
 -- Returns {channel, scope, position, key, rows}: the rows of a scope as the channel's trigger
@@ -227,10 +234,12 @@ declare
   r            pg_catalog.record;
 begin
   perform head(v_channel, v_scope); -- validates both
+  -- The channel is compared as bytes, so that no other trigger's arguments are decoded.
   execute $q$select *, count(*) over () as sources
                from (select distinct relation, signals, scope_columns, columns from ({{triggers}}) t
-                      where channel = $2 and type & 1 = 1 and authorized) t order by signals desc$q$
-     into v_trigger using current_schema(), v_channel;
+                      where substr(arguments, 1, octet_length($2)) = $2 and type & 1 = 1 and authorized) t
+              order by signals desc$q$
+     into v_trigger using current_schema(), convert_to(v_channel, 'UTF8') || decode('00', 'hex');
   if v_trigger.sources is distinct from 1 or v_trigger.signals then
     raise exception using errcode = '22023', hint = 'snapshot needs one table that stream_table streams with columns.',
       message = format('fanfare: channel "%s" %s', v_channel,

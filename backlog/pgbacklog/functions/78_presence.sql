@@ -19,7 +19,9 @@ begin
   return v_origin;
 end $$;
 
--- Applies a holder's changes to one stream, in order. A null p_info[i] removes the member.
+-- Applies a holder's changes to one stream, in order. A null p_info[i] removes the member. A
+-- member's info is that of its row with the highest rank.
+--
 -- Returns the frame's payload, or null if no member joined, left or changed. "rejected" has
 -- the elements of p_index whose joins did not fit.
 create or replace function _change_room(p_holder bigint, p_channel text, p_scope text, p_member text[], p_info text[],
@@ -31,34 +33,37 @@ declare
   v_joined   pg_catalog.json[] := '{}';
   v_updated  pg_catalog.json[] := '{}';
   v_left     pg_catalog.text[] := '{}';
-  v_member   pg_catalog.json;
   v_old_info pg_catalog.text; -- null if the member is absent
+  v_info     pg_catalog.text;
+  v_rank     bigint;
 begin
   for i in 1 .. cardinality(p_member) loop
-    if p_info[i] is null then
+    select m.info, m.rank into v_old_info, v_rank from members m
+     where (m.channel, m.scope, m.member) = (p_channel, p_scope, p_member[i]) order by m.rank desc limit 1;
+    v_info := p_info[i];
+    if v_info is null then
       delete from members m
        where (m.channel, m.scope, m.member, m.holder) = (p_channel, p_scope, p_member[i], p_holder);
       continue when not found;
-    end if;
-    select m.info into v_old_info from members m
-     where (m.channel, m.scope, m.member) = (p_channel, p_scope, p_member[i]) limit 1;
-    v_member := format('{"name":%s,"info":%s}', to_json(p_member[i]), to_json(coalesce(p_info[i], '')));
-    if p_info[i] is null then
-      continue when v_old_info is not null;
-      v_left := v_left || p_member[i];
-      v_count := v_count - 1;
-      continue;
+      select m.info into v_info from members m
+       where (m.channel, m.scope, m.member) = (p_channel, p_scope, p_member[i]) order by m.rank desc limit 1;
     elsif v_old_info is null and v_count >= c_max_members then
       rejected := rejected || p_index[i];
       continue;
-    elsif v_old_info is null then
-      v_joined := v_joined || v_member;
-      v_count := v_count + 1;
-    elsif v_old_info <> p_info[i] then
-      v_updated := v_updated || v_member;
-      update members m set info = p_info[i] where (m.channel, m.scope, m.member) = (p_channel, p_scope, p_member[i]);
+    else
+      insert into members as m values (p_channel, p_scope, p_member[i], p_holder, v_info, coalesce(v_rank + 1, 0))
+      on conflict (channel, scope, member, holder) do update set info = excluded.info, rank = excluded.rank
+        where (m.info, m.rank) <> (excluded.info, v_rank);
     end if;
-    insert into members values (p_channel, p_scope, p_member[i], p_holder, p_info[i]) on conflict do nothing;
+    if v_info is null then
+      v_left := v_left || p_member[i];
+      v_count := v_count - 1;
+    elsif v_old_info is null then
+      v_joined := v_joined || format('{"name":%s,"info":%s}', to_json(p_member[i]), to_json(v_info))::json;
+      v_count := v_count + 1;
+    elsif v_old_info <> v_info then
+      v_updated := v_updated || format('{"name":%s,"info":%s}', to_json(p_member[i]), to_json(v_info))::json;
+    end if;
   end loop;
   if cardinality(v_joined) + cardinality(v_updated) + cardinality(v_left) = 0 then return; end if;
 

@@ -15,22 +15,39 @@ begin
 end $$;
 
 -- Stores validated tasks and returns one row for each, in order. task_id is null if another
--- transaction is using the task's unique key, and the caller must retry.
+-- transaction is using one of the task's keys, and the caller must retry. "conflict" is true if the
+-- idempotency key was used for task_id with other content.
 create or replace function _enqueue_tasks(p_channel text[], p_group text[], p_payload bytea[], p_content_type text[],
-  p_headers text[], p_delay interval[], p_max_attempts int[], p_key text[], p_release_key boolean[])
-returns table (task_id bigint, duplicate boolean)
+  p_headers text[], p_delay interval[], p_max_attempts int[], p_key text[], p_release_key boolean[],
+  p_idempotency_key text[], p_generated_key boolean[])
+returns table (task_id bigint, duplicate boolean, conflict boolean)
 language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 declare
   v_ignored pg_catalog.text := _pin_settings(1); -- INSERT has no SKIP LOCKED, so use the shortest lock timeout
   v_now     pg_catalog.timestamptz := clock_timestamp();
   v_ids     bigint[];
+  v_hashes  pg_catalog.uuid[];
+  v_digests pg_catalog.bytea[];
+  v_repeats bigint[]; -- the IDs of the tasks whose idempotency key is not new
   v_half    int := cardinality(p_channel) / 2;
 begin
   for i in 1 .. cardinality(p_channel) loop
     v_ids[i] := nextval('task_ids');
+    continue when p_idempotency_key[i] = '';
+    v_hashes[i] := _task_key_hash(p_channel[i], p_group[i], p_idempotency_key[i]);
+    v_digests[i] := _digest(coalesce(p_payload[i], ''), p_content_type[i], '', nullif(p_headers[i], ''), false);
   end loop;
   begin
+    if v_hashes is not null then
+      with keyed as (select i from generate_subscripts(v_hashes, 1) i where v_hashes[i] is not null),
+      stored as (
+        insert into idempotency_keys (key_hash, digest, epoch, sequence, expires)
+        select v_hashes[i], v_digests[i], 0, v_ids[i],
+               _key_expiry(p_generated_key[i], v_now, (select idempotency_window from settings where only_row))
+          from keyed on conflict do nothing returning sequence)
+      select array(select v_ids[i] from keyed except select sequence from stored) into v_repeats;
+    end if;
     insert into tasks (id, channel, group_name, payload, content_type, headers, created, due, max_attempts,
                        unique_key, release_key_on_claim)
     overriding system value
@@ -39,27 +56,39 @@ begin
       from unnest(v_ids, p_channel, p_group, p_payload, p_content_type, p_headers, p_delay,
                   p_max_attempts, p_key, p_release_key)
            u(id, channel, group_name, payload, content_type, headers, delay, max_attempts, key, release_key)
+     where (u.id = any (v_repeats)) is not true
     on conflict (channel, group_name, unique_key) where unique_key is not null and finished is null do nothing;
     if not found then perform _await_replication(); end if; -- every task is a duplicate
   exception when lock_not_available then
     if v_half = 0 then
-      return query select null::bigint, false;
+      return query select null::bigint, false, false;
     else
       -- Retry each half of the batch separately. This finds the blocked tasks with far
       -- fewer subtransactions than inserting the tasks one at a time.
       return query select * from _enqueue_tasks(
         p_channel[1 : v_half], p_group[1 : v_half], p_payload[1 : v_half], p_content_type[1 : v_half],
         p_headers[1 : v_half], p_delay[1 : v_half], p_max_attempts[1 : v_half], p_key[1 : v_half],
-        p_release_key[1 : v_half]);
+        p_release_key[1 : v_half], p_idempotency_key[1 : v_half], p_generated_key[1 : v_half]);
       return query select * from _enqueue_tasks(
         p_channel[v_half + 1:], p_group[v_half + 1:], p_payload[v_half + 1:], p_content_type[v_half + 1:],
         p_headers[v_half + 1:], p_delay[v_half + 1:], p_max_attempts[v_half + 1:], p_key[v_half + 1:],
-        p_release_key[v_half + 1:]);
+        p_release_key[v_half + 1:], p_idempotency_key[v_half + 1:], p_generated_key[v_half + 1:]);
     end if;
     return;
   end;
   for i in 1 .. cardinality(v_ids) loop
-    task_id := case p_key[i] when '' then v_ids[i] else _task_by_key(p_channel[i], p_group[i], p_key[i]) end;
+    conflict := false;
+    if v_ids[i] = any (v_repeats) then
+      select k.sequence, k.digest <> v_digests[i] into task_id, conflict from idempotency_keys k where k.key_hash = v_hashes[i];
+      conflict := conflict is true;
+    else
+      task_id := case p_key[i] when '' then v_ids[i] else _task_by_key(p_channel[i], p_group[i], p_key[i]) end;
+      if task_id is null then
+        delete from idempotency_keys k where k.key_hash = v_hashes[i];
+      elsif task_id <> v_ids[i] then
+        update idempotency_keys k set sequence = task_id where k.key_hash = v_hashes[i];
+      end if;
+    end if;
     duplicate := task_id is distinct from v_ids[i];
     return next;
   end loop;
@@ -107,6 +136,21 @@ begin
   select * from leased l order by array_position(p_ids, l.id);
 end $$;
 
+-- A task whose lease has expired twice in a row may be crashing its worker, or may only have shared
+-- that worker. Once one such task of a group is down to its last attempt, they run one at a time, so
+-- that only the cause dies. The function returns the task whose turn it is, 0 while one is running,
+-- or null if they may all run. The index tasks_suspect has these tasks.
+create or replace function _next_suspect(p_channel text, p_group text, p_now timestamptz) returns bigint
+language plpgsql volatile set enable_sort = on as $$
+begin
+  return (select case when not bool_or(t.attempt >= t.max_attempts - 1) then null
+                      when max(t.due) > p_now then 0
+                      else (array_agg(t.id order by t.due, t.id))[1] end
+            from tasks t
+           where t.channel = p_channel and t.group_name = p_group and t.state = 'running' and t.attempt > 1
+             and t.last_error = 'lease expired' and (t.attempt < t.max_attempts or t.due > p_now));
+end $$;
+
 -- Locks and leases the tasks of a group that are due to run. "more" is true if p_limit or
 -- p_max_bytes was reached. The tasks are selected by a separate statement, because a
 -- subquery with LIMIT and SKIP LOCKED can be rescanned and so exceed its limit.
@@ -131,7 +175,10 @@ begin
     select t.id, octet_length(t.payload) + octet_length(t.last_error) + coalesce(_header_bytes(t.headers), 0)
       from tasks t
      where t.channel = p_channel and t.group_name = p_group and t.state in ('waiting', 'running') and t.due <= v_now
-       and (t.state = 'waiting' or v_now < p_expiry_deadline)
+       and (t.state = 'waiting'
+            or v_now < p_expiry_deadline
+               and (t.last_error <> 'lease expired' or t.attempt <= 1 or t.attempt >= t.max_attempts
+                    or t.id = coalesce((select _next_suspect(p_channel, p_group, v_now)), t.id)))
      order by t.due, t.id limit p_limit for update skip locked
   loop
     v_ids := array_append(v_ids, v_id);

@@ -2,19 +2,23 @@
 
 -- Enqueues a task in the caller's transaction and returns the task's ID. If the group already
 -- has an unfinished task with the same unique key, returns that task's ID with duplicate set, and
--- that task cannot be claimed until the transaction ends. Raises SQLSTATE 22023 for an invalid
--- argument.
+-- that task cannot be claimed until the transaction ends. A repeated idempotency key returns the ID
+-- that it returned before, with duplicate set, whatever has become of that task.
+--
+-- Errors: 22023 invalid argument, FN001 idempotency key conflict.
 create or replace function enqueue_bytes(channel text, group_name text, payload bytea, content_type text default '',
   headers jsonb default null, delay interval default '0', max_attempts int default 10, unique_key text default null,
-  release_key_on_claim boolean default false, notify boolean default true, out task_id bigint, out duplicate boolean)
+  release_key_on_claim boolean default false, notify boolean default true, idempotency_key text default null,
+  out task_id bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 #variable_conflict use_column
 declare
   v_now     pg_catalog.timestamptz := clock_timestamp();
   v_seconds numeric := coalesce(extract(epoch from delay), 0);
   v_due     pg_catalog.timestamptz;
+  v_hash    pg_catalog.uuid := _task_key_hash(channel collate "C", group_name, idempotency_key);
 begin
-  perform _check_frame(channel collate "C", '', payload, content_type, '', headers),
+  perform _check_frame(channel collate "C", '', payload, content_type, '', headers, idempotency_key),
           _check_text('group_name', group_name, 1, 255), _check_text('unique_key', coalesce(unique_key, ''), 0, 255);
   if v_seconds not between 0 and 365 * 86400 then
     raise exception using errcode = '22023', message = format('fanfare: delay is %s, it must be 0 to 365 days', delay);
@@ -25,6 +29,11 @@ begin
   end if;
   if release_key_on_claim and coalesce(octet_length(unique_key), 0) = 0 then
     raise exception using errcode = '22023', message = 'fanfare: release_key_on_claim requires a unique key';
+  end if;
+  if v_hash is not null then
+    task_id := _reserve_task_key(v_hash, _digest(payload, content_type collate "C", '', headers::text, false), v_now);
+    duplicate := task_id is not null;
+    if duplicate then return; end if;
   end if;
   -- If the insert conflicts on the unique key, look up the existing task. That task may finish
   -- or release its key before the lookup, in which case the loop retries the insert.
@@ -41,6 +50,7 @@ begin
     select t.id, t.due into task_id, v_due from _lock_task_by_key(channel collate "C", group_name, unique_key) t;
     exit when task_id is not null;
   end loop;
+  if v_hash is not null then perform _assign_task_key(v_hash, task_id); end if;
   -- A duplicate needs a notification too, because claims skip the task while it is locked.
   if notify is not false and v_due <= clock_timestamp() then
     perform _wake('_tasks', group_name);
@@ -49,23 +59,25 @@ end $$;
 
 create or replace function enqueue(channel text, group_name text, payload text, content_type text default '',
   headers jsonb default null, delay interval default '0', max_attempts int default 10, unique_key text default null,
-  release_key_on_claim boolean default false, notify boolean default true, out task_id bigint, out duplicate boolean)
+  release_key_on_claim boolean default false, notify boolean default true, idempotency_key text default null,
+  out task_id bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 begin
   select * into task_id, duplicate
     from enqueue_bytes(channel, group_name, convert_to(payload, 'UTF8'), content_type, headers, delay, max_attempts,
-                       unique_key, release_key_on_claim, notify);
+                       unique_key, release_key_on_claim, notify, idempotency_key);
 end $$;
 
 create or replace function enqueue_json(channel text, group_name text, payload jsonb,
   content_type text default 'application/json', headers jsonb default null, delay interval default '0',
   max_attempts int default 10, unique_key text default null, release_key_on_claim boolean default false,
-  notify boolean default true, out task_id bigint, out duplicate boolean)
+  notify boolean default true, idempotency_key text default null,
+  out task_id bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 begin
   select * into task_id, duplicate
     from enqueue_bytes(channel, group_name, convert_to(payload::text, 'UTF8'), content_type, headers, delay,
-                       max_attempts, unique_key, release_key_on_claim, notify);
+                       max_attempts, unique_key, release_key_on_claim, notify, idempotency_key);
 end $$;
 
 -- Completes a task in the caller's transaction. Raises SQLSTATE FN006 if the lease token is

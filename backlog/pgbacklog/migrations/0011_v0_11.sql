@@ -32,6 +32,30 @@ create table old_revocations (
 );
 create index old_revocations_created on old_revocations (created);
 
+-- For _next_suspect.
+create index tasks_suspect on tasks (channel, group_name) where state = 'running' and attempt > 1;
+
+-- The tables that stream_table has set up, as of the last check. A record outlives the table's
+-- triggers; see 77_table_watch.sql.
+create table streamed_tables (
+  schema_name     name not null,
+  table_name      name not null,
+  channel         text collate "C" not null,
+  relation        oid,              -- null if the table was dropped
+  trigger_name    name not null,
+  signals         boolean not null,
+  unstreamed      boolean not null default false, -- the triggers were dropped on purpose
+  definition      text collate "C", -- this column and the next three are the result of _table_state
+  version         xid,
+  file            oid,
+  partition_files oid[] not null,
+  reloaded        timestamptz,      -- when subscribers were last told to reload
+  primary key (schema_name, table_name, channel)
+);
+
+-- Each holder's row now keeps its own info. The row with the highest rank was reported last.
+alter table members add column rank bigint not null default 0;
+
 -- Earlier versions queued revocations in the outbox, where they could also become dead letters.
 with queued as (delete from outbox where scope = '' and channel = 'fanfare.revocations' returning *),
      rejected as (delete from dead_letters where channel = 'fanfare.revocations' returning *)

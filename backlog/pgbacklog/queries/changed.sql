@@ -28,10 +28,11 @@ union all
 -- rowState: each stream that has changed. The row has only the stream's index.
 select 1 as kind, k.ord as request, null as sequence, null as epoch
   from known k cross join bound b
- cross join lateral (select coalesce(case when k.channel = 'fanfare.feed' then fanfare._feed_backlog(k.scope) end,
-                                     b.backlogs[k.channel_index]) as backlog) p
-  left join lateral (select * from fanfare.streams s where s.channel = k.channel and s.scope = k.scope
+  left join lateral (select *, case when s.head > 1000 and s.floor = 0 then fanfare._whole_backlog(s) end as whole_backlog
+                       from fanfare.streams s where s.channel = k.channel and s.scope = k.scope
                       order by s.generation desc limit 1) s on true
+ cross join lateral (select coalesce(case when k.channel = 'fanfare.feed' then fanfare._feed_backlog(k.scope) end,
+                                     s.whole_backlog, b.backlogs[k.channel_index]) as backlog) p
  where case when s.channel is null then k.epoch <> 0
        else k.epoch <> s.epoch or k.head <> s.head or k.head_epoch <> (s.epoch # s.head_origin)
          or k.flags <> s.closed::int + 2 * s.ever_closed::int + 4 * s.ephemeral::int + 8 * s.sealed::int

@@ -6,7 +6,7 @@
 --
 -- scope_columns is null if the argument is malformed, and for the TRUNCATE trigger of send_signals.
 select t.oid, t.tgrelid::regclass as relation, t.tgname as name, t.tgtype as type, t.tgenabled as enabled,
-       p.proname as function, t.tgqual is not null as conditional, args[1] as channel,
+       p.proname as function, t.tgqual is not null as conditional, t.tgargs as arguments, args[1] as channel,
        p.proname = 'send_row' and args[3] is distinct from '' as hand_written,
        p.proname = 'send_signals' or t.tgnargs = 3 and args[3] = '' as signals,
        p.proname = 'send_row' or has_function_privilege(c.relowner, s.oid, 'execute') as authorized,

@@ -10,3 +10,6 @@ create index old_revocations_created on old_revocations (created);
 
 -- An earlier binary would trim revocations without keeping them.
 update settings set oldest_binary = 4;
+
+-- Each holder's row now keeps its own info. The row with the highest rank was reported last.
+alter table members add column rank integer not null default 0;

@@ -202,6 +202,9 @@ func (o *oracle) allowCurrentStart() {
 	for ; replay > 0 && o.events[i].kind == 'P' && !o.events[i].trimmed; replay-- {
 		i = o.newestBefore(i, "OP")
 	}
+	if o.start.kind == startOldest && o.events[i].kind == 'P' && o.events[o.newest("XOPCS")].kind == 'S' {
+		i = o.newest("X") // the sealed stream has lost its start, so a Gap must follow
+	}
 	o.cursors = append(o.cursors, i)
 }
 

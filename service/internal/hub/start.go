@@ -35,7 +35,8 @@ const (
 	startAfterSequence
 )
 
-// Oldest starts with the oldest frame in the backlog.
+// Oldest starts with the oldest frame in the backlog. If a sealed stream has lost earlier frames, a
+// Gap comes first.
 func Oldest() Start { return Start{kind: startOldest} }
 
 // Live starts with the next frame to be committed.
@@ -127,6 +128,11 @@ func resolveStart(start Start, loaded backlog.Loaded) StartResult {
 		}
 		return StartResult{After: state.Base}
 	default:
+		if state.Sealed { // a finite stream is incomplete without its start
+			result := resolveEpochStart(backlog.Position{}, state)
+			result.Resumed = false
+			return result
+		}
 		return StartResult{After: state.Base}
 	}
 }

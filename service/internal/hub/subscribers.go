@@ -158,6 +158,21 @@ func (h *Hub) AwaitedStreams() []backlog.StreamName {
 	return names
 }
 
+// SubscribedScopes implements pgbacklog.SubscribedScopes.
+func (h *Hub) SubscribedScopes(channel string, all bool) (scopes []string) {
+	for _, s := range h.residentStreams() {
+		if s.name.Channel != channel {
+			continue
+		}
+		s.mu.Lock()
+		if s.current != nil && len(s.subscribers.list) > 0 && (all || s.current.state == tailWaiting || s.current.head.Sequence == 0) {
+			scopes = append(scopes, s.name.Scope)
+		}
+		s.mu.Unlock()
+	}
+	return scopes
+}
+
 // MaxLag returns the number of stored frames not yet delivered to the stream's slowest
 // subscription, or 0 if the stream has no subscriptions. state must be freshly read from
 // the store. MaxLag ignores subscriptions that have not started, and it does not count

@@ -403,7 +403,8 @@ func (s *Subscription) handleEndOfTailLocked() (Delivery, stepResult) {
 		s.cursor = t.head // the cursor is still zero if the stream had no durable frames
 		s.leaveTailLocked()
 		resume := backlog.ReopenPosition(t.streamEpoch)
-		if t.state == tailSealed {
+		// A feed misses the frames that are published while it is closed, so resuming must cause a Gap.
+		if t.state == tailSealed || s.stream.name.Channel == backlog.FeedChannel {
 			resume = t.head
 		}
 		return Delivery{Last: t.head, Resume: resume, Notice: Closed{Last: t.head, Sealed: t.state == tailSealed}}, stepDelivered

@@ -99,7 +99,7 @@ type member struct {
 	memberKey
 	info        string
 	connections map[*Membership]struct{}
-	// version increases with each join and when the grace period ends.
+	// version increases with each join, and with each change after a grace period.
 	version uint64
 	queued  *list.Element // nil if the member is not in Holder.queue
 	// sent is true if the store may have the member. left is true after the grace period.
@@ -109,6 +109,8 @@ type member struct {
 	// graceAccount is charged one subscription while the member has no connection.
 	graceAccount *limits.Account
 	graceTimer   *time.Timer
+	// infoTimer runs after the connection that set info has ended.
+	infoTimer *time.Timer
 }
 
 // New returns a holder. Joins are confirmed only while Run is running.

@@ -135,6 +135,24 @@ func TestHolder_RemovesMemberAfterLastConnectionAndGrace(t *testing.T) {
 	})
 }
 
+func TestHolder_RestoresInfoOfRemainingConnection(t *testing.T) {
+	runTest(t, func(t *testing.T, f *fixture) {
+		requireInfoAfter := func(d time.Duration, want string) {
+			t.Helper()
+			time.Sleep(d)
+			f.locked(func() { require.Equal(t, want, f.members["ann"]) })
+		}
+		f.join("ann", "away")
+		f.join("ann", "reading")
+		f.join("ann", "editing").Leave()
+		requireInfoAfter(DefaultGrace-1, "editing")
+		reloaded := f.join("ann", "editing")
+		requireInfoAfter(time.Minute, "editing")
+		reloaded.Leave()
+		requireInfoAfter(DefaultGrace, "reading")
+	})
+}
+
 func TestHolder_JoinWaitsForItsOwnBatch(t *testing.T) {
 	runTest(t, func(t *testing.T, f *fixture) {
 		f.latency = time.Second

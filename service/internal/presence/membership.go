@@ -49,6 +49,7 @@ type Membership struct {
 	member  *member
 	account *limits.Account
 	version uint64 // of the member, after this join
+	info    string
 	// status is nil until the store has answered. Every delivery reads it, so it needs no lock.
 	status atomic.Pointer[error]
 	wake   func() // guarded by Holder.mu
@@ -86,7 +87,7 @@ func (h *Holder) addConnection(stream backlog.StreamName, joining backlog.Member
 	m.endGrace()
 	m.info, m.left = joining.Info, false
 	m.version++
-	c := &Membership{holder: h, member: m, account: account, version: m.version}
+	c := &Membership{holder: h, member: m, account: account, version: m.version, info: joining.Info}
 	m.connections[c] = struct{}{}
 	// Report even an unchanged member. Another holder may have reported other info since, and
 	// the latest join must win.
@@ -128,7 +129,8 @@ func (c *Membership) setStatusLocked(err error) {
 }
 
 // Leave removes the connection. If it was the member's last one, the grace period starts, during
-// which the member counts against the subscription quota of the connection's account.
+// which the member counts against the subscription quota of the connection's account. Otherwise,
+// after the grace period, the member has the info of its newest remaining connection.
 func (c *Membership) Leave() {
 	if c == nil {
 		return
@@ -138,7 +140,12 @@ func (c *Membership) Leave() {
 	defer h.mu.Unlock()
 	delete(m.connections, c)
 	switch {
-	case len(m.connections) > 0, h.members[m.memberKey] != m: // still connected, or rejected
+	case h.members[m.memberKey] != m: // rejected
+	case len(m.connections) > 0:
+		if c.info == m.info && !h.draining {
+			m.stopInfoTimer()
+			m.infoTimer = time.AfterFunc(h.cfg.Grace, func() { h.restoreInfo(m) })
+		}
 	case !m.sent:
 		h.removeLocked(m)
 	case !h.draining:
@@ -146,6 +153,28 @@ func (c *Membership) Leave() {
 		version := m.version
 		m.graceAccount = c.account
 		m.graceTimer = time.AfterFunc(h.cfg.Grace, func() { h.onGraceExpired(m, version) })
+	}
+}
+
+// newestInfo returns the info of the member's newest connection.
+func (m *member) newestInfo() string {
+	info, newest := m.info, uint64(0)
+	for c := range m.connections {
+		if c.version > newest {
+			info, newest = c.info, c.version
+		}
+	}
+	return info
+}
+
+// restoreInfo reports the info of the member's newest connection, if that differs.
+func (h *Holder) restoreInfo(m *member) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if info := m.newestInfo(); h.members[m.memberKey] == m && info != m.info {
+		m.info = info
+		m.version++
+		h.enqueueLocked(m)
 	}
 }
 
@@ -159,7 +188,14 @@ func (h *Holder) onGraceExpired(m *member, version uint64) {
 	}
 }
 
+func (m *member) stopInfoTimer() {
+	if m.infoTimer != nil {
+		m.infoTimer.Stop()
+	}
+}
+
 func (m *member) endGrace() {
+	m.stopInfoTimer()
 	if m.graceTimer != nil {
 		m.graceTimer.Stop()
 		m.graceAccount.Release(limits.QuotaSubscriptions)

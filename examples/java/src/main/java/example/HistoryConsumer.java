@@ -49,7 +49,6 @@ class HistoryConsumer {
     try {
       for (SubscribeResponse response; (response = call.read(Fanfare.IDLE_SECONDS, TimeUnit.SECONDS)) != null; ) {
         if (response.hasClosed()) {
-          // Saving this token would hide the gap. On a stream other than a feed, do save it.
           throw new IllegalStateException("the feed was disabled");
         }
         String token = response.getResumeToken();
