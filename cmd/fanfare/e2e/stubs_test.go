@@ -11,6 +11,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -123,8 +124,10 @@ func TestDocs_GeneratedStubsWithTokens(t *testing.T) {
 	secret := filepath.Join(p.dir, "secret")
 	require.NoError(t, os.WriteFile(secret, []byte(strings.Repeat("s", 32)), 0o600))
 	_, address := serveInMemory(t, "--jwt-secret-file", secret, "--jwt-leeway", "1ms")
-	issueToken := func(flags ...string) {
-		cmd := servicetest.Command(t, append(p.arguments("fanfare"), flags...)...)
+	issueToken := func(expiresIn string) {
+		args := p.arguments("fanfare")
+		args[slices.Index(args, "--expires-in")+1] = expiresIn
+		cmd := servicetest.Command(t, args...)
 		cmd.Dir = p.dir
 		p.setToken(output(t, cmd))
 	}
@@ -137,10 +140,10 @@ func TestDocs_GeneratedStubsWithTokens(t *testing.T) {
 	require.Equal(t, 1, strings.Count(refused.Log(), "resuming after UNAUTHENTICATED"), refused.Log())
 
 	// An expired token does not end the loop, and a key of the caller's own is not marked as generated.
-	issueToken("--expires-in", "3s")
+	issueToken("3s")
 	subscriber := p.start(address, follow)
 	awaitOutput(t, subscriber, "(?s)(resuming after UNAUTHENTICATED.*){2}")
-	issueToken()
+	issueToken("1h")
 	publisher := p.start(address, `
 real_publish = stub.Publish
 stub.Publish = lambda request, metadata: print(request.frame.generated_key, real_publish(request, metadata=metadata).duplicate)
