@@ -59,7 +59,7 @@ do $$ begin
 end $$;
 
 -- Returns backlog.MinFrameLimit. A payload of up to this many bytes is valid whatever the settings
--- say, so callers need not read them. Release 0.1.0 could save a lower limit.
+-- say, so callers need not read them. An older database can have a lower limit saved.
 create or replace function _min_frame_limit() returns int language sql immutable as $$ select 4096 $$;
 
 -- Returns the payload limit. If the settings are missing, as after a schema-only dump, it returns

@@ -93,7 +93,7 @@ end $$;
 --
 --   (channel [, scope_column [, column ...]])      sends {op, table, new, old}; written by hand
 --   (channel, '{scope_column,...}', '', column ...)  sends the same; written by stream_table
---   (channel, '{scope_column,...}', '')              sends signals; written by stream_table in 0.2.0
+--   (channel, '{scope_column,...}', '')              sends signals; found only in older databases
 --
 -- No column has an empty name, so the third argument tells the forms apart. Errors: 39P01 wrong
 -- kind of trigger, 22023 invalid channel. A missing column is not an error, because a change to

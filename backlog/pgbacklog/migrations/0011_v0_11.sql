@@ -32,6 +32,10 @@ create table old_revocations (
 );
 create index old_revocations_created on old_revocations (created);
 
+-- Listing task groups reads tasks_due and this index, so a page costs only its own groups' tasks.
+-- No other query implies the predicate, so the planner cannot choose this index for them.
+create index tasks_finished_groups on tasks (channel, group_name, state) where num_nonnulls(finished) = 1;
+
 -- For _next_suspect.
 create index tasks_suspect on tasks (channel, group_name) where state = 'running' and attempt > 1;
 
