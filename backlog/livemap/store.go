@@ -23,6 +23,9 @@ const (
 	MaxFrameBytes = 16 << 20
 )
 
+// DefaultCheckInterval is the default of [StoreConfig.CheckInterval].
+const DefaultCheckInterval = 20 * time.Second
+
 const (
 	// A page is one read, and so one turn of a copy.
 	pageStreams = 1000
@@ -48,7 +51,7 @@ type StoreConfig struct {
 	// MaxBytes is as in [Config].
 	MaxBytes int64
 	// CheckInterval is the longest time between two checks of a copy. It bounds the delay of a change
-	// that is not announced, such as an expiry. Default: 20 s.
+	// that is not announced, such as an expiry, or any change while the replica polls.
 	CheckInterval time.Duration
 	// Logger receives warnings. Default: discard.
 	Logger *slog.Logger
@@ -83,7 +86,7 @@ var _ backlog.Sink = (*StoreFeed)(nil)
 // NewStoreFeed returns a StoreFeed without copies. encode returns the bytes that watchers send for a
 // head, or for a removal if the head has no frame.
 func NewStoreFeed(store backlog.HeadReader, encode func(*backlog.Head) []byte, cfg StoreConfig) *StoreFeed {
-	cfg.CheckInterval = cmp.Or(cfg.CheckInterval, 20*time.Second)
+	cfg.CheckInterval = cmp.Or(cfg.CheckInterval, DefaultCheckInterval)
 	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
 	cfg.maxStreams, cfg.maxFrameBytes = cmp.Or(cfg.maxStreams, MaxStreams), cmp.Or(cfg.maxFrameBytes, MaxFrameBytes)
 	cfg.pageStreams = cmp.Or(cfg.pageStreams, pageStreams)
