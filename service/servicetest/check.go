@@ -33,6 +33,7 @@ var Checks = []Guarantee{
 	{"Isolated", "While other streams are locked and other subscribers are stalled, publishes complete within 5 s and reach caught-up subscribers within 5 s.", checkIsolated},
 	{"Bounded", "No replica exceeds its memory limit.", checkBounded},
 	{"Frugal", "No replica has more than one LISTEN connection.", checkFrugal},
+	{"Private", "A revoked subscriber receives no frame that commits with its revocation or after it.", checkPrivate},
 }
 
 // Gapless is an additional check for runs whose backlog retains every frame.

@@ -70,6 +70,7 @@ func validRun() Run {
 			frame(43, 4), ephemeral(44, 24), frame(53, 5), ephemeral(54, 25), frame(62, 6),
 		}},
 	}
+	run.RevokedReaders = []RevokedReader{{Subject: "ann", Revoked: 32, CommittedWith: numberedContent(3), Received: []Content{numberedContent(2)}}}
 	run.ListenerSamples = []ListenerSample{{"a", 1}, {"b", 0}}
 	run.Memory = []MemorySample{{"a", 10, 10}, {"b", 9, 10}}
 	return run
@@ -146,6 +147,12 @@ func TestCheck_DetectsViolations(t *testing.T) {
 		"a call ends without a reason": {func(r *Run) {
 			(*oldestEvents(r))[5].HasKnownCause = false
 		}, []string{"Explicit"}},
+		"a frame arrives that committed with a revocation": {func(r *Run) {
+			r.RevokedReaders[0].Received[0] = numberedContent(3)
+		}, []string{"Private"}},
+		"a frame arrives that followed a revocation": {func(r *Run) {
+			r.RevokedReaders[0].Received[0] = numberedContent(23)
+		}, []string{"Private"}},
 		"two listener connections": {func(r *Run) {
 			r.ListenerSamples[0].Connections = 2
 		}, []string{"Frugal"}},

@@ -31,6 +31,9 @@ type Publisher struct {
 	UseSend bool
 	// OnConfirmed, if not nil, is called for each confirmed frame.
 	OnConfirmed func()
+
+	// revokes, if not empty, is a subject that PublishInTransaction revokes after publishing.
+	revokes string
 }
 
 // Publish publishes a frame without retrying.
@@ -139,6 +142,9 @@ func (p *Publisher) PublishInTransaction(ctx context.Context, conn *pgx.Conn, fr
 		return err
 	}
 	attempts, positions, err := p.publishBySQL(ctx, tx, frames)
+	if err == nil && p.revokes != "" {
+		_, err = tx.Exec(ctx, "select fanfare.revoke($1)", p.revokes)
+	}
 	if err == nil {
 		wait.Sleep(ctx, holdTime)
 	}

@@ -18,6 +18,7 @@ type Run struct {
 	Publishes       []Publish
 	Seals           map[backlog.StreamName]Seal
 	Subscribers     []Subscriber
+	RevokedReaders  []RevokedReader
 	ListenerSamples []ListenerSample
 	// IsolationWindows are the periods in which Check verifies the Isolated guarantee: a slow
 	// subscriber or a locked stream must not delay other subscribers or streams.
@@ -199,6 +200,7 @@ type Recorder struct {
 	publishes       []*Publish
 	seals           map[backlog.StreamName]Seal
 	followers       []*Follower
+	revokedReaders  []RevokedReader
 	listenerSamples []ListenerSample
 	windows         []IsolationWindow
 	memory          []MemorySample
@@ -286,7 +288,7 @@ func (r *Recorder) RecordIsolationWindow(w IsolationWindow) {
 func (r *Recorder) History() Run {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	run := Run{Seals: maps.Clone(r.seals), ListenerSamples: r.listenerSamples, IsolationWindows: r.windows, Memory: r.memory}
+	run := Run{Seals: maps.Clone(r.seals), RevokedReaders: r.revokedReaders, ListenerSamples: r.listenerSamples, IsolationWindows: r.windows, Memory: r.memory}
 	for _, p := range r.publishes {
 		run.Publishes = append(run.Publishes, *p)
 	}

@@ -49,6 +49,7 @@ func TestStreamChaos(t *testing.T) {
 	c.startSharedPublisher()
 	c.startGroupedPublishers()
 	c.startLifecycles()
+	c.startRevocations()
 	c.causeRequiredEvents()
 	presence, watchers := c.startPresence(), c.startWatchers()
 	for i, round := range planChaos(seed, length) {
@@ -64,6 +65,7 @@ func TestStreamChaos(t *testing.T) {
 	servicetest.Report(t, results)
 	c.printFailedLifecycles(run, results)
 	c.checkCoverage(run)
+	c.checkRevocationCoverage(run)
 	c.checkFeeds(run)
 }
 
