@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -27,6 +28,10 @@ type EnqueueOptions struct {
 	Delay time.Duration
 	// MaxAttempts is 1 to 1,000; 0 means 10.
 	MaxAttempts int
+	// IdempotencyKey, if not empty, stores one task for all calls with this key, channel and
+	// group within 24 hours, even if the task has finished. A call with a different payload,
+	// content type or headers fails with [ReasonKeyConflict]. It is at most 255 bytes.
+	IdempotencyKey string
 	// UniqueKey, if not empty, prevents the task from being stored while the group has a
 	// waiting or running task with the same key. It is at most 255 bytes.
 	UniqueKey string
@@ -39,7 +44,8 @@ type EnqueueOptions struct {
 type Enqueued struct {
 	// ID identifies the new task or, for a duplicate, the existing task.
 	ID int64
-	// Duplicate is true if the unique key is in use and nothing was stored.
+	// Duplicate is true if nothing was stored, because UniqueKey is in use or IdempotencyKey
+	// was already used. With either key, a retry of this call also sets it.
 	Duplicate bool
 }
 
@@ -78,29 +84,51 @@ func taskFromProto(claim *fanfarev1.TaskClaim) *Task {
 // Enqueue stores a task and blocks until it is committed. channel and group are 1 to 255
 // bytes each, and payload is at most the server's frame limit (1 MiB by default).
 //
-// Transient errors are retried until ctx is done, but only if the task was definitely not
-// stored. If the task may have been stored, the error matches [ErrOutcomeUnknown]. A unique
-// key does not make a retry safe, because the stored task could free the key before the
-// retry arrives, by finishing or, with ReleaseKeyOnClaim, by being claimed.
+// A task without an idempotency key gets a random one, so that retries store it once. Retries
+// and errors work as in [Client.Publish]. If the error matches [ErrOutcomeUnknown], the task
+// may have been stored.
 func (c *Client) Enqueue(ctx context.Context, channel, group string, payload []byte, options EnqueueOptions) (Enqueued, error) {
-	fields := []stringField{{"channel", channel}, {"group", group}, {"content_type", options.ContentType}, {"unique_key", options.UniqueKey}}
+	fields := []stringField{
+		{"channel", channel}, {"group", group}, {"content_type", options.ContentType},
+		{"unique_key", options.UniqueKey}, {"idempotency_key", options.IdempotencyKey},
+	}
 	for name, value := range options.Headers {
 		fields = append(fields, stringField{"headers", name}, stringField{"headers", value})
 	}
 	if e := validateStrings("", fields...); e != nil {
 		return Enqueued{}, e
 	}
-	response, err := callUnary(ctx, c, nonIdempotentCall, c.taskStub.Enqueue, &fanfarev1.EnqueueRequest{
-		Channel: channel, Group: group, Payload: payload, ContentType: options.ContentType, Headers: c.telemetry.inject(ctx, withoutSender(options.Headers), ""),
-		Delay: durationpb.New(options.Delay), MaxAttempts: toUint32(options.MaxAttempts), UniqueKey: options.UniqueKey, ReleaseKeyOnClaim: options.ReleaseKeyOnClaim,
-	})
+	request := &fanfarev1.EnqueueRequest{
+		Channel: channel, Group: group, Payload: payload, ContentType: options.ContentType,
+		Headers: c.telemetry.inject(ctx, withoutSender(options.Headers), options.IdempotencyKey),
+		Delay:   durationpb.New(options.Delay), MaxAttempts: toUint32(options.MaxAttempts),
+		UniqueKey: options.UniqueKey, ReleaseKeyOnClaim: options.ReleaseKeyOnClaim, IdempotencyKey: options.IdempotencyKey,
+	}
+	var response *fanfarev1.EnqueueResponse
+	send := func(ctx context.Context, callOptions ...grpc.CallOption) (err error) {
+		response, err = c.taskStub.Enqueue(ctx, request, callOptions...)
+		return err
+	}
+	var err error
+	switch {
+	case options.IdempotencyKey != "":
+		err = c.retry(ctx, idempotentCall, send)
+	case c.noIdempotencyKeys:
+		err = c.retry(ctx, nonIdempotentCall, send)
+	default:
+		key, generated := c.generateKey()
+		request.IdempotencyKey, request.GeneratedKey = key, true
+		err = c.retryWithGeneratedKey(ctx, generated, send)
+	}
 	return Enqueued{ID: response.GetTaskId(), Duplicate: response.GetDuplicate()}, err
 }
 
 // ClaimTask leases one task by ID, even if the task is not yet due. The lease duration is
 // 100 ms to 24 hours; 0 means 30 s. The lease is not extended automatically. The error
-// matches [ErrTaskNotOpen] if the task has finished or has an unexpired lease. Retries
-// work as in [Client.Enqueue].
+// matches [ErrTaskNotOpen] if the task has finished or has an unexpired lease.
+//
+// Transient errors are retried until ctx is done, but only if the call definitely had no
+// effect. Otherwise the error matches [ErrOutcomeUnknown].
 func (c *Client) ClaimTask(ctx context.Context, id int64, lease time.Duration) (*Task, error) {
 	response, err := callUnary(ctx, c, nonIdempotentCall, c.taskStub.ClaimTask, &fanfarev1.ClaimTaskRequest{TaskId: id, Lease: durationpb.New(lease)})
 	if err != nil {
@@ -110,7 +138,7 @@ func (c *Client) ClaimTask(ctx context.Context, id int64, lease time.Duration) (
 }
 
 // CompleteTask marks a claimed task as completed. The error matches [ErrTaskNotOpen] if the
-// lease token is stale. Retries work as in [Client.Enqueue].
+// lease token is stale. Retries work as in [Client.ClaimTask].
 func (c *Client) CompleteTask(ctx context.Context, id int64, leaseToken string) error {
 	_, err := callUnary(ctx, c, nonIdempotentCall, c.taskStub.CompleteTask, &fanfarev1.CompleteTaskRequest{TaskId: id, LeaseToken: leaseToken})
 	return err

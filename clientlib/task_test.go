@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -49,21 +48,48 @@ func TestTask_UnaryCalls(t *testing.T) {
 }
 
 // Enqueue delegates to the fake server's Publish method. Tests can therefore set the
-// result with the onPublish hook, and count the calls with len(s.frames()).
-func (s *fakeServer) Enqueue(ctx context.Context, _ *fanfarev1.EnqueueRequest) (*fanfarev1.EnqueueResponse, error) {
-	_, err := s.Publish(ctx, nil)
+// result with the onPublish hook, and see each call's key in s.frames().
+func (s *fakeServer) Enqueue(ctx context.Context, r *fanfarev1.EnqueueRequest) (*fanfarev1.EnqueueResponse, error) {
+	_, err := s.Publish(ctx, &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{IdempotencyKey: r.GetIdempotencyKey(), GeneratedKey: r.GetGeneratedKey()}})
 	return &fanfarev1.EnqueueResponse{}, err
 }
 
-func TestEnqueue_RetriesOnlyIfNotStored(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		// DRAINING guarantees that the task was not stored, so the client retries. The
-		// second error gives no such guarantee, so the client must not make a third
-		// attempt.
-		results := []error{serverError(codes.Unavailable, clientlib.ReasonDraining, 0), plainError(codes.Unavailable), nil}
-		s := &fakeServer{onPublish: func(_ context.Context, attempt int) error { return results[attempt-1] }}
-		_, err := s.client(t).Enqueue(t.Context(), "c", "g", nil, clientlib.EnqueueOptions{UniqueKey: "k"})
-		require.ErrorIs(t, err, clientlib.ErrOutcomeUnknown)
-		require.Len(t, s.frames(), 2)
-	})
+func TestEnqueue_Retries(t *testing.T) {
+	for name, test := range map[string]struct {
+		key               string
+		options           []clientlib.Option
+		outage, clockJump time.Duration
+		wantErrs          []error
+	}{
+		"outage ends in time": {outage: 9 * time.Minute},
+		"caller's key":        {key: "k", outage: 20 * time.Minute},
+		"key expires":         {outage: 11 * time.Minute, wantErrs: []error{clientlib.ErrRetryTimeout, clientlib.ErrOutcomeUnknown}},
+		"system suspended":    {clockJump: time.Hour, wantErrs: []error{clientlib.ErrRetryTimeout, clientlib.ErrOutcomeUnknown}},
+		"no key":              {options: []clientlib.Option{clientlib.WithoutIdempotencyKeys()}, wantErrs: []error{clientlib.ErrOutcomeUnknown}},
+	} {
+		runSynctest(t, name, func(t *testing.T) {
+			var clock wallClock
+			start := time.Now()
+			s := &fakeServer{onPublish: func(_ context.Context, attempt int) error {
+				switch {
+				case attempt == 2: // the task may have been stored
+					clock.jump(test.clockJump)
+					return plainError(codes.Unavailable)
+				case attempt == 1, time.Since(start) < test.outage:
+					return serverError(codes.Unavailable, "STORE_UNAVAILABLE", 10*time.Second)
+				}
+				return nil
+			}}
+			client := s.client(t, append(test.options, clientlib.WithWallClock(clock.now))...)
+			_, err := client.Enqueue(t.Context(), "c", "g", nil, clientlib.EnqueueOptions{IdempotencyKey: test.key, UniqueKey: "u"})
+			require.Equal(t, test.wantErrs == nil, err == nil, err)
+			for _, want := range test.wantErrs {
+				require.ErrorIs(t, err, want)
+			}
+			attempts := s.frames()
+			require.GreaterOrEqual(t, len(attempts), 2)
+			require.Equal(t, test.key == "" && test.options == nil, attempts[0].GetGeneratedKey())
+			require.Equal(t, attempts[0].GetIdempotencyKey(), attempts[len(attempts)-1].GetIdempotencyKey())
+		})
+	}
 }

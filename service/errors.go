@@ -239,6 +239,9 @@ func taskStateError(err error) *rpcError {
 	if notOpen, ok := errors.AsType[*backlog.TaskNotOpenError](err); ok {
 		return &rpcError{code: codes.FailedPrecondition, reason: fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN, message: notOpen.Error(), taskState: notOpen.State}
 	}
+	if conflict, ok := errors.AsType[*backlog.TaskKeyConflictError](err); ok {
+		return &rpcError{code: codes.AlreadyExists, reason: fanfarev1.ErrorReason_ERROR_REASON_KEY_CONFLICT, message: conflict.Error()}
+	}
 	if errors.Is(err, backlog.ErrTaskNotRequeueable) {
 		return &rpcError{code: codes.FailedPrecondition, reason: fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_REQUEUEABLE, message: err.Error()}
 	}

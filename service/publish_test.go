@@ -42,6 +42,7 @@ func TestPreventResend(t *testing.T) {
 		"close":          {fanfarev1.FanfareService_CloseStream_FullMethodName, &fanfarev1.CloseStreamRequest{Channel: "c"}, true},
 		"close of epoch": {fanfarev1.FanfareService_CloseStream_FullMethodName, &fanfarev1.CloseStreamRequest{Channel: "c", ExpectedEpoch: new(uint64(1))}, false},
 		"enqueue":        {fanfarev1.TaskService_Enqueue_FullMethodName, &fanfarev1.EnqueueRequest{Channel: "c", Group: "g"}, true},
+		"keyed enqueue":  {fanfarev1.TaskService_Enqueue_FullMethodName, &fanfarev1.EnqueueRequest{Channel: "c", Group: "g", IdempotencyKey: "k"}, false},
 	} {
 		var header metadata.MD
 		err := conn.Invoke(t.Context(), test.method, test.request, &fanfarev1.PublishResponse{}, grpc.Header(&header))

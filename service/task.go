@@ -23,13 +23,19 @@ func (s *Server) Enqueue(ctx context.Context, req *fanfarev1.EnqueueRequest) (*f
 	if err := s.authorizeGroup(ctx, auth.Enqueue, task.Group); err != nil {
 		return nil, err
 	}
-	preventResend(ctx)
+	advice := "retry with the same idempotency key"
+	if task.IdempotencyKey == "" {
+		preventResend(ctx)
+		advice = "retrying may enqueue a duplicate (set idempotency_key to make retries safe)"
+	}
 	result, err := s.tasks.Enqueue(ctx, task)
 	if err != nil {
 		return nil, toTaskError(err).withMessageIfReason(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
-			"outcome unknown: the task may or may not have been stored; retrying may enqueue a duplicate")
+			"outcome unknown: the task may or may not have been stored; "+advice)
 	}
-	return &fanfarev1.EnqueueResponse{TaskId: result.ID, Duplicate: result.Duplicate}, nil
+	// Only an earlier attempt of the same call can have used a generated key.
+	isOwnTask := task.GeneratedKey && task.UniqueKey == ""
+	return &fanfarev1.EnqueueResponse{TaskId: result.ID, Duplicate: result.Duplicate && !isOwnTask}, nil
 }
 
 // ClaimTask implements TaskService.
@@ -245,7 +251,8 @@ func parseLease(value *durationpb.Duration, defaultLease time.Duration) (time.Du
 func parseEnqueue(req *fanfarev1.EnqueueRequest) (backlog.NewTask, error) {
 	group, groupErr := parseGroupName(req.GetChannel(), req.GetGroup())
 	delay, delayErr := parseOptionalDuration("delay", req.GetDelay(), 0, backlog.MaxTaskDelay)
-	textErr := checkUTF8(textField{"content_type", req.GetContentType()}, textField{"unique_key", req.GetUniqueKey()})
+	textErr := checkUTF8(textField{"content_type", req.GetContentType()}, textField{"unique_key", req.GetUniqueKey()},
+		textField{"idempotency_key", req.GetIdempotencyKey()})
 	for name, value := range req.GetHeaders() {
 		textErr = cmp.Or(textErr, checkUTF8(textField{"headers", name}, textField{"headers", value}))
 	}
@@ -259,6 +266,8 @@ func parseEnqueue(req *fanfarev1.EnqueueRequest) (backlog.NewTask, error) {
 		UniqueKey:   req.GetUniqueKey(),
 
 		ReleaseKeyOnClaim: req.GetReleaseKeyOnClaim(),
+		IdempotencyKey:    req.GetIdempotencyKey(),
+		GeneratedKey:      req.GetGeneratedKey(),
 	}, cmp.Or(groupErr, delayErr, textErr)
 }
 

@@ -30,6 +30,7 @@ from fanfare import (
     CaughtUp,
     Client,
     Closed,
+    Enqueued,
     Event,
     FanfareError,
     Frame,
@@ -68,6 +69,7 @@ UNARY_OPS = (
     "read_frames",
     "get_presence",
     "revoke",
+    "enqueue",
 )
 
 _output_lock = threading.Lock()
@@ -364,12 +366,15 @@ def call_client(client: Union[Client, aio.Client], command: Message) -> Any:
         return client.publish(**vars(parse_frame(command)), timeout=timeout)
     if command["op"] == "publish_batch":
         return client.publish_batch(map(parse_frame, command["frames"]))
+    if command["op"] == "enqueue":
+        keys = {"idempotency_key": command["idempotency_key"] or None, "unique_key": command["unique_key"]}
+        return client.enqueue(command["channel"], command["group"], base64.b64decode(command["payload"]), **keys)
     arguments = {name: command[name] for name in ("channel", "scope", "after", "limit", "subject") if name in command}
     return getattr(client, command["op"])(**arguments)
 
 
 def emit_result(
-    command: Message, result: Union[Published, list[Any], Position, StreamState, Page, datetime, None]
+    command: Message, result: Union[Published, list[Any], Position, StreamState, Page, Enqueued, datetime, None]
 ) -> None:
     id = command["id"]
     if result is None:
@@ -380,6 +385,8 @@ def emit_result(
         emit("result", id=id, members=[dataclasses.asdict(member) for member in result])
     elif isinstance(result, list):
         emit("published_batch", id=id, results=[encode_published(published) for published in result])
+    elif isinstance(result, Enqueued):
+        emit("result", id=id, task_id=str(result.task_id), duplicate=result.duplicate)
     elif isinstance(result, datetime):
         emit("result", id=id, until=int(result.timestamp()))
     elif isinstance(result, Position):

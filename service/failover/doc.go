@@ -58,6 +58,6 @@
 //
 // A unary call that could not be sent to the hub goes to the local server transparently. A
 // call that was already sent fails with UNAVAILABLE, and its outcome is unknown. Publish
-// with an idempotency key and retry, as clientlib does. The keys are stored in the
-// database, so the local server recognizes a frame that the hub has already stored.
+// or enqueue with an idempotency key and retry, as clientlib does. The keys are stored in
+// the database, so the local server recognizes what the hub has already stored.
 package failover

@@ -106,6 +106,32 @@ func TestTaskService_TaskLifecycle(t *testing.T) {
 	})
 }
 
+func TestTaskService_IdempotencyKey(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newCluster(t, db)
+		// repeat sends a request to one replica, cancels its task, and sends the request to the other.
+		repeat := func(request *fanfarev1.EnqueueRequest) (duplicates []bool) {
+			request.Channel, request.Group = "jobs", "emails"
+			first, err := fx.replicaA.TaskClient.Enqueue(fx.ctx, request)
+			require.NoError(t, err)
+			_, err = fx.replicaA.TaskClient.CancelTask(fx.ctx, &fanfarev1.CancelTaskRequest{TaskId: first.GetTaskId()})
+			require.NoError(t, err)
+			second, err := fx.replicaB.TaskClient.Enqueue(fx.ctx, request)
+			require.NoError(t, err)
+			require.Equal(t, first.GetTaskId(), second.GetTaskId())
+			return []bool{first.GetDuplicate(), second.GetDuplicate()}
+		}
+		require.Equal(t, []bool{false, true}, repeat(&fanfarev1.EnqueueRequest{IdempotencyKey: "own"}))
+		require.Equal(t, []bool{false, false}, repeat(&fanfarev1.EnqueueRequest{IdempotencyKey: "generated", GeneratedKey: true}))
+		_, err := fx.replicaA.TaskClient.Enqueue(fx.ctx, &fanfarev1.EnqueueRequest{Channel: "jobs", Group: "emails", UniqueKey: "u"})
+		require.NoError(t, err)
+		require.Equal(t, []bool{true, true}, repeat(&fanfarev1.EnqueueRequest{IdempotencyKey: "merged", GeneratedKey: true, UniqueKey: "u"}))
+
+		_, err = fx.replicaB.TaskClient.Enqueue(fx.ctx, &fanfarev1.EnqueueRequest{Channel: "jobs", Group: "emails", IdempotencyKey: "own", Payload: []byte("x")})
+		requireStatus(t, err, codes.AlreadyExists, "KEY_CONFLICT")
+	})
+}
+
 func TestTaskService_NotificationsShareListenConnection(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
@@ -186,6 +212,7 @@ func TestTaskService_InvalidFields(t *testing.T) {
 	}{
 		{"Enqueue", "group", &fanfarev1.EnqueueRequest{Channel: "a"}},
 		{"Enqueue", "delay", &fanfarev1.EnqueueRequest{Channel: "a", Group: "b", Delay: &durationpb.Duration{Seconds: 1, Nanos: -1}}},
+		{"Enqueue", "idempotency_key", &fanfarev1.EnqueueRequest{Channel: "a", Group: "b", IdempotencyKey: "a\nb"}},
 		{"Enqueue", "max_attempts", &fanfarev1.EnqueueRequest{Channel: "a", Group: "b", MaxAttempts: 1001}},
 		{"Work", "start.poll_interval", &fanfarev1.WorkRequest{Action: &fanfarev1.WorkRequest_Start{Start: &fanfarev1.WorkStart{Channel: "a", Group: "b", PollInterval: short}}}},
 		{"ClaimTask", "lease", &fanfarev1.ClaimTaskRequest{TaskId: 1, Lease: short}},

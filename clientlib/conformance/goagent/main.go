@@ -108,6 +108,11 @@ func (a *agent) execute(ctx context.Context, c command) error {
 			until, err := a.client.Revoke(ctx, c.Subject)
 			a.respond(c.ID, map[string]any{"event": "result", "id": c.ID, "until": until.Unix()}, err)
 		})
+	case "enqueue":
+		a.goroutines.Go(func() {
+			task, err := a.client.Enqueue(ctx, c.Channel, c.Group, c.Payload, clientlib.EnqueueOptions{IdempotencyKey: c.IdempotencyKey, UniqueKey: c.UniqueKey})
+			a.respond(c.ID, map[string]any{"event": "result", "id": c.ID, "task_id": strconv.FormatInt(task.ID, 10), "duplicate": task.Duplicate}, err)
+		})
 	case "publish_batch":
 		a.goroutines.Go(func() { a.publishBatch(ctx, c) })
 	case "subscribe":
@@ -364,6 +369,7 @@ type command struct {
 	Subject       string      `json:"subject"`
 	Prefix        string      `json:"prefix"`
 	Group         string      `json:"group"`
+	UniqueKey     string      `json:"unique_key"`
 	HandlerMillis int         `json:"handler_ms"`
 	IgnoreResult  bool        `json:"ignore_result"`
 	Start         start       `json:"start"`

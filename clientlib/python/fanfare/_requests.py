@@ -47,11 +47,21 @@ def frames_in_request(request: object) -> Sequence[pb.FrameInput]:
     return getattr(request, "frames", [])
 
 
+def has_generated_key(request: object) -> bool:
+    if isinstance(request, task_pb2.EnqueueRequest):
+        return request.generated_key
+    return any(frame.generated_key for frame in frames_in_request(request))
+
+
+def _generate_key() -> str:
+    return secrets.token_hex(16)
+
+
 def _frame_to_proto(path: str, frame: FrameInput) -> pb.FrameInput:
     _check_frame(path, frame)
     key = frame.idempotency_key
     if key is None:
-        key = "" if frame.ephemeral else secrets.token_hex(16)
+        key = "" if frame.ephemeral else _generate_key()
     return pb.FrameInput(
         channel=frame.channel,
         scope=frame.scope,
@@ -211,8 +221,10 @@ def enqueue_request(
     delay: float,
     max_attempts: int,
     release_key_on_claim: bool,
+    idempotency_key: Optional[str],
     **text_fields: str,
 ) -> task_pb2.EnqueueRequest:
+    text_fields["idempotency_key"] = _generate_key() if idempotency_key is None else idempotency_key
     for name, value in text_fields.items():
         _check_text(name, value)
     _check_headers("", headers or {})
@@ -224,6 +236,7 @@ def enqueue_request(
         delay=_duration("delay", delay),
         max_attempts=max_attempts,
         release_key_on_claim=release_key_on_claim,
+        generated_key=idempotency_key is None,
         **text_fields,
     )
 

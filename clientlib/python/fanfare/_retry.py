@@ -133,7 +133,7 @@ class RetryState:
         if remaining <= 0:
             raise FanfareError(
                 grpc.StatusCode.DEADLINE_EXCEEDED,
-                "publish retries timed out after 10 minutes; set idempotency_key to retry for longer",
+                "retries timed out after 10 minutes; set idempotency_key to retry for longer",
             )
         return min(seconds, remaining)
 

@@ -69,7 +69,7 @@ class InvalidField(FanfareError):
 
 
 class KeyConflict(FanfareError):
-    """The idempotency key was already used for a different frame, which is stored at ``position``."""
+    """The idempotency key was already used for a different task, or for the different frame at ``position``."""
 
 
 class ExpectationFailed(FanfareError):
@@ -94,8 +94,8 @@ class TaskNotOpen(FanfareError):
 class OutcomeUnknown(FanfareError):
     """The call may or may not have taken effect.
 
-    If the call was a publish, retry it with the same idempotency key, or read the stream
-    to see whether the frame was stored.
+    If the call was a publish or an enqueue, retry it with the same idempotency key. After a
+    publish, you can also read the stream to see whether the frame was stored.
     """
 
 

@@ -17,7 +17,8 @@ class Enqueued:
     """The result of an enqueue.
 
     If ``duplicate`` is true, nothing was stored, and ``task_id`` identifies the unfinished
-    task that has the same unique key.
+    task with the same unique key, or the task of the first call with your idempotency key.
+    With either key, a retry of this call also sets ``duplicate``.
     """
 
     task_id: int

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 import unittest
+from functools import partial
 from typing import Any
 from unittest import mock
 
@@ -16,6 +17,7 @@ from fanfare.errors import from_rpc_error, never_sent
 from fanfare.frames import frame_from_proto
 from fanfare.v1 import fanfare_pb2 as pb
 from fanfare.v1 import fanfare_pb2_grpc as rpc
+from fanfare.v1 import task_pb2, task_pb2_grpc
 
 from .helpers import reject, serve
 
@@ -102,6 +104,24 @@ class PublishTest(unittest.TestCase):
                     publish([replica.target], "k")
                 self.assertIs(type(raised.exception), expected)
                 self.assertEqual([frame.generated_key for frame in replica.frames], [True, False, False])
+
+    def test_enqueue_after_system_suspend_requires_explicit_key(self) -> None:
+        generated: list[bool] = []
+
+        class Tasks(task_pb2_grpc.TaskServiceServicer):
+            def Enqueue(self, request: task_pb2.EnqueueRequest, context: Any) -> task_pb2.EnqueueResponse:
+                generated.append(request.generated_key)
+                if len(generated) < 3:
+                    reject(context, grpc.StatusCode.UNAVAILABLE, "")
+                return task_pb2.EnqueueResponse()
+
+        register = partial(task_pb2_grpc.add_TaskServiceServicer_to_server, Tasks())
+        target = serve(self, rpc.FanfareServiceServicer(), register=register)
+        with Client(target) as client, mock.patch("fanfare._retry.time") as clock:
+            clock.time = lambda: time.time() + 600 * len(generated)
+            self.assertRaises(OutcomeUnknown, client.enqueue, "c", "g", b"")
+            client.enqueue("c", "g", b"", idempotency_key="k")
+        self.assertEqual(generated, [True, False, False])
 
 
 class SenderTest(unittest.TestCase):

@@ -144,7 +144,7 @@ class ThreadedTest(unittest.TestCase):
         self.enqueue()
         self.proxy.drop_responses = True
         threading.Thread(target=cut_after_commit).start()
-        self.assertRaises(OutcomeUnknown, self.enqueue)
+        self.assertRaises(OutcomeUnknown, self.enqueue, idempotency_key="")
         self.assertEqual(len(self.stored_tasks()), 2)
 
     def test_concurrency(self) -> None:

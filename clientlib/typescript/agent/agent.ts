@@ -31,6 +31,7 @@ interface Command extends FrameCommand {
   subject: string;
   prefix: string;
   group: string;
+  unique_key?: string;
   handler_ms?: number;
   tokens?: boolean | string[];
   token?: string;
@@ -107,6 +108,12 @@ async function run(command: Command): Promise<void> {
     case 'seal_stream':
       emit('result', command.id, { last: await requireClient().sealStream(stream) });
       break;
+    case 'enqueue': {
+      const keys = { idempotencyKey: command.idempotency_key || undefined, uniqueKey: command.unique_key };
+      const { taskId, duplicate } = await requireClient().enqueue(command.channel, command.group, Buffer.from(command.payload, 'base64'), keys);
+      emit('result', command.id, { task_id: String(taskId), duplicate });
+      break;
+    }
     case 'revoke':
       emit('result', command.id, { until: (await requireClient().revoke(command.subject)).getTime() / 1000 });
       break;

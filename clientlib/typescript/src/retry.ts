@@ -99,7 +99,7 @@ export function sleep(milliseconds: number, signal: AbortSignal): Promise<void> 
 }
 
 // The server keeps a generated idempotency key for 15 minutes, after which a retry could
-// store the frame again. Retries stop after 10 minutes to leave a safety margin.
+// store the frame or task again. Retries stop after 10 minutes to leave a safety margin.
 export const generatedKeyRetryMs = 600_000;
 
 /** Returns a function that throws once generatedKeyRetryMs has elapsed since its creation. */
@@ -110,7 +110,7 @@ function createKeyExpiryCheck(): () => void {
   const wall = Date.now();
   return () => {
     if (Math.max(performance.now() - monotonic, Date.now() - wall) >= generatedKeyRetryMs) {
-      throw new FanfareError('DEADLINE_EXCEEDED', 'publish retries timed out after 10 minutes; set idempotencyKey to retry for longer');
+      throw new FanfareError('DEADLINE_EXCEEDED', 'retries timed out after 10 minutes; set idempotencyKey to retry for longer');
     }
   };
 }

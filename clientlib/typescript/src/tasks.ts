@@ -1,3 +1,5 @@
+import { randomUUID } from 'node:crypto';
+
 import { create } from '@bufbuild/protobuf';
 import { durationFromMs, timestampDate, type Duration } from '@bufbuild/protobuf/wkt';
 
@@ -46,6 +48,12 @@ export interface EnqueueOptions extends RequestOptions {
   delay?: number | undefined;
   /** The number of failures after which the task is dead (no longer retried), 1 to 1,000. Default 10. */
   maxAttempts?: number | undefined;
+  /**
+   * Stores one task for all calls with this key, channel and group within 24 hours, even if the task has
+   * finished. A call with different content rejects with `KEY_CONFLICT`. By default, the call gets a
+   * random key, and is retried for at most 10 minutes. Pass `''` for no key.
+   */
+  idempotencyKey?: string | undefined;
   /** Prevents duplicates: the task is not enqueued if the group has a waiting or running task with this key. */
   uniqueKey?: string | undefined;
   /** Frees `uniqueKey`, which must be set, when the task is first claimed, so that a later enqueue stores a new task. Default false. */
@@ -56,7 +64,10 @@ export interface EnqueueOptions extends RequestOptions {
 export interface Enqueued {
   /** The ID of the new task or, for a duplicate, of the existing task. */
   readonly taskId: bigint;
-  /** True if an unfinished task has the same unique key and nothing was stored. */
+  /**
+   * True if nothing was stored, because `uniqueKey` is in use or `idempotencyKey` was already used.
+   * With either key, a retry of this call also sets it.
+   */
   readonly duplicate: boolean;
 }
 
@@ -106,17 +117,20 @@ export function toDuration(field: string, milliseconds = 0): Duration {
 }
 
 export function enqueueRequest(channel: string, group: string, payload: Uint8Array | string, options: EnqueueOptions): EnqueueRequest {
-  const { contentType = '', headers, uniqueKey = '', releaseKeyOnClaim = false, maxAttempts = 0 } = options;
+  const { contentType = '', headers, idempotencyKey, uniqueKey = '', releaseKeyOnClaim = false, maxAttempts = 0 } = options;
   if (payload === undefined) {
     throw invalidField('payload', "is missing; enqueue takes a channel, a group and a payload, which may be ''");
   }
   checkText('channel', channel);
   checkText('group', group);
   checkText('content_type', contentType);
+  checkText('idempotency_key', idempotencyKey);
   checkText('unique_key', uniqueKey);
   checkHeaders('headers', headers);
   return create(EnqueueRequestSchema, {
     channel, group, contentType, uniqueKey, releaseKeyOnClaim, maxAttempts,
+    idempotencyKey: idempotencyKey ?? randomUUID(),
+    generatedKey: idempotencyKey == null,
     payload: toBytes(payload, 'payload'),
     headers: withoutSender(headers),
     delay: toDuration('delay', options.delay),

@@ -1,6 +1,8 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
+import { create } from '@bufbuild/protobuf';
+import { EnqueueResponseSchema } from '@fanfare/client/protocol';
 import { Metadata, status } from '@grpc/grpc-js';
 
 import { collect, closed, frames, subscribed } from './scripted-server.js';
@@ -163,5 +165,15 @@ test('stops retrying after 10 minutes if the idempotency key was generated, but 
   t.mock.method(performance, 'now', () => 600_000 * generatedKeyFlags.length);
   await assert.rejects(client.publish({ channel: 'c' }), { reason: 'OUTCOME_UNKNOWN' });
   await client.publish({ channel: 'c', idempotencyKey: 'k' });
+  assert.deepEqual(generatedKeyFlags, [true, false, false]);
+});
+
+test('the 10-minute limit also applies to an enqueue', async (t) => {
+  const generatedKeyFlags: boolean[] = [];
+  const client = newClient(t, await serve(t, { enqueue: (call, done) =>
+    generatedKeyFlags.push(call.request.generatedKey) < 3 ? done({ code: status.UNAVAILABLE }) : done(null, create(EnqueueResponseSchema)) }));
+  t.mock.method(performance, 'now', () => 600_000 * generatedKeyFlags.length);
+  await assert.rejects(client.enqueue('c', 'g', ''), { reason: 'OUTCOME_UNKNOWN' });
+  await client.enqueue('c', 'g', '', { idempotencyKey: 'k' });
   assert.deepEqual(generatedKeyFlags, [true, false, false]);
 });

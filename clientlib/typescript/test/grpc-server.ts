@@ -1,7 +1,7 @@
 import type { TestContext } from 'node:test';
 
 import { create } from '@bufbuild/protobuf';
-import { fanfareServiceDefinition, PublishResponseSchema, taskServiceDefinition, type PublishPipelineRequest, type PublishPipelineResponse, type PublishRequest, type PublishResponse, type SubscribeRequest, type SubscribeResponse, type WorkRequest, type WorkResponse } from '@fanfare/client/protocol';
+import { fanfareServiceDefinition, PublishResponseSchema, taskServiceDefinition, type EnqueueRequest, type EnqueueResponse, type PublishPipelineRequest, type PublishPipelineResponse, type PublishRequest, type PublishResponse, type SubscribeRequest, type SubscribeResponse, type WorkRequest, type WorkResponse } from '@fanfare/client/protocol';
 import { Server, ServerCredentials, type sendUnaryData, type ServerDuplexStream, type ServerOptions, type ServerUnaryCall, type ServerWritableStream } from '@grpc/grpc-js';
 
 export type SubscribeCall = ServerWritableStream<SubscribeRequest, SubscribeResponse>;
@@ -13,6 +13,7 @@ export interface Handlers {
   subscribe?(call: SubscribeCall): void;
   publishPipeline?(call: ServerDuplexStream<PublishPipelineRequest, PublishPipelineResponse>): void;
   publish?(call: PublishCall, done: sendUnaryData<PublishResponse>): void;
+  enqueue?(call: ServerUnaryCall<EnqueueRequest, EnqueueResponse>, done: sendUnaryData<EnqueueResponse>): void;
   work?(call: WorkCall): void;
   /** Handles Health/Check, with encoded messages. */
   check?(call: ServerUnaryCall<Buffer, Buffer>, done: sendUnaryData<Buffer>): void;

@@ -109,11 +109,11 @@ test('rejects invalid options', async (t) => {
   await assert.rejects(work({ lease: 1 }), { reason: 'INVALID_FIELD' });
 });
 
-test('does not resend an enqueue whose outcome is unknown', async (t) => {
+test('does not resend an enqueue without a key whose outcome is unknown', async (t) => {
   const { proxy, enqueue, waitForStates } = await setUp(t);
   await enqueue();
   proxy.dropResponses();
-  const rejected = assert.rejects(enqueue(), { reason: 'OUTCOME_UNKNOWN' });
+  const rejected = assert.rejects(enqueue({ idempotencyKey: '' }), { reason: 'OUTCOME_UNKNOWN' });
   await waitForStates('WAITING 0', 'WAITING 0');
   proxy.cut();
   await rejected;

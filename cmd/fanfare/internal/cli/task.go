@@ -75,7 +75,8 @@ func (p *program) taskEnqueueCommand() *cobra.Command {
 		Long: `Enqueue a task and print its ID once it is committed. The payload comes from
 --data, --file or standard input.`,
 		Example: `  fanfare task enqueue mail senders --data ann@example.com
-  fanfare task enqueue mail reminders --data ann@example.com --delay 2d --unique-key ann`,
+  fanfare task enqueue mail reminders --data ann@example.com --delay 2d --unique-key ann
+  fanfare task enqueue mail receipts --data 4711 --idempotency-key order-4711  # safe to retry`,
 		Args: withPayloadHint(validateGroupArgs),
 		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			request, err := o.buildRequest(args[0], args[1])
@@ -97,6 +98,7 @@ func (p *program) taskEnqueueCommand() *cobra.Command {
 	f.StringArrayVar(&o.headers, "header", nil, "add the header `NAME=VALUE` (repeatable)")
 	f.StringVar(&o.delay, "delay", "", "postpone the first attempt by `DURATION`, up to 365d")
 	f.IntVar(&o.task.MaxAttempts, "max-attempts", backlog.DefaultMaxAttempts, "number of attempts before the task fails permanently, up to 1000")
+	f.StringVar(&o.task.IdempotencyKey, "idempotency-key", "", "if the group has seen this `KEY`, store nothing and print the first task's ID, even if it has finished")
 	f.StringVar(&o.task.UniqueKey, "unique-key", "", "if a waiting or running task of the group has this `KEY`, store nothing and print that task's ID")
 	f.BoolVar(&o.task.ReleaseKeyOnClaim, "release-key-on-claim", false, "free the unique key when the task is claimed, so that a later enqueue stores a new task")
 	f.BoolVar(&o.json, "json", false, "print the result as a JSON object")
@@ -119,6 +121,7 @@ func (o *enqueueOptions) buildRequest(channel, group string) (_ *fanfarev1.Enque
 	return &fanfarev1.EnqueueRequest{
 		Channel: channel, Group: group, ContentType: t.ContentType, Headers: t.Headers,
 		Delay: durationpb.New(t.Delay), MaxAttempts: uint32(t.MaxAttempts), UniqueKey: t.UniqueKey, ReleaseKeyOnClaim: t.ReleaseKeyOnClaim,
+		IdempotencyKey: t.IdempotencyKey,
 	}, usageErrorFromLimitError(t.Validate(math.MaxInt), fieldFlags)
 }
 
@@ -128,8 +131,11 @@ func (p *program) enqueue(ctx context.Context, o *enqueueOptions, request *fanfa
 		response, err = fanfarev1.NewTaskServiceClient(conn).Enqueue(ctx, request)
 		return err
 	})
+	if err != nil && request.GetIdempotencyKey() != "" {
+		return withRetryAdvice(err, "the task may have been stored; it is safe to retry with the same --idempotency-key")
+	}
 	if err != nil {
-		return withRetryAdvice(err, "the task may have been stored; check fanfare task list before retrying")
+		return withRetryAdvice(err, "the task may have been stored; a retry could store it twice (use --idempotency-key to make retries safe)")
 	}
 	// If standard output is a closed pipe, SIGPIPE would kill the process before it could
 	// report the stored task's ID on standard error.

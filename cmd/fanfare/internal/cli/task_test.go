@@ -22,3 +22,14 @@ func TestTask_ManageTasks(t *testing.T) {
 	s.run("task cancel 99").expectError(exitFailed, "TASK_NOT_FOUND")
 	s.run("task enqueue jobs emails --release-key-on-claim").expectError(exitUsage, "--release-key-on-claim requires a unique key")
 }
+
+func TestTask_IdempotencyKey(t *testing.T) {
+	t.Parallel()
+	s := startServer(t)
+	const enqueue = "task enqueue mail receipts --idempotency-key order-1 --data"
+	require.Equal(t, "1\n", s.mustRun(enqueue, "a"))
+	s.mustRun("task cancel 1")
+	require.Equal(t, "1\n", s.run(enqueue, "a").expect(exitOK, "duplicate key").stdout)
+	s.run(enqueue, "b").expectError(exitFailed, "KEY_CONFLICT")
+	s.run("task enqueue mail receipts --idempotency-key", "a\tb").expectError(exitUsage, "--idempotency-key")
+}

@@ -43,8 +43,8 @@ const (
 	// ABORTED: the stream's head is not the expected one. The metadata entry "head" holds
 	// the actual position. Read the new frames before publishing again.
 	ErrorReason_ERROR_REASON_EXPECTATION_FAILED ErrorReason = 3
-	// UNKNOWN: the operation may or may not have taken effect. A publish can safely be
-	// retried with the same idempotency key. Otherwise, check the current state first.
+	// UNKNOWN: the operation may or may not have taken effect. A publish or an enqueue can
+	// safely be retried with the same idempotency key. Otherwise, check the current state first.
 	ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN ErrorReason = 4
 	// UNAVAILABLE: the store is unreachable or could not commit. Nothing was stored. Retry
 	// after the RetryInfo delay.

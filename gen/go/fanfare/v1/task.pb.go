@@ -332,8 +332,19 @@ type EnqueueRequest struct {
 	// that key stores a new task. The two tasks can run at the same time. Requires unique_key.
 	// Ignored for a duplicate: the existing task keeps its own setting.
 	ReleaseKeyOnClaim bool `protobuf:"varint,9,opt,name=release_key_on_claim,json=releaseKeyOnClaim,proto3" json:"release_key_on_claim,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Makes retries safe. If the key was already used in this channel and group, nothing is
+	// stored and the response has the first call's task ID, even if that task has finished.
+	// Reusing a key with a different payload, content type or headers fails with
+	// ALREADY_EXISTS (KEY_CONFLICT). The comparison ignores the headers traceparent, tracestate
+	// and baggage. Keys are kept for 24 hours by default.
+	// 0 to 255 bytes of UTF-8 without control characters; empty means no key.
+	IdempotencyKey string `protobuf:"bytes,10,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
+	// True if the client generated idempotency_key only for its own retries. The server then
+	// keeps the key for 15 minutes, so the client must stop resending the request 10 minutes
+	// after its first attempt. Ignored if idempotency_key is empty.
+	GeneratedKey  bool `protobuf:"varint,11,opt,name=generated_key,json=generatedKey,proto3" json:"generated_key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *EnqueueRequest) Reset() {
@@ -429,12 +440,28 @@ func (x *EnqueueRequest) GetReleaseKeyOnClaim() bool {
 	return false
 }
 
+func (x *EnqueueRequest) GetIdempotencyKey() string {
+	if x != nil {
+		return x.IdempotencyKey
+	}
+	return ""
+}
+
+func (x *EnqueueRequest) GetGeneratedKey() bool {
+	if x != nil {
+		return x.GeneratedKey
+	}
+	return false
+}
+
 // EnqueueResponse is the response from Enqueue.
 type EnqueueResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The ID of the new task or, for a duplicate, of the existing task.
 	TaskId int64 `protobuf:"varint,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
-	// True if an unfinished task has the same unique key and nothing was stored.
+	// True if nothing was stored, because an unfinished task has the same unique key or the
+	// idempotency key was already used. A retry with a generated key and no unique key gets
+	// false, like the first attempt.
 	Duplicate     bool `protobuf:"varint,2,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2121,7 +2148,7 @@ const file_fanfare_v1_task_proto_rawDesc = "" +
 	"\tTaskClaim\x12$\n" +
 	"\x04task\x18\x01 \x01(\v2\x10.fanfare.v1.TaskR\x04task\x12\x1f\n" +
 	"\vlease_token\x18\x02 \x01(\tR\n" +
-	"leaseToken\"\xa0\x03\n" +
+	"leaseToken\"\xee\x03\n" +
 	"\x0eEnqueueRequest\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x18\n" +
@@ -2132,7 +2159,10 @@ const file_fanfare_v1_task_proto_rawDesc = "" +
 	"\fmax_attempts\x18\a \x01(\rR\vmaxAttempts\x12\x1d\n" +
 	"\n" +
 	"unique_key\x18\b \x01(\tR\tuniqueKey\x12/\n" +
-	"\x14release_key_on_claim\x18\t \x01(\bR\x11releaseKeyOnClaim\x1a:\n" +
+	"\x14release_key_on_claim\x18\t \x01(\bR\x11releaseKeyOnClaim\x12'\n" +
+	"\x0fidempotency_key\x18\n" +
+	" \x01(\tR\x0eidempotencyKey\x12#\n" +
+	"\rgenerated_key\x18\v \x01(\bR\fgeneratedKey\x1a:\n" +
 	"\fHeadersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"H\n" +

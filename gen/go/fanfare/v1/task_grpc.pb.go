@@ -52,7 +52,7 @@ const (
 type TaskServiceClient interface {
 	// Enqueue stores a task and returns after the commit. It needs the enqueue permission.
 	// If the call fails with UNKNOWN (OUTCOME_UNKNOWN), the task may or may not have been
-	// stored.
+	// stored. It is safe to retry if it has an idempotency key.
 	Enqueue(ctx context.Context, in *EnqueueRequest, opts ...grpc.CallOption) (*EnqueueResponse, error)
 	// Work delivers a group's tasks to a worker. It needs the work permission.
 	//
@@ -225,7 +225,7 @@ func (c *taskServiceClient) CancelTask(ctx context.Context, in *CancelTaskReques
 type TaskServiceServer interface {
 	// Enqueue stores a task and returns after the commit. It needs the enqueue permission.
 	// If the call fails with UNKNOWN (OUTCOME_UNKNOWN), the task may or may not have been
-	// stored.
+	// stored. It is safe to retry if it has an idempotency key.
 	Enqueue(context.Context, *EnqueueRequest) (*EnqueueResponse, error)
 	// Work delivers a group's tasks to a worker. It needs the work permission.
 	//

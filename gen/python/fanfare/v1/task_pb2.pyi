@@ -75,7 +75,7 @@ class TaskClaim(_message.Message):
     def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., lease_token: _Optional[str] = ...) -> None: ...
 
 class EnqueueRequest(_message.Message):
-    __slots__ = ("channel", "group", "payload", "content_type", "headers", "delay", "max_attempts", "unique_key", "release_key_on_claim")
+    __slots__ = ("channel", "group", "payload", "content_type", "headers", "delay", "max_attempts", "unique_key", "release_key_on_claim", "idempotency_key", "generated_key")
     class HeadersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -92,6 +92,8 @@ class EnqueueRequest(_message.Message):
     MAX_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     UNIQUE_KEY_FIELD_NUMBER: _ClassVar[int]
     RELEASE_KEY_ON_CLAIM_FIELD_NUMBER: _ClassVar[int]
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _ClassVar[int]
+    GENERATED_KEY_FIELD_NUMBER: _ClassVar[int]
     channel: str
     group: str
     payload: bytes
@@ -101,7 +103,9 @@ class EnqueueRequest(_message.Message):
     max_attempts: int
     unique_key: str
     release_key_on_claim: bool
-    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_attempts: _Optional[int] = ..., unique_key: _Optional[str] = ..., release_key_on_claim: bool = ...) -> None: ...
+    idempotency_key: str
+    generated_key: bool
+    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_attempts: _Optional[int] = ..., unique_key: _Optional[str] = ..., release_key_on_claim: bool = ..., idempotency_key: _Optional[str] = ..., generated_key: bool = ...) -> None: ...
 
 class EnqueueResponse(_message.Message):
     __slots__ = ("task_id", "duplicate")

@@ -120,7 +120,7 @@ class TaskServiceServicer(object):
     def Enqueue(self, request, context):
         """Enqueue stores a task and returns after the commit. It needs the enqueue permission.
         If the call fails with UNKNOWN (OUTCOME_UNKNOWN), the task may or may not have been
-        stored.
+        stored. It is safe to retry if it has an idempotency key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

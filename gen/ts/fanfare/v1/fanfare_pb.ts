@@ -2946,8 +2946,8 @@ export enum ErrorReason {
   EXPECTATION_FAILED = 3,
 
   /**
-   * UNKNOWN: the operation may or may not have taken effect. A publish can safely be
-   * retried with the same idempotency key. Otherwise, check the current state first.
+   * UNKNOWN: the operation may or may not have taken effect. A publish or an enqueue can
+   * safely be retried with the same idempotency key. Otherwise, check the current state first.
    *
    * @generated from enum value: ERROR_REASON_OUTCOME_UNKNOWN = 4;
    */
