@@ -75,17 +75,8 @@ func positionError(s string) error {
 	return fmt.Errorf("invalid position %q: expected EPOCH-SEQUENCE, two decimal numbers below 2^63 without leading zeros", s)
 }
 
+// parseDecimal parses a 63-bit number without leading zeros. ParseUint rejects signs.
 func parseDecimal(s string) (uint64, bool) {
-	const maxDigits = 19 // the length of MaxPositionValue in decimal
-	if s == "" || len(s) > maxDigits || (len(s) > 1 && s[0] == '0') {
-		return 0, false
-	}
-	var n uint64
-	for i := range len(s) {
-		if s[i] < '0' || s[i] > '9' {
-			return 0, false
-		}
-		n = n*10 + uint64(s[i]-'0')
-	}
-	return n, n <= MaxPositionValue
+	n, err := strconv.ParseUint(s, 10, 63)
+	return n, err == nil && (s == "0" || s[0] != '0')
 }

@@ -2,10 +2,10 @@ package clientlib
 
 import (
 	"context"
-	"math/rand/v2"
 	"sync"
 	"time"
 
+	"github.com/cenkalti/backoff/v7"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
@@ -19,10 +19,11 @@ const (
 	// readyService is the health service for readiness. stableService is SERVING after 10 s of
 	// unbroken readiness.
 	readyService, stableService = "", "stable"
-	// The wait before each check starts at firstCheckDelay and doubles up to maxCheckDelay. Jitter
-	// takes off up to a third.
-	firstCheckDelay = 3 * time.Second
-	maxCheckDelay   = 30 * time.Second
+	// The wait before each check starts at firstCheckDelay and doubles up to maxCheckDelay. Each
+	// wait varies by checkJitter, so the first is 2 to 3 s, and the longest 20 to 30 s.
+	firstCheckDelay = 2500 * time.Millisecond
+	maxCheckDelay   = 25 * time.Second
+	checkJitter     = 0.2
 	checkTimeout    = 2 * time.Second
 	// slowResponse is how long a request may go unanswered before its replica is suspected. A
 	// replica whose database has stopped responding takes up to a minute to fail the request.
@@ -150,15 +151,15 @@ func (s *replicaSearches) removeLocked(search *replicaSearch) {
 // returns that replica's address. It returns false when ctx is done.
 func (c *Client) findReplacement(ctx context.Context, suspected *readyReplica) (address string, ok bool) {
 	replicas := suspected.replicas
-	for delay := firstCheckDelay; sleep(ctx, delay-rand.N(delay/3)); {
-		delay = min(2*delay, maxCheckDelay)
+	delays := backoff.ExponentialBackOff{InitialInterval: firstCheckDelay, RandomizationFactor: checkJitter, Multiplier: 2, MaxInterval: maxCheckDelay}
+	for sleep(ctx, delays.NextBackOff()) {
 		other, ok := replicas.randomOther(suspected.address)
 		if !ok {
 			replicas.reconnectAll()
 			continue
 		}
 		if c.isServing(ctx, suspected.address, readyService) || ctx.Err() != nil {
-			delay = firstCheckDelay // a slow request must not delay the reaction to a later fault
+			delays.Reset() // a slow request must not delay the reaction to a later fault
 			continue
 		}
 		replicas.startCooldown(suspected.address)

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net/http"
 	"strconv"
-	"strings"
 	"time"
 
 	"google.golang.org/grpc/status"
@@ -136,7 +135,7 @@ func (s *Server) healthzWarnings() []Warning {
 			fmt.Sprintf("the PostgreSQL notification queue is %.0f%% full, and every publish will fail at 100%%; %s", 100*usage, queueRemedy)})
 	}
 	if f := s.lastPublishFailure.Load(); f != nil && time.Since(f.at) < publishFailureTTL {
-		warnings = append(warnings, Warning{strings.TrimPrefix(f.reason.String(), "ERROR_REASON_"),
+		warnings = append(warnings, Warning{reasonName(f.reason),
 			fmt.Sprintf("the latest publish failed %s ago because %s", time.Since(f.at).Round(time.Second), publishFailureAdvice[f.reason])})
 	}
 	return warnings
@@ -238,7 +237,7 @@ func (s *Server) healthzHub() healthzHub {
 func (s *Server) serveHealthz(w http.ResponseWriter, _ *http.Request) {
 	state := s.health.current()
 	document := s.buildHealthz(&state)
-	writeJSON(w, document.HTTPStatus(), document)
+	WriteHealthJSON(w, document.HTTPStatus(), document)
 }
 
 func (s *Server) buildHealthz(state *healthState) healthz {
@@ -271,12 +270,13 @@ func (s *Server) buildHealthz(state *healthState) healthz {
 func healthzTime(t time.Time) time.Time { return t.UTC().Truncate(time.Millisecond) }
 
 func serveLivez(w http.ResponseWriter, _ *http.Request) {
-	writeJSON(w, http.StatusOK, struct {
+	WriteHealthJSON(w, http.StatusOK, struct {
 		Status string `json:"status"`
 	}{"alive"})
 }
 
-func writeJSON(w http.ResponseWriter, status int, document any) {
+// WriteHealthJSON sends the response of a replica's or an edge's health endpoint.
+func WriteHealthJSON(w http.ResponseWriter, status int, document any) {
 	body, err := json.MarshalIndent(document, "", "  ")
 	if err != nil {
 		// This happens only for times after the year 9999.
@@ -285,6 +285,7 @@ func writeJSON(w http.ResponseWriter, status int, document any) {
 	}
 	body = append(body, '\n')
 	w.Header().Set("Content-Type", "application/json")
+	w.Header().Set("Cache-Control", "no-store")
 	// Set explicitly so that HEAD responses include it.
 	w.Header().Set("Content-Length", strconv.Itoa(len(body)))
 	w.WriteHeader(status)

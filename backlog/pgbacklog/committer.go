@@ -1,6 +1,7 @@
 package pgbacklog
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"sync"
@@ -56,16 +57,16 @@ type committerConfig struct {
 }
 
 func (c committerConfig) withDefaults() committerConfig {
-	setDefault(&c.Schema, DefaultSchema)
-	setDefault(&c.MaxBatchFrames, 512)
-	setDefault(&c.MaxBatchBytes, 1<<20)
-	setDefault(&c.MaxQueuedFrames, 10_000)
-	setDefault(&c.MaxQueuedBytes, 64<<20)
-	setDefault(&c.Lanes, 8)
-	setDefault(&c.BatchConns, 4)
-	setDefault(&c.ConnectTimeout, 5*time.Second)
-	setDefault(&c.TxTimeout, 30*time.Second)
-	setDefault(&c.RetryTimeout, 30*time.Second)
+	c.Schema = cmp.Or(c.Schema, DefaultSchema)
+	c.MaxBatchFrames = cmp.Or(c.MaxBatchFrames, 512)
+	c.MaxBatchBytes = cmp.Or(c.MaxBatchBytes, 1<<20)
+	c.MaxQueuedFrames = cmp.Or(c.MaxQueuedFrames, 10_000)
+	c.MaxQueuedBytes = cmp.Or(c.MaxQueuedBytes, 64<<20)
+	c.Lanes = cmp.Or(c.Lanes, 8)
+	c.BatchConns = cmp.Or(c.BatchConns, 4)
+	c.ConnectTimeout = cmp.Or(c.ConnectTimeout, 5*time.Second)
+	c.TxTimeout = cmp.Or(c.TxTimeout, 30*time.Second)
+	c.RetryTimeout = cmp.Or(c.RetryTimeout, 30*time.Second)
 	return c
 }
 

@@ -113,20 +113,20 @@ type Config struct {
 
 // withDefaults returns c with every zero value replaced by its default.
 func (c Config) withDefaults() Config {
-	setDefault(&c.Schema, DefaultSchema)
-	setDefault(&c.Replicas, 1)
-	setDefault(&c.MaxQueuedFrames, 10_000)
-	setDefault(&c.MaxQueuedBytes, 64<<20)
-	setDefault(&c.LoadConns, 2)
+	c.Schema = cmp.Or(c.Schema, DefaultSchema)
+	c.Replicas = cmp.Or(c.Replicas, 1)
+	c.MaxQueuedFrames = cmp.Or(c.MaxQueuedFrames, 10_000)
+	c.MaxQueuedBytes = cmp.Or(c.MaxQueuedBytes, 64<<20)
+	c.LoadConns = cmp.Or(c.LoadConns, 2)
 	spare := max(cmp.Or(c.Connections, DefaultConnections), MinConnections) - Config{LoadConns: 2}.maxConnections()
-	setDefault(&c.BatchConns, spare/4)
-	setDefault(&c.PageConns, spare/4)
+	c.BatchConns = cmp.Or(c.BatchConns, spare/4)
+	c.PageConns = cmp.Or(c.PageConns, spare/4)
 	remaining := spare - 2*(spare/4)
 	c.shortPageConns = min(1, remaining-minLanes)
-	setDefault(&c.Lanes, remaining-c.shortPageConns)
-	setDefault(&c.ConnectTimeout, 5*time.Second)
-	setDefault(&c.JanitorInterval, 5*time.Second)
-	setDefault(&c.PresenceLease, backlog.DefaultPresenceLease)
+	c.Lanes = cmp.Or(c.Lanes, remaining-c.shortPageConns)
+	c.ConnectTimeout = cmp.Or(c.ConnectTimeout, 5*time.Second)
+	c.JanitorInterval = cmp.Or(c.JanitorInterval, 5*time.Second)
+	c.PresenceLease = cmp.Or(c.PresenceLease, backlog.DefaultPresenceLease)
 	if c.Logger == nil {
 		c.Logger = slog.Default()
 	}
@@ -137,13 +137,6 @@ func (c Config) withDefaults() Config {
 func (c Config) ForLocalServer() Config {
 	c.Lanes, c.BatchConns, c.LoadConns, c.PageConns = minLanes, 1, 1, 2
 	return c
-}
-
-func setDefault[T comparable](field *T, value T) {
-	var zero T
-	if *field == zero {
-		*field = value
-	}
 }
 
 // validate checks the fields after withDefaults.
@@ -284,8 +277,7 @@ func applicationName(purpose, instance string) string {
 func urlError(url string, err error) error {
 	const advice = "database URL cannot be parsed; expected postgres://USER:PASSWORD@HOST:PORT/DATABASE, with special characters of the password percent-encoded"
 	reason := errors.Unwrap(err)
-	isURL := strings.HasPrefix(url, "postgres://") || strings.HasPrefix(url, "postgresql://")
-	if reason == nil || !isURL {
+	if reason == nil || !pgurl.IsURL(url) {
 		return errors.New(advice)
 	}
 	if errors.As(reason, new(*fs.PathError)) {

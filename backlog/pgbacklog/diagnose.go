@@ -86,9 +86,9 @@ const (
 func Diagnose(ctx context.Context, cfg DiagnoseConfig) ([]Finding, error) {
 	expectedReplicas := cfg.Store.Replicas
 	cfg.Store = cfg.Store.withDefaults()
-	setDefault(&cfg.Timeout, DefaultCheckTimeout)
-	setDefault(&cfg.MaxSnapshotAge, DefaultMaxSnapshotAge)
-	setDefault(&cfg.largeFramesBytes, 1<<30)
+	cfg.Timeout = cmp.Or(cfg.Timeout, DefaultCheckTimeout)
+	cfg.MaxSnapshotAge = cmp.Or(cfg.MaxSnapshotAge, DefaultMaxSnapshotAge)
+	cfg.largeFramesBytes = cmp.Or(cfg.largeFramesBytes, 1<<30)
 	if err := cfg.Store.validate(); err != nil {
 		return nil, err
 	}

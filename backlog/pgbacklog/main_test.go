@@ -222,8 +222,8 @@ func openStoreOn(t testing.TB, cfg Config, tune ...func(*committerConfig)) *test
 	t.Helper()
 	cfg.Logger = cmp.Or(cfg.Logger, discardLogger)
 	cfg.JanitorInterval = 1000 * time.Hour
-	setDefault(&cfg.PresenceLease, 1000*time.Hour)
-	setDefault(&cfg.ConnectTimeout, testenv.Timeout)
+	cfg.PresenceLease = cmp.Or(cfg.PresenceLease, 1000*time.Hour)
+	cfg.ConnectTimeout = cmp.Or(cfg.ConnectTimeout, testenv.Timeout)
 	store, err := Open(t.Context(), cfg)
 	require.NoError(t, err)
 	for _, f := range tune {

@@ -6,11 +6,11 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/cenkalti/backoff/v7"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgtype/zeronull"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -408,12 +408,16 @@ func (*taskBatcher[In, Out]) setError(batch []*taskRequest[In, Out], err error) 
 // retryWhileLocked repeats attempt while it returns errTaskLocked, until RetryTimeout
 // after start. It holds no connection between attempts.
 func (s *Store) retryWhileLocked(ctx context.Context, start time.Time, attempt func() error) error {
-	for delay := 2 * time.Millisecond; ; delay = min(2*delay, maxLockRetryDelay) {
+	// The delays vary by a third, so the first is at most 2 ms, and none exceeds maxLockRetryDelay.
+	retry := backoff.ExponentialBackOff{
+		InitialInterval: 1500 * time.Microsecond, RandomizationFactor: 1.0 / 3, Multiplier: 2, MaxInterval: maxLockRetryDelay * 3 / 4,
+	}
+	for {
 		err := attempt()
 		if !errors.Is(err, errTaskLocked) || time.Since(start) > s.committer.cfg.RetryTimeout {
 			return err
 		}
-		if !wait.Sleep(ctx, delay-rand.N(delay/2)) {
+		if !wait.Sleep(ctx, retry.NextBackOff()) {
 			return ctx.Err()
 		}
 	}

@@ -13,6 +13,11 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 )
 
+// IsURL reports whether a connection string is a URL, as opposed to keywords and values.
+func IsURL(connString string) bool {
+	return strings.HasPrefix(connString, "postgres://") || strings.HasPrefix(connString, "postgresql://")
+}
+
 // extraAt matches a URL with an "@" that neither ends the user information nor is in a parameter's value.
 var extraAt = regexp.MustCompile(`^postgres(ql)?://[^@/]*[@/]([^?]*|[^?]*\?[^=]*)@`)
 

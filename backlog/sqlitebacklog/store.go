@@ -1,6 +1,7 @@
 package sqlitebacklog
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"errors"
@@ -174,25 +175,18 @@ type Config struct {
 }
 
 func (c Config) withDefaults() Config {
-	setDefault(&c.MaxBatchFrames, 512)
-	setDefault(&c.MaxBatchBytes, 1<<20)
-	setDefault(&c.MaxQueuedFrames, 10_000)
-	setDefault(&c.MaxQueuedBytes, 64<<20)
-	setDefault(&c.MaxBusQueueBytes, 16<<20)
-	setDefault(&c.ReadConns, 4)
-	setDefault(&c.JanitorInterval, 10*time.Second)
-	setDefault(&c.PresenceLease, backlog.DefaultPresenceLease)
+	c.MaxBatchFrames = cmp.Or(c.MaxBatchFrames, 512)
+	c.MaxBatchBytes = cmp.Or(c.MaxBatchBytes, 1<<20)
+	c.MaxQueuedFrames = cmp.Or(c.MaxQueuedFrames, 10_000)
+	c.MaxQueuedBytes = cmp.Or(c.MaxQueuedBytes, 64<<20)
+	c.MaxBusQueueBytes = cmp.Or(c.MaxBusQueueBytes, 16<<20)
+	c.ReadConns = cmp.Or(c.ReadConns, 4)
+	c.JanitorInterval = cmp.Or(c.JanitorInterval, 10*time.Second)
+	c.PresenceLease = cmp.Or(c.PresenceLease, backlog.DefaultPresenceLease)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
 	return c
-}
-
-func setDefault[T comparable](field *T, value T) {
-	var zero T
-	if *field == zero {
-		*field = value
-	}
 }
 
 // validate must be called after withDefaults.

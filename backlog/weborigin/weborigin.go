@@ -1,4 +1,5 @@
-// Package weborigin converts allowed origins to the form that browsers send.
+// Package weborigin converts allowed origins to the form that browsers send, and recognizes
+// loopback hosts.
 //
 // This package is not part of the supported Go API and may change in any release.
 package weborigin
@@ -52,4 +53,11 @@ func Normalize(origin string) (string, bool) {
 	}
 	origin = u.Scheme + "://" + host
 	return origin, pattern.MatchString(origin)
+}
+
+// IsLoopbackHost reports whether host, which has no port or brackets, is localhost or a loopback
+// address. It does not resolve names.
+func IsLoopbackHost(host string) bool {
+	address, err := netip.ParseAddr(host)
+	return err == nil && address.Unmap().IsLoopback() || strings.EqualFold(host, "localhost")
 }

@@ -3,7 +3,6 @@ package app
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -391,19 +390,10 @@ func (e *edge) healthHandler() http.Handler {
 		}
 		stats := e.gateway.Stats()
 		body.Events.Connections, body.Events.Streams = stats.Connections, stats.Streams
-		writeJSON(w, body.HTTPStatus(), body)
+		service.WriteHealthJSON(w, body.HTTPStatus(), body)
 	})
 	mux.HandleFunc("GET /livez", func(w http.ResponseWriter, _ *http.Request) {
-		writeJSON(w, http.StatusOK, map[string]string{"status": "alive"})
+		service.WriteHealthJSON(w, http.StatusOK, map[string]string{"status": "alive"})
 	})
 	return mux
-}
-
-func writeJSON(w http.ResponseWriter, code int, body any) {
-	w.Header().Set("Content-Type", "application/json")
-	w.Header().Set("Cache-Control", "no-store")
-	w.WriteHeader(code)
-	encoder := json.NewEncoder(w)
-	encoder.SetIndent("", "  ")
-	_ = encoder.Encode(body) // fails only if the client disconnected
 }

@@ -9,10 +9,11 @@ import (
 	"fmt"
 	"net"
 	"net/http"
-	"net/netip"
 	"net/url"
 	"slices"
 	"strings"
+
+	"github.com/fanfare-io/fanfare/backlog/weborigin"
 )
 
 // Header returns the values of an HTTP header or of a gRPC metadata key, whatever the name's case.
@@ -105,9 +106,7 @@ func isLocal(hostport string) bool {
 // IsLoopback reports whether a host, with an optional port, is localhost or a loopback
 // address. It does not resolve names.
 func IsLoopback(hostport string) bool {
-	host := withoutPort(hostport)
-	address, err := netip.ParseAddr(host)
-	return err == nil && address.Unmap().IsLoopback() || strings.EqualFold(host, "localhost")
+	return weborigin.IsLoopbackHost(withoutPort(hostport))
 }
 
 func withoutPort(hostport string) string {

@@ -1,6 +1,7 @@
 package hub
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -96,31 +97,24 @@ type Config struct {
 }
 
 func (c *Config) setDefaults() {
-	setDefault(&c.TailFrames, 4096)
-	setDefault(&c.TailBytes, 4<<20)
-	setDefault(&c.MaxTailBytes, 256<<20)
-	setDefault(&c.PageFrames, 2048)
-	setDefault(&c.PageBytes, 1<<20)
-	setDefault(&c.MaxPageBytes, 64<<20)
-	setDefault(&c.PageReaders, 4)
-	setDefault(&c.BatchStreams, backlog.MaxLoadRequests)
-	setDefault(&c.BatchBytes, 64<<20)
-	setDefault(&c.Linger, 10*time.Second)
-	setDefault(&c.ResyncInterval, 30*time.Second)
-	setDefault(&c.ListenTimeout, 5*time.Second)
-	setDefault(&c.ReadTimeout, 15*time.Second)
-	setDefault(&c.maxDirectWakes, turns.MaxDirect)
+	c.TailFrames = cmp.Or(c.TailFrames, 4096)
+	c.TailBytes = cmp.Or(c.TailBytes, 4<<20)
+	c.MaxTailBytes = cmp.Or(c.MaxTailBytes, 256<<20)
+	c.PageFrames = cmp.Or(c.PageFrames, 2048)
+	c.PageBytes = cmp.Or(c.PageBytes, 1<<20)
+	c.MaxPageBytes = cmp.Or(c.MaxPageBytes, 64<<20)
+	c.PageReaders = cmp.Or(c.PageReaders, 4)
+	c.BatchStreams = cmp.Or(c.BatchStreams, backlog.MaxLoadRequests)
+	c.BatchBytes = cmp.Or(c.BatchBytes, 64<<20)
+	c.Linger = cmp.Or(c.Linger, 10*time.Second)
+	c.ResyncInterval = cmp.Or(c.ResyncInterval, 30*time.Second)
+	c.ListenTimeout = cmp.Or(c.ListenTimeout, 5*time.Second)
+	c.ReadTimeout = cmp.Or(c.ReadTimeout, 15*time.Second)
+	c.maxDirectWakes = cmp.Or(c.maxDirectWakes, turns.MaxDirect)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
 	c.BatchStreams = min(c.BatchStreams, backlog.MaxLoadRequests)
-}
-
-func setDefault[T comparable](field *T, value T) {
-	var zero T
-	if *field == zero {
-		*field = value
-	}
 }
 
 // Hub delivers the frames of resident streams to subscriptions. It is safe for

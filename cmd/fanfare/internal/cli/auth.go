@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net/netip"
 	"net/url"
 	"os"
 	"regexp"
@@ -21,6 +20,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/backlog/textfile"
+	"github.com/fanfare-io/fanfare/backlog/weborigin"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/service/auth"
 )
@@ -183,12 +183,6 @@ func (o *authOptions) loadRules() error {
 		return usagef("--jwt-rules-file %s: %v", o.rulesFile, err)
 	}
 	return nil
-}
-
-// isLoopbackName reports whether host is localhost or a loopback IP, without using DNS.
-func isLoopbackName(host string) bool {
-	address, err := netip.ParseAddr(host)
-	return err == nil && address.Unmap().IsLoopback() || strings.EqualFold(host, "localhost")
 }
 
 const (
@@ -358,5 +352,5 @@ func isSecureURL(text string) bool {
 	if err != nil || u.Host == "" {
 		return false
 	}
-	return u.Scheme == "https" || (u.Scheme == "http" && isLoopbackName(u.Hostname()))
+	return u.Scheme == "https" || (u.Scheme == "http" && weborigin.IsLoopbackHost(u.Hostname()))
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
+	"github.com/fanfare-io/fanfare/backlog/pgurl"
 	"github.com/fanfare-io/fanfare/backlog/sqlitebacklog"
 )
 
@@ -58,7 +59,7 @@ func (o *storeOptions) check(env map[string]string, flags *pflag.FlagSet) error 
 		return o.requiresPostgreSQLError("--schema")
 	case o.schema == "":
 		return usagef("--schema must not be empty")
-	case !strings.HasPrefix(o.store, "postgres://") && !strings.HasPrefix(o.store, "postgresql://"):
+	case !pgurl.IsURL(o.store):
 		// Do not echo the URL, which may contain a password.
 		return usagef("--store must have the form %s or %sPATH", postgresURLSyntax, sqlitePrefix)
 	}

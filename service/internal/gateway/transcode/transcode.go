@@ -148,8 +148,8 @@ func New(config Config) (*Handler, error) {
 	if config.Logger == nil {
 		config.Logger = slog.Default()
 	}
-	config.UnaryTimeout = orDefault(config.UnaryTimeout, defaultUnaryTimeout)
-	config.WriteTimeout = orDefault(config.WriteTimeout, defaultWriteTimeout)
+	config.UnaryTimeout = cmp.Or(config.UnaryTimeout, defaultUnaryTimeout)
+	config.WriteTimeout = cmp.Or(config.WriteTimeout, defaultWriteTimeout)
 	config.Rejections.Declare(errJSONMemory.Limit)
 	h := &Handler{
 		config:             config,
@@ -189,13 +189,6 @@ func New(config Config) (*Handler, error) {
 	h.rest = withRESTErrors(rest)
 	h.rpc = withProtocolErrors(rpc)
 	return h, nil
-}
-
-func orDefault(d, def time.Duration) time.Duration {
-	if d > 0 {
-		return d
-	}
-	return def
 }
 
 // maxBodyBytes returns a limit that fits the largest batch or frame in Base64.
