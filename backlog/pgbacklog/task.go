@@ -45,20 +45,28 @@ select ` + taskColumns + `, t.more from (
   window w as (order by p.id)) t
  where t.preceding_bytes < $6::int order by t.id limit $5`
 
-// listGroupsSQL counts each group's tasks by scanning the table. Maintaining counters or
-// another index would avoid the scan, but would slow every write.
+// listGroupsSQL counts the tasks of the first $4 groups after ($2, $3), up to channel $1 unless that
+// is empty. Unfinished tasks come from the tasks_due index, and the others from
+// tasks_finished_groups. One index for both would slow every enqueue. An equality on the channel
+// would make both scans begin at the channel's first group.
 const listGroupsSQL = `
 select g.*, coalesce(oldest.id, 0), coalesce(now() - oldest.due, '0')
-  from (select channel, group_name, count(*) filter (where state = 'waiting'), count(*) filter (where state = 'running'),
-               count(*) filter (where state = 'completed'), count(*) filter (where state = 'dead'), count(*) filter (where state = 'canceled'),
-               count(*) filter (where ` + retryingSQL + `)
-          from fanfare.tasks where ($1::text = '' or channel = $1) and (channel, group_name) > ($2::text, $3::text)
-         group by 1, 2 order by 1, 2 limit $4::int) g
+  from (select channel, group_name, coalesce(waiting, 0), coalesce(running, 0),
+               coalesce(completed, 0), coalesce(dead, 0), coalesce(canceled, 0), coalesce(retrying, 0)
+          from (select channel, group_name, count(*) filter (where state = 'waiting') as waiting,
+                       count(*) filter (where state = 'running') as running, count(*) filter (where ` + retryingSQL + `) as retrying
+                  from fanfare.tasks where state in ('waiting', 'running') and ` + groupPageSQL + `) unfinished
+          full join (select channel, group_name, count(*) filter (where state = 'completed') as completed,
+                            count(*) filter (where state = 'dead') as dead, count(*) filter (where state = 'canceled') as canceled
+                       from fanfare.tasks where num_nonnulls(finished) = 1 and ` + groupPageSQL + `) finished using (channel, group_name)
+         order by 1, 2 limit $4::int) g
   left join lateral (
     select t.id, t.due from fanfare.tasks t
      where t.channel = g.channel and t.group_name = g.group_name and t.state = 'waiting' and t.due <= now()
      order by t.due, t.id limit 1) oldest on true
  order by 1, 2`
+
+const groupPageSQL = `(channel, group_name) > ($2::text, $3::text) and ($1::text = '' or channel <= $1) group by 1, 2 order by 1, 2 limit $4::int`
 
 // taskSummarySQL returns how long the oldest due task has been due, and when a task last
 // became dead (failed permanently). To avoid a table scan, the recursive query reads only
@@ -218,10 +226,13 @@ func (s *Store) ListTasks(ctx context.Context, filter backlog.TaskFilter) (tasks
 	return tasks, more, err
 }
 
-// ListGroups implements backlog.TaskStore. Its cost grows with the number of stored tasks.
+// ListGroups implements backlog.TaskStore. Its cost grows with the number of tasks in the returned groups.
 func (s *Store) ListGroups(ctx context.Context, channel string, after backlog.GroupName, limit int) ([]backlog.GroupStats, error) {
 	if err := backlog.ValidateListGroups(channel, after, limit); err != nil {
 		return nil, err
+	}
+	if after.Channel < channel {
+		after = backlog.GroupName{Channel: channel}
 	}
 	return queryListing(ctx, s, listGroupsSQL, []any{channel, after.Channel, after.Group, limit}, func(row pgx.CollectableRow) (g backlog.GroupStats, err error) {
 		err = row.Scan(&g.Group.Channel, &g.Group.Group, &g.Waiting, &g.Running, &g.Completed, &g.Dead, &g.Canceled, &g.Retrying, &g.OldestWaitingID, &g.OldestWaitingAge)
