@@ -81,6 +81,10 @@ func redact(attr slog.Attr) slog.Attr {
 // Redact replaces each JWT, signature parameter, PEM private key and password of a connection string
 // with "[redacted]". It keeps a bare key or signature, which cannot be told from a name.
 func Redact(text string) string {
+	// Most attributes are too short for a token or a key, and lack the punctuation around a password.
+	if len(text) < 43 && !strings.ContainsAny(text, "=@") {
+		return text
+	}
 	if strings.Contains(text, "=") {
 		text = keywordPassword.ReplaceAllString(text, "$1$2[redacted]")
 	}
