@@ -12,6 +12,7 @@ import (
 	"maps"
 	"path"
 	"strings"
+	"sync"
 	"text/template"
 	"time"
 
@@ -139,11 +140,17 @@ func migrateIfNeeded(ctx context.Context, conn *pgx.Conn, cfg Config) error {
 // session's settings unchanged. It contains no :name or ? that a tool could take for a
 // placeholder. An invalid or empty schema name is an error.
 func MigrationSQL(schema string) (string, error) {
-	return embeddedSchema.script(schema)
+	return embeddedSchema().script(schema)
 }
 
-// embeddedSchema is the schema that this binary installs.
-var embeddedSchema = readSchemaSource(migrationFiles)
+// embeddedSchema returns the schema that this binary installs. It is assembled on first use, because
+// that takes longer than the rest of a short command.
+var embeddedSchema = sync.OnceValue(func() schemaSource { return readSchemaSource(migrationFiles) })
+
+func countMigrations() int {
+	names, _ := fs.Glob(migrationFiles, "migrations/[0-9]*.sql") // the pattern is valid
+	return len(names)
+}
 
 // releasedChecksums maps each released schema version to its checksum. Another schema with
 // such a version comes from a development build, and cannot be upgraded.

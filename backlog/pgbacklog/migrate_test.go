@@ -30,7 +30,7 @@ func TestReleasedSchemasAreUnchanged(t *testing.T) {
 	t.Parallel()
 	var migrations []string
 	for version := 1; version <= schemaVersion; version++ {
-		migrations = append(migrations, embeddedSchema.migrations[version])
+		migrations = append(migrations, embeddedSchema().migrations[version])
 	}
 	backlogtest.CheckReleasedSchemas(t, "postgresql", map[string]backlogtest.SchemaPin{
 		"0.1.0":  {Version: 1, Migrations: "ceae774abfd9e613", Checksum: releasedChecksums[1]},
@@ -45,7 +45,7 @@ func TestReleasedSchemasAreUnchanged(t *testing.T) {
 		"0.10.0": {Version: 10, Migrations: "747b5edb7478500a", Checksum: releasedChecksums[10]},
 
 		"0.10.0 candidate": {Version: 9, Migrations: "1ea0e200da84274c", Checksum: releasedChecksums[9]},
-	}, migrations, embeddedSchema.checksum)
+	}, migrations, embeddedSchema().checksum)
 }
 
 func TestMigrationLocks_ListTheTablesThatMigrationsChange(t *testing.T) {
@@ -54,7 +54,7 @@ func TestMigrationLocks_ListTheTablesThatMigrationsChange(t *testing.T) {
 	pgtest.Exec(t, conn, "create schema fanfare; set search_path = fanfare")
 	for version := 1; version <= schemaVersion; version++ {
 		existing := pgtest.Query[[]string](t, conn, "select array(select tablename::text from pg_tables where schemaname = 'fanfare')")
-		pgtest.Exec(t, conn, "begin;"+embeddedSchema.migrations[version])
+		pgtest.Exec(t, conn, "begin;"+embeddedSchema().migrations[version])
 		const lockedSQL = `select array(
 			select distinct relation::regclass::text from pg_locks
 			 where pid = pg_backend_pid() and relation::regclass::text = any ($1) and (mode = 'ShareUpdateExclusiveLock') = $2
@@ -347,7 +347,7 @@ func TestMigrate_Version7BlocksNeitherReadersNorWriters(t *testing.T) {
 		  from fanfare.fanfare_version`, releasedChecksums[6]))
 	pgtest.Exec(t, app, "set search_path = fanfare; begin; lock "+strings.Join(migrationWeakLocks[7], ", ")+" in row exclusive mode")
 	pgtest.Exec(t, vacuum, "begin; lock fanfare.channel_frames in share update exclusive mode")
-	source := schemaSource{version: 7, checksum: releasedChecksums[7], migrations: map[int]string{7: embeddedSchema.migrations[7]}, functions: embeddedSchema.functions}
+	source := schemaSource{version: 7, checksum: releasedChecksums[7], migrations: map[int]string{7: embeddedSchema().migrations[7]}, functions: embeddedSchema().functions}
 	script, err := source.script(DefaultSchema)
 	require.NoError(t, err)
 	pgtest.Exec(t, migrator, "set deadlock_timeout = '100ms'; set lock_timeout = '30s'")

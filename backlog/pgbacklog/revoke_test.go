@@ -217,7 +217,7 @@ func TestMigrate_Version11KeepsQueuedAndRejectedRevocations(t *testing.T) {
 		values (false, 'fanfare.revocations', '', '', '', '{"fanfare.until": "1"}', 'queued'), (false, 'c', '', '', '', null, 'sent');
 		insert into dead_letters (created, rejected, reason, by_pointer, channel, scope, content_type, event_type, headers, payload)
 		values (now() - interval '1 day', now(), '', true, 'fanfare.revocations', '', '', '', '{"fanfare.until": "1"}', 'rejected')`)
-	migration := embeddedSchema.migrations[11]
+	migration := embeddedSchema().migrations[11]
 	pgtest.Exec(t, fx.conn, migration[strings.Index(migration, "with queued"):])
 	require.Equal(t, []string{"rejected", "queued"}, (&revocationFollower{t: t, store: fx.Store}).read())
 	require.Equal(t, 1, pgtest.Query[int](t, fx.conn, "select count(*) from outbox"))

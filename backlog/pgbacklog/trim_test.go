@@ -143,7 +143,7 @@ func TestStatistics_HoldNoContent(t *testing.T) {
 		from pg_attribute join pg_class c on c.oid = attrelid where relnamespace = 'fanfare'::regnamespace and relkind = 'r'`
 	const filesSQL = "select array_agg(relfilenode::text order by oid) from pg_class where relnamespace = 'fanfare'::regnamespace"
 	columns, files := pgtest.Query[[]string](t, fx.conn, columnsSQL), pgtest.Query[[]string](t, fx.conn, filesSQL)
-	migration := embeddedSchema.migrations[7]
+	migration := embeddedSchema().migrations[7]
 	fx.execute(t, "set search_path = fanfare;"+strings.ReplaceAll(migration, "statistics 0", "statistics 100")+"analyze;"+migration+"analyze")
 	require.Len(t, columnsWithSecret(), 10)
 	fx.execute(t, sqlUnderHeading(t, "docs/compatibility.md", "Databases from before 0.10.0"))
