@@ -38,8 +38,9 @@ export interface ClientOptions {
    */
   server?: string;
   /**
-   * Returns a bearer token, or `null` to stop the client for good. The client caches the
-   * token. It calls again, with `refresh: true`, before the token expires, after the server has
+   * Returns a bearer token, or `null` to stop the client for good, as after a 401 or 403 from your
+   * endpoint. The client caches the token.
+   * It calls again, with `refresh: true`, before the token expires, after the server has
    * rejected it, and when an operation is denied with a token that is older than the operation.
    * A call that throws or takes over 45 seconds is retried with backoff.
    */
@@ -73,7 +74,8 @@ export interface ClientOptions {
    * heartbeat. Must be positive; `Infinity` disables it. Default: three heartbeat
    * intervals, normally 45,000. The effective minimum is two intervals, and 30,000 while
    * waiting for the response. When a page is shown again or the device wakes, one overdue
-   * heartbeat is enough, unless the timeout is disabled.
+   * heartbeat is enough. Otherwise, one overdue heartbeat only changes the status to `waiting`.
+   * `Infinity` disables both.
    */
   idleTimeout?: number;
   /** Called when the connection's state changes or a connection attempt fails. */
@@ -208,7 +210,7 @@ export interface SubscriptionStatus {
   /**
    * - `connecting`: no stream data has arrived on this attempt yet.
    * - `open`: frames are being delivered.
-   * - `waiting`: backing off before a reconnect.
+   * - `waiting`: backing off before a reconnect, or a heartbeat is overdue.
    * - `paused`: the page is hidden, frozen or in the back/forward cache.
    * - `ended`: the final state.
    */
@@ -264,8 +266,11 @@ export interface LiveState {
    * The latest failure, until a retry succeeds. A forbidden stream or an ended client is not retried.
    * A failure to connect is reported until the stream has first opened, and names its likely
    * causes. Later reconnects show only in `status`. The data may be present beside an error.
+   *
+   * A revocation is reported, with {@link FanfareError.revoked}, until the stream is open again. If
+   * the stream has been open and then ends with status 401 or 403, the data is dropped.
    */
-  readonly error?: Error;
+  readonly error?: Error & { readonly revoked?: boolean };
 }
 
 /** Fetches a result. `signal` is aborted when the result is no longer wanted. */
@@ -525,6 +530,10 @@ export class FanfareError extends Error {
   readonly field: string;
   /** The retry delay suggested by the server, in milliseconds. */
   readonly retryIn: number | undefined;
+  /** True if the token was revoked. The reason is then `TOKEN_EXPIRED`, and a new token may work. */
+  readonly revoked: boolean;
+  /** If the issuer may backdate its tokens, the milliseconds to wait before trying another after a revocation. */
+  readonly reissueIn: number | undefined;
   /** True if retrying the same request cannot succeed, as with a 4xx status other than 408, 425 and 429. */
   readonly final: boolean;
 }

@@ -77,7 +77,8 @@ export interface FramesState {
   readonly closed?: { readonly last: string; readonly sealed: boolean };
   /**
    * Set if the subscription failed permanently, for example because the stream is forbidden; then
-   * `status` is `ended`. Also set while the stream has never opened or is over a limit.
+   * `status` is `ended`. Also set while the stream has never opened or is over a limit, and after a
+   * revocation until it is open again. A loss of access also empties `frames`.
    */
   readonly error?: FanfareError;
 }

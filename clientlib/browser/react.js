@@ -255,9 +255,12 @@ function followStream(store, update) {
       if (stopped) return;
       hasOpened ||= state === 'open';
       if (!listening) state = 'waiting';
-      if (state === 'ended') set({ status: state, error, loading: false });
-      // The same rule as in StatusTracker: reconnects of a stream that has worked are not errors.
-      else if (error && (!hasOpened || error.reason === 'LIMIT_REACHED')) set({ status: state, error });
+      // The same rules as in StatusTracker: a loss of access clears the data, and reconnects of a stream
+      // that has worked are not errors.
+      const denied = error?.status === 401 || error?.status === 403;
+      if (state === 'ended') set({ status: state, error, loading: false, ...(denied && { frames: empty }) });
+      else if (error && (!hasOpened || error.revoked || error.reason === 'LIMIT_REACHED'))
+        set({ status: state, error });
       else if (state !== store.state.status) set({ status: state, ...(state === 'open' && { error: undefined }) });
     },
   });

@@ -177,7 +177,11 @@ type site struct {
 	lifetime    time.Duration
 	permissions json.RawMessage
 	subscribe   []auth.Permission
-	loggedOut   bool
+	// If issuedAt is set, it returns the claim "iat" of tokens that have permissions.
+	issuedAt func() time.Time
+	// forbidden makes the token endpoint answer 403.
+	forbidden bool
+	loggedOut bool
 	// expiries has one entry for each token request, including the refused ones.
 	expiries  []time.Time
 	snapshots int
@@ -296,11 +300,18 @@ func (s *site) serveToken(w http.ResponseWriter, r *http.Request) {
 		w.WriteHeader(http.StatusUnauthorized)
 		return
 	}
+	if s.forbidden {
+		w.WriteHeader(http.StatusForbidden)
+		return
+	}
 	if s.lifetime != 0 || s.permissions != nil || s.subscribe != nil {
 		claims := jwt.MapClaims{}
 		_, _, err = jwt.NewParser().ParseUnverified(token, claims)
 		assert.NoError(s.t, err)
 		claims["exp"] = expiry.Unix()
+		if s.issuedAt != nil {
+			claims["iat"] = s.issuedAt().Unix()
+		}
 		if s.permissions != nil {
 			claims["fanfare"] = s.permissions
 		} else if s.subscribe != nil {

@@ -1,6 +1,6 @@
 import { stopwatch, Timer, wakeGraceMs } from './async.js';
 import { Clock } from './clock.js';
-import { errorFromResponse, FanfareError, requestLimitHint, withSetupHint } from './errors.js';
+import { errorFromResponse, FanfareError, requestLimitHint, revocationDetails, withSetupHint } from './errors.js';
 import { EventStreamParser } from './parser.js';
 
 /** @import { Credential, Entry, Env, EventBody, Route } from './types.js' */
@@ -30,6 +30,8 @@ export class Connection {
   expiring = false;
   /** True once the replacement has caught up. */
   overtaken = false;
+  /** True from a missed heartbeat until data arrives. */
+  overdue = false;
   closeTimer;
   #env;
   #route;
@@ -62,7 +64,7 @@ export class Connection {
    * @param {Env} env
    * @param {Route} route
    * @param {number | undefined} idleTimeout
-   * @param {{ start(): void, event(entry: Entry, type: string, body: EventBody): void, expiring(): void }} on
+   * @param {{ start(): void, event(entry: Entry, type: string, body: EventBody): void, expiring(): void, overdue(): void }} on
    */
   constructor(env, route, idleTimeout, on) {
     this.#env = env;
@@ -145,6 +147,10 @@ export class Connection {
       if (done) {
         throw new FanfareError('the server closed the connection');
       }
+      if (this.overdue) {
+        this.#idleTime = stopwatch(this.#env);
+        this.#setOverdue(false);
+      }
       parser.push(value);
     }
   }
@@ -159,8 +165,10 @@ export class Connection {
         this.entries.forEach((entry) => entry.answered || this.#deliver(entry, 'fanfare.subscribed', {}));
       }
     } else if (type === 'fanfare.reconnect') {
-      const { reason, message = reason, retry_in_ms: retryIn } = JSON.parse(data);
-      throw new FanfareError(`the server requested a reconnect: ${message}`, {
+      const { reason, message = reason, retry_in_ms: retryIn, metadata } = JSON.parse(data);
+      const details = revocationDetails(metadata);
+      throw new FanfareError(details.revoked ? 'token revoked' : `the server requested a reconnect: ${message}`, {
+        ...details,
         reason,
         retryIn: retryIn >= 0 ? retryIn : undefined,
       });
@@ -254,12 +262,27 @@ export class Connection {
       : timeout;
   }
 
-  /** Detects a silently dropped connection. */
+  /** @param {boolean} overdue */
+  #setOverdue(overdue) {
+    this.overdue = overdue;
+    this.#checkIdle();
+    this.#on.overdue();
+  }
+
+  /**
+   * Detects a silently dropped connection. One missed heartbeat changes only the status: it may come
+   * from an overloaded server, which a reconnect of all its clients would overload further.
+   */
   #checkIdle(afterGrace = false) {
     const idleTime = this.#idleTime?.() ?? 0;
-    const remaining = this.#idleTimeout - idleTime;
-    if (remaining <= 0 && afterGrace) {
+    const timeout = this.#idleTimeout;
+    const canBecomeOverdue = this.#receivedEvent && !this.overdue && timeout < Infinity;
+    const remaining =
+      (canBecomeOverdue ? Math.min(timeout, this.#heartbeatMs + heartbeatMarginMs) : timeout) - idleTime;
+    if (afterGrace && idleTime >= timeout) {
       this.#fail?.(this.#idleError(idleTime));
+    } else if (afterGrace && remaining <= 0) {
+      this.#setOverdue(true);
     } else if (remaining < Infinity) {
       this.#idleTimer.set(remaining > 0 ? remaining : wakeGraceMs, () => this.#checkIdle(remaining <= 0));
     }

@@ -29,6 +29,8 @@ export class Credentials {
   /** @type {Promise<Credential> | undefined} */
   #pending;
   #refresh = false;
+  /** @type {string | undefined} */
+  #lastToken;
   // The earliest time at which to ask for a new credential.
   #notBefore = 0;
   #backoff;
@@ -233,8 +235,11 @@ export class Credentials {
       }
       this.#backoff.reset();
       this.#refresh = true;
+      const repeated = Boolean(token) && token === this.#lastToken;
+      this.#lastToken = token;
       return (this.#cached = {
         token,
+        repeated,
         refresh: new Set(refresh ? [eventsRoute, watchRoute] : []),
         number,
         renewAt: Infinity,

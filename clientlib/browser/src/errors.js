@@ -24,15 +24,20 @@ const grpcCodeByStatus = {
 export class FanfareError extends Error {
   /**
    * @param {string} message
-   * @param {{ status?: number, code?: string, reason?: string, field?: string, retryIn?: number, cause?: unknown }} options
+   * @param {{ status?: number, code?: string, reason?: string, field?: string, retryIn?: number, revoked?: boolean, reissueIn?: number, cause?: unknown }} options
    */
-  constructor(message, { status = 0, code = '', reason = '', field = '', retryIn, cause } = {}) {
+  constructor(
+    message,
+    { status = 0, code = '', reason = '', field = '', retryIn, revoked = false, reissueIn, cause } = {},
+  ) {
     super(message, cause === undefined ? undefined : { cause });
     this.status = status;
     this.code = code;
     this.reason = reason;
     this.field = field;
     this.retryIn = retryIn;
+    this.revoked = revoked;
+    this.reissueIn = reissueIn;
   }
 
   /** @param {any} error */
@@ -82,7 +87,17 @@ export async function errorFromResponse(response, codes) {
     reason: details.reason,
     field: details.field,
     retryIn: retryIn >= 0 ? Math.round(retryIn) : undefined,
+    ...revocationDetails(details.metadata),
   });
+}
+
+/**
+ * Returns the fields of a FanfareError that come from an error's metadata.
+ * @param {Record<string, string> | undefined} metadata
+ */
+export function revocationDetails(metadata) {
+  const reissueIn = Number(metadata?.reissue_in_ms);
+  return { revoked: metadata?.revoked === 'true', reissueIn: reissueIn > 0 ? reissueIn : undefined };
 }
 
 /**

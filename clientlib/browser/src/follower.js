@@ -38,6 +38,12 @@ export class Follower {
   #onStatus;
   /** @type {SubscriptionStatus | undefined} */
   #status;
+  /**
+   * The status that applies unless the connection's heartbeat is overdue.
+   * @type {SubscriptionStatus}
+   */
+  #ownStatus = statuses.connecting;
+  #overdue = false;
   #retryTimer;
 
   /**
@@ -74,9 +80,21 @@ export class Follower {
 
   /** @param {SubscriptionStatus} status */
   setStatus(status) {
+    this.#ownStatus = status;
+    if (this.#overdue) {
+      status = statuses.waiting;
+    }
     if (status !== this.#status && !this.ended) {
       this.#status = status;
       this.#onStatus(status);
+    }
+  }
+
+  /** @param {boolean} overdue whether the connection has missed a heartbeat */
+  setOverdue(overdue) {
+    if (this.entry) {
+      this.#overdue = overdue;
+      this.setStatus(this.#ownStatus);
     }
   }
 
@@ -104,12 +122,14 @@ export class Follower {
   /** @param {Entry} entry */
   attach(entry) {
     this.entry = entry;
+    this.#overdue = false;
     this.#retryTimer.clear();
   }
 
   /** Records that delivery has been interrupted. */
   detach() {
     this.entry = undefined;
+    this.#overdue = false;
     this.#retryTimer.clear();
   }
 

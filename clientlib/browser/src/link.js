@@ -150,7 +150,9 @@ export class Link {
     // The status is idle only if there are no followers.
     const pending = /** @type {SubscriptionStatus} */ (status);
     followers.forEach((follower) => follower.needsConnection && follower.setStatus(pending));
-    if (this.#current || followers.some(({ entry }) => entry)) {
+    if (this.#current?.overdue) {
+      status = statuses.waiting;
+    } else if (this.#current || followers.some(({ entry }) => entry)) {
       status = followers.every(({ status }) => status.listening) ? statuses.open : statuses.notListening;
     }
     if (status !== this.status) {
@@ -179,6 +181,7 @@ export class Link {
       start: () => this.#promote(connection),
       event: (entry, type, body) => this.#dispatch(connection, entry, type, body),
       expiring: () => this.#renew(connection),
+      overdue: () => this.#handleOverdue(connection),
     });
     this.#next = connection;
     try {
@@ -313,6 +316,14 @@ export class Link {
     }
   }
 
+  /** @param {Connection} connection */
+  #handleOverdue(connection) {
+    if (connection === this.#current) {
+      [...this.#followers].forEach((follower) => follower.setOverdue(connection.overdue));
+      this.queueReconcile();
+    }
+  }
+
   /**
    * The old credential stays in use until there is a new one.
    * @param {Connection} connection
@@ -338,9 +349,6 @@ export class Link {
       this.#endDrain();
       return;
     }
-    if (error.status === 401 || error.reason === 'TOKEN_EXPIRED') {
-      this.#credentials.reject(connection.credential, error.retryIn);
-    }
     if (connection !== this.#current) {
       this.#dropNext();
     }
@@ -350,15 +358,22 @@ export class Link {
     }
     // A 401 with a retry time follows a revocation, and a later token may be accepted.
     const rejected = error.status === 401 && error.retryIn === undefined && !this.#current;
+    const rejectedAgain = rejected && this.#rejected;
+    // An issuer that backdates its tokens needs longer. A callback that repeats its token never gets there.
+    const reissueIn = rejectedAgain && !connection.credential?.repeated ? error.reissueIn : undefined;
+    const delay = error.retryIn ?? reissueIn;
+    if (error.status === 401 || error.reason === 'TOKEN_EXPIRED') {
+      this.#credentials.reject(connection.credential, delay);
+    }
     const fatal = isFatal(error, this.#credentials.accepted);
-    const permanent = error.status === 401 ? rejected && this.#rejected : fatal && !this.#current;
+    const permanent = error.status === 401 ? rejectedAgain && !reissueIn : fatal && !this.#current;
     this.#rejected = rejected;
     if (permanent && this.#route.optional && error.status !== 401) {
       this.#followers.forEach((follower) => follower.end(error));
     } else if (permanent) {
       this.#client.finish(error);
     } else if (!this.#next) {
-      const retryIn = Math.round((error.retryIn ?? connection.retryIn) + this.#backoff.next());
+      const retryIn = Math.round((delay ?? connection.retryIn) + this.#backoff.next());
       this.#retryStatus = newStatus('waiting', { error, retryIn });
       this.#retryTimer.set(retryIn, () => this.queueReconcile());
     }

@@ -213,6 +213,10 @@ export class Watcher extends Follower {
   /** @param {SubscriptionStatus} status */
   #handleStatus(status) {
     this.#tracker.update(status);
+    if (this.#tracker.denied) {
+      this.#data = noEntries;
+      this.#changes.clear();
+    }
     if (this.ended) {
       this.#loading = false;
       this.#report();

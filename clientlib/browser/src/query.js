@@ -125,6 +125,9 @@ export class Query {
       onstatus: (status) => {
         if (!closed) {
           tracker.update(status);
+          if (tracker.denied) {
+            this.#dropResult();
+          }
           this.#report();
         }
       },
@@ -198,6 +201,12 @@ export class Query {
     this.#report();
   }
 
+  #dropResult() {
+    this.#cancel();
+    [this.#result, this.#error, this.#dirty] = [{ data: undefined }, undefined, false];
+    this.#resolveWaiters();
+  }
+
   #resolveWaiters() {
     this.#waiters.splice(0).forEach((resolve) => resolve());
   }
@@ -253,7 +262,10 @@ export class Query {
   /** @returns {QueryState<any>} */
   #currentState() {
     const status = statesByPriority.find((state) => this.#trackers.some((tracker) => tracker.state === state));
-    const error = this.#error ?? this.#trackers.find((tracker) => tracker.error)?.error;
+    const error =
+      this.#trackers.find((tracker) => tracker.accessError)?.error ??
+      this.#error ??
+      this.#trackers.find((tracker) => tracker.error)?.error;
     return Object.freeze({ data: this.#result?.data, loading: !this.#result, status: status ?? 'idle', error });
   }
 

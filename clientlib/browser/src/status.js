@@ -34,6 +34,16 @@ export class StatusTracker {
   error;
   #hasOpened = false;
 
+  /** True if the user has lost access to the stream. Its data must then leave the page. */
+  get denied() {
+    return this.#hasOpened && this.state === 'ended' && [401, 403].includes(this.error?.status ?? 0);
+  }
+
+  /** The error, if it concerns the user's access. A failed fetch must not hide it. */
+  get accessError() {
+    return this.denied || this.error?.revoked ? this.error : undefined;
+  }
+
   /** @param {Pick<SubscriptionStatus, 'state' | 'error'> & { listening?: boolean }} status */
   update({ state, error, listening = true }) {
     // A server that has lost its database keeps the connection open, but delivers nothing.
@@ -41,7 +51,7 @@ export class StatusTracker {
     if (state === 'open') {
       this.#hasOpened = true;
       this.error = undefined;
-    } else if (error && (!this.#hasOpened || state === 'ended' || error.reason === 'LIMIT_REACHED')) {
+    } else if (error && (!this.#hasOpened || state === 'ended' || error.revoked || error.reason === 'LIMIT_REACHED')) {
       // A stream that has worked is set up correctly, so its reconnects show only in the state.
       this.error = error;
     }

@@ -210,7 +210,8 @@ export class LiveView {
 
   #report(loading = !this.#items) {
     const { field } = this.#source;
-    const error = this.#error ?? this.#streamError ?? this.#tracker.error ?? this.#joinError;
+    const error =
+      this.#tracker.accessError ?? this.#error ?? this.#streamError ?? this.#tracker.error ?? this.#joinError;
     const status = this.#tracker.state;
     if (
       this.signal.aborted ||
@@ -227,10 +228,13 @@ export class LiveView {
     notify(this.#env, this.#onchange, this.#state);
   }
 
-  /** @param {Error} error */
+  /** @param {FanfareError} error */
   #fail(error) {
     this.#error = error;
-    this.#tracker.update({ state: 'ended' });
+    this.#tracker.update({ state: 'ended', error });
+    if (this.#tracker.denied) {
+      [this.#items, this.#itemsChanged] = [new Map(), true];
+    }
     this.#report(false);
     this.#close();
   }

@@ -84,9 +84,9 @@ test('reconnects after the idle timeout', async () => {
     await env.advance(timeout - 1);
     await env.lastRequest().send('data: part of a large frame');
     await env.advance(timeout + 499);
-    assert.equal(a.status.state, 'open');
+    assert.equal(server.open.length, 1);
     await env.advance(1);
-    assert.equal(a.status.state, 'waiting');
+    assert.deepEqual([server.open.length, a.status.state], [0, 'waiting']);
   }
   const { env, open } = setup({ idleTimeout: Infinity });
   await open('a');

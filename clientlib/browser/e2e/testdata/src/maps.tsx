@@ -1,4 +1,4 @@
-// Shows the components of docs/guides/live-maps.md, with the React guide's client.
+// Shows the components of docs/guides/live-maps.md or those of states.tsx, with the React guide's client.
 import { Client } from '@fanfare/browser';
 import { FanfareProvider } from '@fanfare/browser/react';
 import { StrictMode, type ReactNode } from 'react';
@@ -7,6 +7,7 @@ import { createRoot } from 'react-dom/client';
 import { client } from './client';
 import { Couriers } from './Couriers';
 import { Inbox } from './Inbox';
+import { Hooks } from './states';
 
 const root = createRoot(document.getElementById('root')!);
 const show = (children: ReactNode) =>
@@ -20,5 +21,6 @@ Object.assign(window, {
   Client,
   client,
   showCouriers: (tenant: string) => show(<Couriers tenant={tenant} />),
+  showHooks: () => show(<Hooks />),
   showInbox: (prefix: string) => show(<Inbox prefix={prefix} />),
 });
