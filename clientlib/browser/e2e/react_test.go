@@ -47,6 +47,7 @@ func TestReact(t *testing.T) {
 		"LostAccess":      testLostAccess,
 		"KeptAccess":      testKeptAccess,
 		"BackdatedTokens": testBackdatedTokens,
+		"StaleCauses":     testStaleCauses,
 		"Convergence":     testConvergence,
 		"TanStackQuery":   func(t *testing.T, s *site) { testRecipe(t, s, "showTanStack") },
 		"SWR":             func(t *testing.T, s *site) { testRecipe(t, s, "showSWR") },

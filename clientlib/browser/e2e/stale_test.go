@@ -121,3 +121,25 @@ func testBackdatedTokens(t *testing.T, s *site) {
 	page.await("open 2 ok")
 	require.Zero(t, browsertest.Eval[int](page.Page, "logins"))
 }
+
+// awaitReport waits until the server's default log has the page's report of an interruption.
+func (p *hooksPage) awaitReport(pattern string) {
+	p.site.t.Helper()
+	ctx, cancel := context.WithTimeout(p.site.t.Context(), testenv.Timeout)
+	defer cancel()
+	_, err := p.site.server.AwaitOutput(ctx, pattern)
+	require.NoError(p.site.t, err)
+}
+
+func testStaleCauses(t *testing.T, s *site) {
+	page := openHooks(s)
+	page.network.Cut()
+	page.awaitReport(`closed`)
+	page.await("open 1 ok")
+
+	page.listFails.Store(true)
+	page.addItem()
+	page.awaitReport(`fetch`)
+	page.listFails.Store(false)
+	page.await("open 2 ok")
+}

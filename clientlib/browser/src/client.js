@@ -111,7 +111,8 @@ export class Client {
    * @param {LiveQueryOptions<any>} options
    */
   liveQuery(streams, fetch, options = {}) {
-    return new Query(this.#env, streams, fetch, options, this.#lifetime.signal, this.subscribe.bind(this)).handle;
+    const [subscribe, onFetched] = [this.subscribe.bind(this), this.#subscriptions.interruptions.trackFetches()];
+    return new Query(this.#env, streams, fetch, options, this.#lifetime.signal, subscribe, onFetched).handle;
   }
 
   /**

@@ -3,7 +3,7 @@ import { Clock } from './clock.js';
 import { errorFromResponse, FanfareError, requestLimitHint, revocationDetails, withSetupHint } from './errors.js';
 import { EventStreamParser } from './parser.js';
 
-/** @import { Credential, Entry, Env, EventBody, Route } from './types.js' */
+/** @import { Cause, Credential, Entry, Env, EventBody, Route } from './types.js' */
 
 // The heartbeat interval to assume until the server reports its own.
 const defaultHeartbeatMs = 15_000;
@@ -14,6 +14,9 @@ const [defaultIdleHeartbeats, minIdleHeartbeats] = [3, 2];
 
 // A heartbeat is overdue once it is this late.
 const heartbeatMarginMs = 1_000;
+
+// A heartbeat that arrives this late is reported to the server, which costs a reconnect.
+const notableDelayMs = 5_000;
 
 // The minimum time between renewals, in case they keep yielding the same expiry.
 const minRenewalMs = 500;
@@ -32,6 +35,11 @@ export class Connection {
   overtaken = false;
   /** True from a missed heartbeat until data arrives. */
   overdue = false;
+  /**
+   * Set if the client has given up on the connection.
+   * @type {Cause | undefined}
+   */
+  failure;
   closeTimer;
   #env;
   #route;
@@ -64,7 +72,7 @@ export class Connection {
    * @param {Env} env
    * @param {Route} route
    * @param {number | undefined} idleTimeout
-   * @param {{ start(): void, event(entry: Entry, type: string, body: EventBody): void, expiring(): void, overdue(): void }} on
+   * @param {{ start(): void, event(entry: Entry, type: string, body: EventBody): void, expiring(): void, overdue(notable: boolean): void }} on
    */
   constructor(env, route, idleTimeout, on) {
     this.#env = env;
@@ -83,7 +91,12 @@ export class Connection {
 
   /** True if there is a sign that the connection has died without an error. */
   get suspect() {
-    return this.#abandonTimer.pending || (this.#idleTime?.() ?? 0) >= this.#heartbeatMs + heartbeatMarginMs;
+    return this.#abandonTimer.pending || this.idleTime >= this.#heartbeatMs + heartbeatMarginMs;
+  }
+
+  /** The milliseconds since the request was sent or data last arrived. */
+  get idleTime() {
+    return this.#idleTime?.() ?? 0;
   }
 
   close() {
@@ -148,8 +161,9 @@ export class Connection {
         throw new FanfareError('the server closed the connection');
       }
       if (this.overdue) {
+        const notable = this.idleTime >= this.#heartbeatMs + notableDelayMs;
         this.#idleTime = stopwatch(this.#env);
-        this.#setOverdue(false);
+        this.#setOverdue(false, notable);
       }
       parser.push(value);
     }
@@ -240,7 +254,10 @@ export class Connection {
    */
   abandon(milliseconds) {
     if (this.#fail) {
-      this.#abandonTimer.set(milliseconds, () => this.#fail?.(new FanfareError('the network changed', { retryIn: 0 })));
+      this.#abandonTimer.set(milliseconds, () => {
+        this.failure = 'offline';
+        this.#fail?.(new FanfareError('the network changed', { retryIn: 0 }));
+      });
     }
   }
 
@@ -263,10 +280,10 @@ export class Connection {
   }
 
   /** @param {boolean} overdue */
-  #setOverdue(overdue) {
+  #setOverdue(overdue, notable = false) {
     this.overdue = overdue;
     this.#checkIdle();
-    this.#on.overdue();
+    this.#on.overdue(notable);
   }
 
   /**
@@ -274,12 +291,13 @@ export class Connection {
    * from an overloaded server, which a reconnect of all its clients would overload further.
    */
   #checkIdle(afterGrace = false) {
-    const idleTime = this.#idleTime?.() ?? 0;
+    const { idleTime } = this;
     const timeout = this.#idleTimeout;
     const canBecomeOverdue = this.#receivedEvent && !this.overdue && timeout < Infinity;
     const remaining =
       (canBecomeOverdue ? Math.min(timeout, this.#heartbeatMs + heartbeatMarginMs) : timeout) - idleTime;
     if (afterGrace && idleTime >= timeout) {
+      this.failure = 'silent';
       this.#fail?.(this.#idleError(idleTime));
     } else if (afterGrace && remaining <= 0) {
       this.#setOverdue(true);

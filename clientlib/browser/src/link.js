@@ -1,6 +1,7 @@
 import { Backoff, Timer } from './async.js';
 import { Connection } from './connection.js';
 import { FanfareError, isFatal } from './errors.js';
+import { Interruptions } from './interruptions.js';
 import { planEntries } from './request.js';
 import { newStatus, statuses } from './status.js';
 
@@ -8,7 +9,7 @@ import { newStatus, statuses } from './status.js';
 /** @import { Credentials } from './credentials.js' */
 /** @import { Follower } from './follower.js' */
 /** @import { Subscriber } from './subscriber.js' */
-/** @import { Credential, Entry, Env, EventBody, LinkOwner, Route } from './types.js' */
+/** @import { Cause, Credential, Entry, Env, EventBody, LinkOwner, Route } from './types.js' */
 
 // A replaced connection may still have ephemeral frames in flight. It is read for overlapMs
 // after its replacement has caught up, or for maxDrainMs if the replacement does not.
@@ -16,6 +17,10 @@ const [overlapMs, maxDrainMs] = [250, 5_000];
 
 // The longest random wait before a reconnect when the network returns, which it may do for many pages at once.
 const onlineJitterMs = 1_000;
+
+// The parameters that a request can do without. During a rolling upgrade, a page can get this module
+// from one server and connect to an older one, which rejects them.
+const hints = ['reconnect'];
 
 /**
  * Carries all followers of one route over one connection.
@@ -30,6 +35,7 @@ export class Link {
   status = statuses.idle;
   /** True during the first attempt to connect. */
   starting = false;
+  interruptions;
   #env;
   #route;
   #credentials;
@@ -51,6 +57,8 @@ export class Link {
   #retryStatus = statuses.waiting;
   // True if the latest attempt got a 401. A second one in a row stops the client.
   #rejected = false;
+  // True if the latest attempt failed because the server does not know one of the hints.
+  #omitHints = false;
   #reconcileQueued = false;
 
   /**
@@ -64,6 +72,7 @@ export class Link {
     this.#route = route;
     this.#credentials = credentials;
     this.#client = client;
+    this.interruptions = new Interruptions(env, () => this.queueReconcile());
     this.#backoff = new Backoff(env);
     this.#retryTimer = new Timer(env);
   }
@@ -111,8 +120,12 @@ export class Link {
       this.#suspend(statuses.idle);
       return;
     }
-    if (this.#client.page().paused) {
-      this.#suspend(statuses.paused);
+    const { paused, frozen } = this.#client.page();
+    if (frozen && this.#current) {
+      this.interruptions.begin('offline');
+    }
+    if (paused) {
+      this.#suspend(statuses.paused, frozen);
       return;
     }
     if (this.#current?.entries.every(({ ended }) => ended)) {
@@ -137,6 +150,7 @@ export class Link {
     return (
       [...this.#followers].some(({ needsConnection }) => needsConnection) ||
       this.#current?.expiring ||
+      (this.#current && this.interruptions.due) ||
       this.#current?.entries.some(isUnused)
     );
   }
@@ -181,7 +195,7 @@ export class Link {
       start: () => this.#promote(connection),
       event: (entry, type, body) => this.#dispatch(connection, entry, type, body),
       expiring: () => this.#renew(connection),
-      overdue: () => this.#handleOverdue(connection),
+      overdue: (notable) => this.#handleOverdue(connection, notable),
     });
     this.#next = connection;
     try {
@@ -199,10 +213,13 @@ export class Link {
         this.#current = undefined;
         this.#route.handOver(entries);
       }
+      const parameters = [...this.#route.parameters(entries), ...this.interruptions.parameters()].filter(
+        (parameter) => !this.#omitHints || !hints.includes(parameter.split('=')[0]),
+      );
       await connection.read(
         credential,
         entries,
-        `${url}${url.includes('?') ? '&' : '?'}${this.#route.parameters(entries).join('&')}`,
+        `${url}${url.includes('?') ? '&' : '?'}${parameters.join('&')}`,
         // Service workers use the Accept header to leave event streams alone.
         this.#credentials.readInit(credential, { Accept: 'text/event-stream', ...this.#route.headers?.(entries) }),
       );
@@ -244,6 +261,8 @@ export class Link {
     [this.#draining, this.#current, this.#next] = [this.#current, connection, undefined];
     this.#draining?.closeTimer.set(maxDrainMs, () => this.#endDrain());
     this.#credentials.accepted = true;
+    this.interruptions.accept();
+    this.#omitHints = false;
     this.#backoff.reset();
     this.#rejected = false;
   }
@@ -316,9 +335,17 @@ export class Link {
     }
   }
 
-  /** @param {Connection} connection */
-  #handleOverdue(connection) {
+  /**
+   * @param {Connection} connection
+   * @param {boolean} notable whether a silence that has ended deserves a report
+   */
+  #handleOverdue(connection, notable) {
     if (connection === this.#current) {
+      if (connection.overdue) {
+        this.interruptions.begin('silent', connection.idleTime);
+      } else {
+        this.interruptions.recover(notable);
+      }
       [...this.#followers].forEach((follower) => follower.setOverdue(connection.overdue));
       this.queueReconcile();
     }
@@ -348,6 +375,14 @@ export class Link {
     if (connection === this.#draining) {
       this.#endDrain();
       return;
+    }
+    if (connection !== this.#current && !this.#omitHints && error.status === 400 && hints.includes(error.field)) {
+      this.#omitHints = true;
+      error = new FanfareError(error.message); // not final
+    }
+    if (connection === this.#current || !this.#current) {
+      const silent = connection.failure === 'silent';
+      this.interruptions.begin(this.#causeOf(connection, error), silent ? connection.idleTime : 0);
     }
     if (connection !== this.#current) {
       this.#dropNext();
@@ -379,6 +414,28 @@ export class Link {
     }
   }
 
+  /**
+   * Returns undefined for the failures that a healthy page has too.
+   * @param {Connection} connection
+   * @param {FanfareError} error
+   * @returns {Cause | undefined}
+   */
+  #causeOf(connection, { status, reason, revoked }) {
+    // A cached token can expire while the page needs no connection.
+    const routine =
+      connection === this.#current
+        ? reason === 'DRAINING' || reason === 'MAX_CALL_AGE'
+        : status === 401 && !revoked && !this.#rejected;
+    if (routine) {
+      return undefined;
+    }
+    // Without a credential, the request was never sent.
+    if (status === 401 || reason === 'TOKEN_EXPIRED' || !connection.credential) {
+      return 'token';
+    }
+    return connection.failure ?? (status || (reason && connection !== this.#current) ? 'refused' : 'closed');
+  }
+
   #dropNext() {
     this.#next?.close();
     this.#next = undefined;
@@ -394,8 +451,14 @@ export class Link {
   /**
    * Closes all connections and forgets earlier failures.
    * @param {ClientStatus} status
+   * @param {boolean} frozen whether the page still counts as interrupted
    */
-  #suspend(status) {
+  #suspend(status, frozen = false) {
+    if (frozen) {
+      this.interruptions.cancel();
+    } else {
+      this.interruptions.suspend();
+    }
     this.#dropNext();
     this.#dropCurrent();
     this.#retryTimer.clear();

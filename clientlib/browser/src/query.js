@@ -20,6 +20,7 @@ export class Query {
   #fetch;
   #options;
   #subscribe;
+  #onFetched;
   #controller = new AbortController();
   #trackers;
   // The streams that the first fetch waits for; undefined once that wait is over.
@@ -54,14 +55,16 @@ export class Query {
    * @param {LiveQueryOptions<any>} options
    * @param {AbortSignal} clientSignal
    * @param {(stream: Stream, options: SubscribeOptions) => Subscription} subscribe
+   * @param {(start: number, error?: Error) => void} onFetched
    */
-  constructor(env, streams, fetch, options, clientSignal, subscribe) {
+  constructor(env, streams, fetch, options, clientSignal, subscribe, onFetched) {
     const names = [streams].flat().map(toStream);
     this.#env = env;
     this.#clock = Clock.of(env);
     this.#fetch = fetch;
     this.#options = checkQueryOptions(fetch, options);
     this.#subscribe = subscribe;
+    this.#onFetched = onFetched;
     this.#timer = new Timer(env);
     this.#backoff = new Backoff(env);
     this.#trackers = names.map(() => new StatusTracker());
@@ -241,6 +244,9 @@ export class Query {
     this.#notBefore = Math.max(start + this.#options.interval, end + rest);
     this.#running = undefined;
     this.#error = error;
+    if (this.#trackers.some(({ state }) => state !== 'ended')) {
+      this.#onFetched(start, error);
+    }
     if (error) {
       const { final, retryIn = 0 } = FanfareError.from(error);
       if (final) {

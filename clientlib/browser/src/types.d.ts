@@ -30,6 +30,9 @@ export interface Credential {
   renewAt: number;
 }
 
+/** Why a page was not current; see docs/reference/http.md. */
+export type Cause = 'closed' | 'silent' | 'token' | 'refused' | 'offline' | 'fetch';
+
 /** One stream of a request, and the followers that share it. */
 export interface Entry {
   stream: Stream;

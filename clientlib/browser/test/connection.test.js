@@ -83,10 +83,12 @@ test('reconnects after the idle timeout', async () => {
     server.open[0].send('fanfare.heartbeat', { interval_ms: interval });
     await env.advance(timeout - 1);
     await env.lastRequest().send('data: part of a large frame');
+    server.manual = true; // the request that reports the silence must not take over
     await env.advance(timeout + 499);
-    assert.equal(server.open.length, 1);
+    assert.equal(env.requests[0].aborted, false);
     await env.advance(1);
-    assert.deepEqual([server.open.length, a.status.state], [0, 'waiting']);
+    assert.equal(env.requests[0].aborted, true);
+    assert.notEqual(a.status.state, 'open');
   }
   const { env, open } = setup({ idleTimeout: Infinity });
   await open('a');
