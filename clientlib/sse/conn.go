@@ -398,7 +398,7 @@ func (c *conn) open() bool {
 			b = insertIndex(b, cursor.index)
 		}
 		if i == 0 {
-			b = insertID(b, c.id)
+			b = c.insertID(b)
 		}
 	}
 	b = append(b, c.errorEvents...)
@@ -454,7 +454,7 @@ func (c *conn) respondWithReconnectMessage(reason, message string) {
 	c.writeHeader()
 	b := c.encodeReconnect(reason, message)
 	if c.request.resuming {
-		b = insertID(b, c.id)
+		b = c.insertID(b)
 	}
 	c.writeAndFlush(b)
 }
@@ -670,10 +670,18 @@ func (c *conn) sendReconnect(reason string) bool {
 	c.logReconnect(reason)
 	b := c.encodeReconnect(reason, "")
 	if !c.request.watch {
-		b = insertID(b, c.id)
+		b = c.insertID(b)
 	}
 	c.writeAndFlush(b)
 	return false
+}
+
+// insertID adds the current ID to the event at the end of b, if the client wants IDs.
+func (c *conn) insertID(b []byte) []byte {
+	if c.request.omitIDs {
+		return b
+	}
+	return insertID(b, c.id)
 }
 
 // writeBatch writes the events and their ids. It then releases the batch's memory, so
@@ -705,7 +713,7 @@ func (c *conn) writeBatch(b *batch) bool {
 		}
 		if o.kind == outFrame || o.kind == outGap || o.kind == outSealed || movedByClose {
 			c.id[o.stream] = streamProgress{o.after, o.kind == outSealed}
-			b.buf = insertID(b.buf, c.id)
+			b.buf = c.insertID(b.buf)
 		}
 	}
 	c.handler.frames.Add(frames)

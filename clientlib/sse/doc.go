@@ -104,6 +104,8 @@
 // also has "position", the resolved start, and "ephemeral": true if the stream has carried
 // ephemeral frames.
 //
+// An id has a position for every stream. A client that tracks positions itself can add event_ids=false.
+//
 // A stream that is invalid or forbidden, or that fails at any time, ends with this event
 // while the others continue:
 //

@@ -44,6 +44,8 @@ type streamRequest struct {
 	// resuming is true if the request has a Last-Event-ID.
 	resuming bool
 	json     bool
+	// omitIDs is true if the client tracks positions itself. An ID has one for every stream.
+	omitIDs bool
 	// heartbeatEvents is true if heartbeats are sent as SSE events instead of SSE comments.
 	heartbeatEvents bool
 	// interruption is the client's report of why it is back. It is only logged, so no value of it
@@ -100,7 +102,10 @@ func parseRequest(r *http.Request, maxStreams int, extra []string) (streamReques
 	if req.streams, err = parseStreams(r.URL.EscapedPath(), query, maxStreams); err != nil {
 		return streamRequest{}, err
 	}
-	if req.perStream, err = wantsPerStream(query); err != nil {
+	if req.perStream, err = boolValue(query, "per_stream", false); err != nil {
+		return streamRequest{}, err
+	}
+	if req.omitIDs, err = omitsIDs(query, req.perStream); err != nil {
 		return streamRequest{}, err
 	}
 	if req.joins, err = parseJoins(query, req.streams); err != nil {
@@ -126,7 +131,7 @@ const reconnectField = "reconnect"
 var startParameters = []string{"after", "last", "from"}
 
 // streamParameters lists the query parameters that select the streams and how they are sent.
-var streamParameters = []string{"channel", "scope", "stream", "after", "last", "from", "format", "heartbeat", "per_stream", joinField, memberField, reconnectField}
+var streamParameters = []string{"channel", "scope", "stream", "after", "last", "from", "format", "heartbeat", "per_stream", "event_ids", joinField, memberField, reconnectField}
 
 // lastEventIDParameters lists the query parameters that EventSource polyfills send instead
 // of the Last-Event-ID header.
@@ -268,12 +273,20 @@ func checkStream(s clientlib.Stream) error {
 	return err
 }
 
-func wantsPerStream(query url.Values) (bool, error) {
-	text, err := singleValue(query, "per_stream")
+func boolValue(query url.Values, field string, byDefault bool) (bool, error) {
+	text, err := singleValue(query, field)
 	if text != "" && text != "true" && text != "false" {
-		return false, badField("per_stream", `%.32q is invalid; use "true" or "false"`, text)
+		return false, badField(field, `%.32q is invalid; use "true" or "false"`, text)
 	}
-	return text == "true", err
+	return text == "true" || text == "" && byDefault, err
+}
+
+func omitsIDs(query url.Values, perStream bool) (bool, error) {
+	ids, err := boolValue(query, "event_ids", true)
+	if err == nil && !ids && !perStream {
+		return false, badField("event_ids", "can be false only with per_stream=true, whose events have the positions to resume from")
+	}
+	return !ids, err
 }
 
 func wantsJSON(query url.Values, streams []clientlib.Stream, perStream bool) (bool, error) {

@@ -43,7 +43,7 @@ var signedURLFields = []string{expiresField, signatureField, identityField, quot
 //
 // The signature covers the method (GET, also valid for HEAD), base path, streams and expiry
 // time, and the parameters "join", "join.N" and "member". Clients may change the start,
-// format, heartbeat, per_stream and reconnect parameters. A stream may be listed more than once, but the
+// format, heartbeat, per_stream, event_ids and reconnect parameters. A stream may be listed more than once, but the
 // URL then works only with per_stream=true.
 //
 // The signature also covers the optional parameters "identity" and "quota". Fanfare
