@@ -179,9 +179,9 @@ type site struct {
 	subscribe   []auth.Permission
 	// If issuedAt is set, it returns the claim "iat" of tokens that have permissions.
 	issuedAt func() time.Time
-	// forbidden makes the token endpoint answer 403.
-	forbidden bool
-	loggedOut bool
+	// If renewalStatus is set, the token endpoint fails with it.
+	renewalStatus int
+	loggedOut     bool
 	// expiries has one entry for each token request, including the refused ones.
 	expiries  []time.Time
 	snapshots int
@@ -300,8 +300,8 @@ func (s *site) serveToken(w http.ResponseWriter, r *http.Request) {
 		w.WriteHeader(http.StatusUnauthorized)
 		return
 	}
-	if s.forbidden {
-		w.WriteHeader(http.StatusForbidden)
+	if s.renewalStatus != 0 {
+		w.WriteHeader(s.renewalStatus)
 		return
 	}
 	if s.lifetime != 0 || s.permissions != nil || s.subscribe != nil {

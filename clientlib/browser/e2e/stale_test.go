@@ -82,20 +82,21 @@ func (p *hooksPage) revoke() {
 
 func testSilentLoss(t *testing.T, s *site) {
 	page := openHooks(s)
-	accepted := page.network.Accepted()
 	page.network.Blackhole(pgtest.BothWays)
 	start := time.Now()
+	page.Wait("the statuses", `!document.body.innerText.includes('open')`, "document.body.innerText")
+	t.Logf("the statuses changed after %v", time.Since(start).Round(time.Millisecond))
+	require.Less(t, time.Since(start), 40*time.Second, "the statuses must not wait for the idle timeout")
 	page.addItem()
-	page.await("waiting 1 ok")
-	t.Logf("the status changed after %v", time.Since(start).Round(time.Millisecond))
+	page.network.Cut()
 	page.network.Restore()
 	page.await("open 2 ok")
-	require.Equal(t, accepted, page.network.Accepted(), "the status must change long before the client gives up its connections")
+	page.awaitReport(`cause=silent`)
 }
 
 func testLostAccess(t *testing.T, s *site) {
 	page := openHooks(s)
-	s.locked(func() { s.forbidden = true })
+	s.locked(func() { s.renewalStatus = http.StatusForbidden })
 	page.revoke()
 	page.await("ended 0 error")
 	require.Equal(t, []int{1, 1}, browsertest.Eval[[]int](page.Page, `[errors.size, logins]`))
@@ -123,23 +124,34 @@ func testBackdatedTokens(t *testing.T, s *site) {
 }
 
 // awaitReport waits until the server's default log has the page's report of an interruption.
-func (p *hooksPage) awaitReport(pattern string) {
+func (p *hooksPage) awaitReport(details string) {
 	p.site.t.Helper()
-	ctx, cancel := context.WithTimeout(p.site.t.Context(), testenv.Timeout)
-	defer cancel()
-	_, err := p.site.server.AwaitOutput(ctx, pattern)
+	_, err := p.site.server.AwaitOutput(p.site.t.Context(), `subscription interrupted.*subject=ann.*`+details)
 	require.NoError(p.site.t, err)
 }
 
+// testSilentLoss has the fourth cause.
 func testStaleCauses(t *testing.T, s *site) {
 	page := openHooks(s)
+	require.NotContains(t, s.server.Log(), "subscription interrupted")
 	page.network.Cut()
-	page.awaitReport(`closed`)
+	page.awaitReport(`cause=closed`)
 	page.await("open 1 ok")
 
 	page.listFails.Store(true)
 	page.addItem()
-	page.awaitReport(`fetch`)
+	page.awaitReport(`cause=fetch .*failed_fetches=2`)
 	page.listFails.Store(false)
+	page.await("open 2 ok")
+
+	// A token expires while the endpoint is down.
+	s.locked(func() { s.lifetime = 8 * time.Second })
+	page.Reload()
+	page.Run(`showHooks()`)
+	page.await("open 2 ok")
+	s.locked(func() { s.renewalStatus = http.StatusInternalServerError })
+	page.Wait("the expiry", `!document.querySelector('output').textContent.startsWith('open')`)
+	s.locked(func() { s.lifetime, s.renewalStatus = 0, 0 })
+	page.awaitReport(`cause=token`)
 	page.await("open 2 ok")
 }

@@ -29,8 +29,11 @@ export class Credentials {
   /** @type {Promise<Credential> | undefined} */
   #pending;
   #refresh = false;
-  /** @type {string | undefined} */
-  #lastToken;
+  /**
+   * The latest credential whose rejection began a wait for a reissue.
+   * @type {Credential | undefined}
+   */
+  #awaited;
   // The earliest time at which to ask for a new credential.
   #notBefore = 0;
   #backoff;
@@ -77,6 +80,17 @@ export class Credentials {
       this.#cached = undefined;
       this.#notBefore = this.#clock.now() + retryIn;
     }
+  }
+
+  /**
+   * Reports whether a later token may pass a revocation that this one has not. An issuer that
+   * backdates its tokens needs time, but a callback that repeats itself after a wait never gets there.
+   * @param {Credential | undefined} credential
+   */
+  expectReissue(credential) {
+    const previous = this.#awaited;
+    this.#awaited = credential;
+    return !credential?.token || credential === previous || credential.token !== previous?.token;
   }
 
   /**
@@ -235,11 +249,8 @@ export class Credentials {
       }
       this.#backoff.reset();
       this.#refresh = true;
-      const repeated = Boolean(token) && token === this.#lastToken;
-      this.#lastToken = token;
       return (this.#cached = {
         token,
-        repeated,
         refresh: new Set(refresh ? [eventsRoute, watchRoute] : []),
         number,
         renewAt: Infinity,

@@ -20,7 +20,7 @@ const onlineJitterMs = 1_000;
 
 // The parameters that a request can do without. During a rolling upgrade, a page can get this module
 // from one server and connect to an older one, which rejects them.
-const hints = ['reconnect'];
+const hints = ['reconnect', 'event_ids'];
 
 /**
  * Carries all followers of one route over one connection.
@@ -394,8 +394,8 @@ export class Link {
     // A 401 with a retry time follows a revocation, and a later token may be accepted.
     const rejected = error.status === 401 && error.retryIn === undefined && !this.#current;
     const rejectedAgain = rejected && this.#rejected;
-    // An issuer that backdates its tokens needs longer. A callback that repeats its token never gets there.
-    const reissueIn = rejectedAgain && !connection.credential?.repeated ? error.reissueIn : undefined;
+    const reissueIn =
+      rejectedAgain && this.#credentials.expectReissue(connection.credential) ? error.reissueIn : undefined;
     const delay = error.retryIn ?? reissueIn;
     if (error.status === 401 || error.reason === 'TOKEN_EXPIRED') {
       this.#credentials.reject(connection.credential, delay);

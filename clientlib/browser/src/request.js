@@ -38,6 +38,7 @@ export const eventsRoute = {
   parameters: (entries) => [
     'per_stream=true',
     'heartbeat=event',
+    'event_ids=false', // subscribers track their own positions
     ...entries.flatMap(({ start }, i) => Object.entries(start).map(([name, value]) => `${name}.${i}=${value}`)),
   ],
   headers: resumeHeaders,

@@ -20,8 +20,6 @@ export type EventBody = any;
 /** A token, if the client uses tokens, and the state of its renewal. */
 export interface Credential {
   token: string | undefined;
-  /** True if the previous credential had the same token. */
-  repeated: boolean;
   /** The routes whose next call of signUrl has the argument `refresh`. */
   refresh: Set<Route>;
   /** Counts the client's credentials, from 1. */

@@ -77,7 +77,7 @@ test('waits for the tokens of an issuer that backdates them, unless the callback
     [true, {}, 'ended'],
   ]) {
     let calls = 0;
-    const { env, server, open } = setup({ idleTimeout: Infinity, token: () => `t${++calls * fresh}` });
+    const { env, server, open } = setup({ idleTimeout: Infinity, token: () => ++calls && `t${Math.floor(env.time / 1000) * fresh}` });
     const a = await open('a');
     const cutoff = env.time + 300_000;
     server.reject = () => env.time < cutoff && [401, { reason: 'TOKEN_EXPIRED', metadata: { revoked: 'true', ...metadata } }];

@@ -162,7 +162,7 @@ test('signs a URL for each connection, and renews it', async () => {
   const a = await open('a', { join: 'hi', member: 'ann' });
   await env.advance(7000);
   assert.deepEqual(requests, [false, true].map((refresh) => ({ streams: [{ channel: 'a', scope: '', join: 'hi' }], refresh })));
-  assert.equal(env.lastRequest(2).url.href, 'https://page.example/prefix/v1/events?stream=a%2f&signature=x~y&per_stream=true&heartbeat=event&after.0=7-0');
+  assert.equal(env.lastRequest(2).url.href, 'https://page.example/prefix/v1/events?stream=a%2f&signature=x~y&per_stream=true&heartbeat=event&event_ids=false&after.0=7-0');
   assert.deepEqual(a.takeEvents(), []);
   await env.advance(7000);
   assert.deepEqual([errors.length, server.open.length], [1, 0]);
