@@ -92,12 +92,17 @@ func (c *connection) call(ctx context.Context, fn func(context.Context, *grpc.Cl
 		return err
 	}
 	defer conn.Close()
-	if c.timeout > 0 {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, c.timeout)
-		defer cancel()
-	}
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
 	return c.explainError(ctx, fn(ctx, conn))
+}
+
+// withTimeout applies --timeout, where zero means no limit.
+func (c *connection) withTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+	if c.timeout == 0 {
+		return context.WithCancel(ctx)
+	}
+	return context.WithTimeout(ctx, c.timeout)
 }
 
 var errInterrupted = errors.New("interrupted")

@@ -8,7 +8,6 @@ import (
 	"io"
 	"math"
 	"os/signal"
-	"strconv"
 	"strings"
 	"syscall"
 	"time"
@@ -284,61 +283,4 @@ func newTaskJSON(t *fanfarev1.Task) taskJSON {
 		object.Finished = t.GetFinished().AsTime()
 	}
 	return object
-}
-
-func (p *program) taskRequeueCommand() *cobra.Command {
-	return p.taskUpdateCommand(&cobra.Command{
-		Use:   "requeue ID",
-		Short: "Run a dead or canceled task again",
-		Long: `Schedule a dead (permanently failed) or canceled task to run now, reset its
-attempt count, and print the task.`,
-		Example: "  fanfare task requeue 17",
-	}, func(ctx context.Context, client fanfarev1.TaskServiceClient, id int64) (*fanfarev1.Task, error) {
-		response, err := client.RequeueTask(ctx, &fanfarev1.RequeueTaskRequest{TaskId: id})
-		return response.GetTask(), err
-	})
-}
-
-func (p *program) taskCancelCommand() *cobra.Command {
-	return p.taskUpdateCommand(&cobra.Command{
-		Use:   "cancel ID",
-		Short: "Cancel a task",
-		Long: `Cancel a waiting, running or dead (permanently failed) task and print it. If the
-task is running, its worker stops it the next time the worker tries to extend the
-task's lease. Canceling twice is not an error.`,
-		Example: "  fanfare task cancel 17",
-	}, func(ctx context.Context, client fanfarev1.TaskServiceClient, id int64) (*fanfarev1.Task, error) {
-		response, err := client.CancelTask(ctx, &fanfarev1.CancelTaskRequest{TaskId: id})
-		return response.GetTask(), err
-	})
-}
-
-// taskUpdateCommand sets up cmd to call update with its ID argument and print the task.
-func (p *program) taskUpdateCommand(cmd *cobra.Command, update func(context.Context, fanfarev1.TaskServiceClient, int64) (*fanfarev1.Task, error)) *cobra.Command {
-	var c connection
-	c.addFlags(cmd)
-	c.addTimeoutFlag(cmd, defaultTimeout, "request timeout")
-	asJSON := cmd.Flags().Bool("json", false, "print the task as a JSON object")
-	cmd.RunE = withFailureExitCode(func(cmd *cobra.Command, args []string) error {
-		if len(args) != 1 {
-			return usagef("expected one task ID, got %s", pluralize(len(args), "argument"))
-		}
-		id, err := strconv.ParseInt(args[0], 10, 64)
-		if err != nil || id < 1 {
-			return usagef("task ID must be a positive 64-bit integer, got %q", args[0])
-		}
-		var task *fanfarev1.Task
-		err = c.call(cmd.Context(), func(ctx context.Context, conn *grpc.ClientConn) (err error) {
-			task, err = update(ctx, fanfarev1.NewTaskServiceClient(conn), id)
-			return err
-		})
-		if err != nil {
-			return withRetryAdvice(err, "the task may have been changed; check fanfare task list")
-		}
-		if err := newTaskPrinter(p.stdout, p.display(p.stdout), *asJSON)([]*fanfarev1.Task{task}); err != nil {
-			return fmt.Errorf("%w; task %d is now %s", &outputError{err}, id, taskState(task))
-		}
-		return nil
-	})
-	return cmd
 }

@@ -55,6 +55,7 @@ const (
 	Bytes  Unit = ""
 	Lines  Unit = "lines"
 	Frames Unit = "frames"
+	Tasks  Unit = "tasks"
 )
 
 // Start resets the bar for an operation of the given size. Zero means unknown.
