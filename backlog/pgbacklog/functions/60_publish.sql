@@ -345,8 +345,12 @@ begin
   end if;
   -- Run one batch at a time per schema. Otherwise a batch would find streams locked by
   -- another replica's batch and skip them.
-  if _try_lock('batch_lock') then return; end if;
-  v_start := clock_timestamp();
+  begin -- like _try_lock, whose dynamic SQL would be parsed on each call
+    lock table batch_lock in share update exclusive mode nowait;
+    return;
+  exception when lock_not_available then
+    v_start := clock_timestamp();
+  end;
   lock table batch_lock in share update exclusive mode;
   v_ignored := set_config('fanfare.lock_wait', (_micros(clock_timestamp()) - _micros(v_start))::text, true);
 end $$;
