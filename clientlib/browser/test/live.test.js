@@ -39,6 +39,15 @@ test('keeps large and composite keys apart', async () => {
   assert.deepEqual(live.state.rows.map(({ a }) => a), ['1234567890123456790', '1,', 1]);
 });
 
+test('keeps jsonb and array keys apart', async () => {
+  const ids = [{ a: 1 }, { a: 2 }, ['x,y'], ['x', 'y']];
+  const snapshot = () => new Response(JSON.stringify({ position: '7-0', rows: ids.map((id) => ({ id })) }));
+  const { env, server, live } = await followTable([], { snapshot });
+  server.publish('t', '{"op":"delete","old":{"id":{"a": 1}},"new":null}');
+  await env.advance(16);
+  assert.deepEqual(live.state.rows.map(({ id }) => id), ids.slice(1));
+});
+
 test('reloads when the stream no longer suffices, and keeps the old rows until then', async () => {
   for (const [trigger, loads, status = 'open'] of [
     [(server) => server.publish('t', { ...change(null, { id: 2 }), truncated: true }), 2],
