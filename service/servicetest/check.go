@@ -1,6 +1,7 @@
 package servicetest
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 	"slices"
@@ -413,8 +414,11 @@ func checkExplicit(run Run) []string {
 // Atomic and Once checks cover rolled-back and repeated sends.
 func checkSent(run Run) []string {
 	sends := map[backlog.StreamName]map[Content]Publish{}
+	publishStarts := map[frameKey]Tick{} // of each other frame's first attempt
 	for _, p := range run.Publishes {
 		if p.SendTransaction == 0 {
+			key := frameKey{p.Stream, p.Content}
+			publishStarts[key] = min(cmp.Or(publishStarts[key], p.Started), p.Started)
 			continue
 		}
 		if sends[p.Stream] == nil {
@@ -424,7 +428,7 @@ func checkSent(run Run) []string {
 	}
 	var v violations
 	for _, s := range run.Subscribers {
-		v = append(v, checkSendOrder(s, sends[s.Stream])...)
+		v = append(v, checkSendOrder(s, sends[s.Stream], publishStarts)...)
 	}
 	eachCompleteSubscriber(run, func(s Subscriber, d *deliveries) {
 		for content, p := range sends[s.Stream] {
@@ -436,17 +440,21 @@ func checkSent(run Run) []string {
 	return v
 }
 
-func checkSendOrder(s Subscriber, sends map[Content]Publish) []string {
+func checkSendOrder(s Subscriber, sends map[Content]Publish, publishStarts map[frameKey]Tick) []string {
 	var v violations
-	var latestStart Tick             // the latest start time of any send received so far
+	var latestStart Tick             // the latest start time of any frame received so far
 	previousStart := map[Tick]Tick{} // the start time of the last send received from each transaction
 	for _, e := range s.Events {
+		if e.Kind != EventFrame {
+			continue
+		}
 		p, ok := sends[e.Content]
-		if !ok || e.Kind != EventFrame {
+		if !ok {
+			latestStart = max(latestStart, publishStarts[frameKey{s.Stream, e.Content}])
 			continue
 		}
 		if p.Started < previousStart[p.SendTransaction] || p.Result == Confirmed && p.Ended < latestStart {
-			v.add("%s on %s: a later send overtook %s, which %s sent at tick %d", s.Name, s.Stream, e.Position, p.Publisher, p.Started)
+			v.add("%s on %s: a later send or publish overtook %s, which %s sent at tick %d", s.Name, s.Stream, e.Position, p.Publisher, p.Started)
 		}
 		latestStart, previousStart[p.SendTransaction] = max(latestStart, p.Started), p.Started
 	}

@@ -392,6 +392,7 @@ func TestCheck_Sends(t *testing.T) {
 		{SendTransaction: 8, Started: 9, Ended: 10, Result: Confirmed},
 		{SendTransaction: 11, Started: 12, Result: Unknown},
 		{SendTransaction: 13, Started: 14, Ended: 15, Result: RolledBack},
+		{Started: 16, Result: Unknown}, // a publish
 	}
 	for i := range sends {
 		sends[i].Stream, sends[i].Content = testStream, numberedContent(uint64(i))
@@ -405,6 +406,8 @@ func TestCheck_Sends(t *testing.T) {
 		"late commit lost":              {[]uint64{1, 2, 3}, []string{"Sent"}},
 		"reordered in a transaction":    {[]uint64{0, 2, 1, 3}, []string{"Sent"}},
 		"reordered across transactions": {[]uint64{0, 1, 3, 2}, []string{"Sent"}},
+		"publish before a late commit":  {[]uint64{1, 2, 3, 6, 0}, nil},
+		"publish overtakes a send":      {[]uint64{0, 1, 2, 6, 3}, []string{"Sent"}},
 		"repeated":                      {[]uint64{0, 1, 2, 3, 3}, []string{"Once"}},
 		"rolled back":                   {[]uint64{0, 1, 2, 3, 5}, []string{"Atomic"}},
 	} {

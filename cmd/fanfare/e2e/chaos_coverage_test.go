@@ -36,9 +36,6 @@ func (c *chaosRun) causeRequiredEvents() {
 
 	require.True(c.t, p.connect(ctx))
 	defer p.disconnect()
-	// Use a separate publisher for the SQL function fanfare.send. Its frames are queued in
-	// the outbox table, so a later direct publish could overtake them. The test would
-	// report that as a failure if both frames came from the same publisher.
 	sender := c.newPublisher("coverage", 1)
 	sender.UseSend = true
 	for _, publisher := range []*chaosPublisher{p, sender} {
