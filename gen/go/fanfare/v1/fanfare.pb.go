@@ -1330,7 +1330,8 @@ type isSubscribeRequest_Start interface {
 }
 
 type SubscribeRequest_Oldest struct {
-	// Replay the entire backlog. Must be true if set.
+	// Replay the entire backlog. If a sealed stream has lost its first frames, a Gap follows
+	// Subscribed. Must be true if set.
 	Oldest bool `protobuf:"varint,3,opt,name=oldest,proto3,oneof"`
 }
 
@@ -1975,8 +1976,8 @@ func (x *Status) GetListening() bool {
 
 // Closed reports that the stream was closed or sealed.
 //
-// On a feed, it means that the feed was disabled. Do not save that response's resume_token:
-// resuming from it reports no Gap for the frames that were published while the feed was disabled.
+// On a feed, it means that the feed was disabled. Resuming then leads to a Gap, because the feed
+// misses the frames that are published meanwhile.
 type Closed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The stream's final position.
@@ -4026,7 +4027,9 @@ func (x *SealStreamResponse) GetAlreadySealed() bool {
 // Each limit comes from the most specific policy that sets it: first the exact channel,
 // then prefixes from longest to shortest. The empty prefix matches all channels. The
 // built-in defaults are a backlog of 1,000 frames, no age limit, and a stream retention
-// of 7 days, or 1 hour for an unsealed stream that never stored a frame.
+// of 7 days, or 1 hour for an unsealed stream that never stored a frame. Unless a policy sets
+// the backlog, a stream keeps up to 16,384 frames and 2 MiB for an hour after its first frame,
+// and until it expires if it is sealed by then.
 type Policy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The channel name or prefix, up to 255 bytes. May be empty only if prefix is true.

@@ -549,7 +549,8 @@ export type SubscribeRequest = Message<"fanfare.v1.SubscribeRequest"> & {
    */
   start: {
     /**
-     * Replay the entire backlog. Must be true if set.
+     * Replay the entire backlog. If a sealed stream has lost its first frames, a Gap follows
+     * Subscribed. Must be true if set.
      *
      * @generated from field: bool oldest = 3;
      */
@@ -958,8 +959,8 @@ export const StatusSchema: GenMessage<Status> = /*@__PURE__*/
 /**
  * Closed reports that the stream was closed or sealed.
  *
- * On a feed, it means that the feed was disabled. Do not save that response's resume_token:
- * resuming from it reports no Gap for the frames that were published while the feed was disabled.
+ * On a feed, it means that the feed was disabled. Resuming then leads to a Gap, because the feed
+ * misses the frames that are published meanwhile.
  *
  * @generated from message fanfare.v1.Closed
  */
@@ -2041,7 +2042,9 @@ export const SealStreamResponseSchema: GenMessage<SealStreamResponse> = /*@__PUR
  * Each limit comes from the most specific policy that sets it: first the exact channel,
  * then prefixes from longest to shortest. The empty prefix matches all channels. The
  * built-in defaults are a backlog of 1,000 frames, no age limit, and a stream retention
- * of 7 days, or 1 hour for an unsealed stream that never stored a frame.
+ * of 7 days, or 1 hour for an unsealed stream that never stored a frame. Unless a policy sets
+ * the backlog, a stream keeps up to 16,384 frames and 2 MiB for an hour after its first frame,
+ * and until it expires if it is sealed by then.
  *
  * @generated from message fanfare.v1.Policy
  */
