@@ -11,14 +11,12 @@ import random
 import threading
 import time
 import weakref
-from typing import TYPE_CHECKING, Any, Callable, Generic, Optional, TypeVar
+from typing import Any, Callable, Generic, Optional, TypeVar
 
 import grpc
 
+from ._targets import Targets
 from .errors import FanfareError, IdleTimeout, should_fail_over
-
-if TYPE_CHECKING:
-    from ._base import Targets
 
 # The wait before an outage's first health check, and the limit up to which it doubles.
 FIRST_CHECK_SECONDS = 3.0

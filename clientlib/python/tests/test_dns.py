@@ -8,8 +8,8 @@ import unittest
 from typing import Any
 from unittest import mock
 
-from fanfare._base import Targets
 from fanfare._dns import parse_name
+from fanfare._targets import Targets
 
 
 class DNSTest(unittest.TestCase):
@@ -29,7 +29,10 @@ class DNSTest(unittest.TestCase):
     def refresh(self, now: float, *ips: str) -> tuple[str, list[str]]:
         """Returns the target for publishes and the connections to close. Without ips, a lookup fails."""
         found = [(socket.AF_INET6 if ":" in ip else socket.AF_INET, 0, 0, "", (ip, 1)) for ip in ips]
-        with mock.patch("socket.getaddrinfo", side_effect=[found or OSError]), mock.patch("fanfare._base.time") as time:
+        with (
+            mock.patch("socket.getaddrinfo", side_effect=[found or OSError]),
+            mock.patch("fanfare._targets.time") as time,
+        ):
             time.monotonic.return_value = now
             _, unused = self.targets.refresh()
             self.targets.lookup_done.wait()

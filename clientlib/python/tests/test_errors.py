@@ -6,7 +6,7 @@ import unittest
 import grpc
 
 from fanfare import KeyConflict, Position, RetryAfter
-from fanfare._base import ClientClosed
+from fanfare._targets import ClientClosed
 from fanfare.errors import TokenError
 
 

@@ -84,7 +84,7 @@ class PublishTest(unittest.TestCase):
     def test_returns_to_preferred_replica_after_cooldown(self) -> None:
         first, second = self.start_sorted_replicas()
         first.reasons.append("DRAINING")
-        with Client([first.target, second.target]) as client, mock.patch("fanfare._base.time") as clock:
+        with Client([first.target, second.target]) as client, mock.patch("fanfare._targets.time") as clock:
             # The client avoids a failed replica for 30 seconds.
             for now, expected_attempts in ((0, (1, 1)), (29, (1, 2)), (30, (2, 2))):
                 clock.monotonic.return_value = now

@@ -16,8 +16,8 @@ from unittest import mock
 import grpc
 
 from fanfare import Client, FrameInput, Interrupted, OutcomeUnknown, Status, Subscribed, Task, aio
-from fanfare._base import Targets
 from fanfare._route import Outage, Outages, Route
+from fanfare._targets import Targets
 from fanfare.v1 import fanfare_pb2 as pb
 from fanfare.v1 import fanfare_pb2_grpc as rpc
 from fanfare.v1 import task_pb2, task_pb2_grpc
@@ -287,7 +287,7 @@ class ThreadedRouteTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(self.first.publishes, 1)
 
     async def test_first_subscription_waits_for_dns(self) -> None:
-        self.patch("fanfare._base.LOOKUP_WAIT_SECONDS", TIMEOUT)
+        self.patch("fanfare._targets.LOOKUP_WAIT_SECONDS", TIMEOUT)
         self.patch("fanfare._dns._uses_proxy", lambda *_: False)
         addresses = [self.first.target, self.second.target]
         self.patch("fanfare._dns.Name.look_up", lambda _: addresses)
@@ -352,7 +352,7 @@ class OutageTest(unittest.TestCase):
     def test_max_call_age_uses_an_address_that_was_added_since(self) -> None:
         def look_up(*ips: str) -> None:
             found = [(socket.AF_INET, 0, 0, "", (ip, 1)) for ip in ips]
-            with mock.patch("socket.getaddrinfo", return_value=found), mock.patch("fanfare._base.LOOKUP_SECONDS", 0):
+            with mock.patch("socket.getaddrinfo", return_value=found), mock.patch("fanfare._targets.LOOKUP_SECONDS", 0):
                 self.targets.refresh()
                 self.targets.lookup_done.wait()
 

@@ -242,7 +242,7 @@ func TestDocs_GeneratedStubsHaveKeepaliveOptionsOfPythonClient(t *testing.T) {
 	}
 	guide := options("docs/guides/stubs.md")
 	require.Equal(t, guide, options("examples/stubs/common.py"))
-	for name, value := range options("clientlib/python/fanfare/_base.py") {
+	for name, value := range options("clientlib/python/fanfare/_targets.py") {
 		require.Contains(t, guide, name)
 		if !strings.HasSuffix(name, "_ms") { // The client uses shorter times.
 			require.Equal(t, value, guide[name], name)
