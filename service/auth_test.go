@@ -175,7 +175,7 @@ func inBandOutcome[M proto.Message](t *testing.T, response []byte, m M, getError
 	t.Helper()
 	require.NoError(t, proto.Unmarshal(response, m))
 	if e := getError(m); e != nil {
-		return reasonName(e.GetReason())
+		return ReasonName(e.GetReason())
 	}
 	return "ok"
 }
@@ -500,7 +500,7 @@ func TestAuth_PublishPipelineChecksEveryFrame(t *testing.T) {
 		response, err := call.Recv()
 		require.NoError(t, err)
 		if response.GetRequestId()%2 == 1 {
-			require.Equal(t, "PERMISSION_DENIED", reasonName(response.GetError().GetReason()))
+			require.Equal(t, "PERMISSION_DENIED", ReasonName(response.GetError().GetReason()))
 		} else {
 			require.NotZero(t, response.GetPublished().GetPosition().GetSequence())
 		}
@@ -743,7 +743,7 @@ func TestReauthenticate_EndsForbiddenSubscriptions(t *testing.T) {
 					require.Nil(t, r.GetEnded())
 					continue
 				}
-				require.Equal(t, "PERMISSION_DENIED", reasonName(r.GetEnded().GetError().GetReason()), summarize(r))
+				require.Equal(t, "PERMISSION_DENIED", ReasonName(r.GetEnded().GetError().GetReason()), summarize(r))
 				ended[id] = true
 			}
 		}
@@ -776,7 +776,7 @@ func TestReauthenticate_EndsPausedAndLoadingSubscriptions(t *testing.T) {
 		s.authenticate(signToken(t, subscribeGrant("alice", "b")))
 		for _, r := range s.readAll() {
 			if e := r.GetEnded().GetError(); e != nil {
-				require.Equal(t, "PERMISSION_DENIED", reasonName(e.GetReason()))
+				require.Equal(t, "PERMISSION_DENIED", ReasonName(e.GetReason()))
 			}
 		}
 		require.Equal(t, []uint32{3}, slices.Collect(maps.Keys(s.subs)))

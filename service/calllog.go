@@ -78,7 +78,7 @@ func (l *callLog) logCall(ctx context.Context, fullMethod string, err error, dur
 		fields = append(fields, "grpc.error", err.Error())
 	}
 	if reason != fanfarev1.ErrorReason_ERROR_REASON_UNSPECIFIED {
-		fields = append(fields, "reason", reasonName(reason))
+		fields = append(fields, "reason", ReasonName(reason))
 	}
 	fields = append(fields, "grpc.duration", duration.String())
 	l.write(ctx, level, fullMethod+code.String()+reason.String(), "finished call", fields)
@@ -92,7 +92,7 @@ func (l *callLog) logInBandError(ctx context.Context, message string, err *rpcEr
 		l.recordRejection(ctx, err)
 		return
 	}
-	code, reason := err.code.String(), reasonName(err.reason)
+	code, reason := err.code.String(), ReasonName(err.reason)
 	fields := append(callerFields(ctx, err), "grpc.code", code, "reason", reason, "grpc.error", err.Error())
 	l.write(ctx, logLevelForStatus(err.code, err.reason), message+code+reason, message, fields)
 }
@@ -100,7 +100,7 @@ func (l *callLog) logInBandError(ctx context.Context, message string, err *rpcEr
 // recordRejection counts and logs a request that was rejected because it exceeded a limit.
 func (l *callLog) recordRejection(ctx context.Context, err *rpcError) {
 	method, _ := grpc.Method(ctx)
-	fields := append(callerFields(ctx, err), "grpc.method", method[strings.LastIndex(method, "/")+1:], "reason", reasonName(err.reason), "grpc.error", err.Error())
+	fields := append(callerFields(ctx, err), "grpc.method", method[strings.LastIndex(method, "/")+1:], "reason", ReasonName(err.reason), "grpc.error", err.Error())
 	if err.identity != "" {
 		fields = append(fields, "identity", err.identity)
 	}

@@ -95,7 +95,7 @@ func (e *rpcError) GRPCStatus() *status.Status {
 	if e.reason == fanfarev1.ErrorReason_ERROR_REASON_UNSPECIFIED {
 		return st
 	}
-	info := &errdetails.ErrorInfo{Domain: ErrorDomain, Reason: reasonName(e.reason)}
+	info := &errdetails.ErrorInfo{Domain: ErrorDomain, Reason: ReasonName(e.reason)}
 	if e.positionKey != "" {
 		info.Metadata = map[string]string{e.positionKey: e.position.String()}
 	}
@@ -135,8 +135,8 @@ func (e *rpcError) toProto() *fanfarev1.Error {
 	return out
 }
 
-// reasonName returns the reason as it appears in ErrorInfo, without the enum prefix.
-func reasonName(r fanfarev1.ErrorReason) string {
+// ReasonName returns the reason as it appears in ErrorInfo, without the enum prefix.
+func ReasonName(r fanfarev1.ErrorReason) string {
 	return strings.TrimPrefix(r.String(), "ERROR_REASON_")
 }
 

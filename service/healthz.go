@@ -135,7 +135,7 @@ func (s *Server) healthzWarnings() []Warning {
 			fmt.Sprintf("the PostgreSQL notification queue is %.0f%% full, and every publish will fail at 100%%; %s", 100*usage, queueRemedy)})
 	}
 	if f := s.lastPublishFailure.Load(); f != nil && time.Since(f.at) < publishFailureTTL {
-		warnings = append(warnings, Warning{reasonName(f.reason),
+		warnings = append(warnings, Warning{ReasonName(f.reason),
 			fmt.Sprintf("the latest publish failed %s ago because %s", time.Since(f.at).Round(time.Second), publishFailureAdvice[f.reason])})
 	}
 	return warnings

@@ -69,7 +69,7 @@ func TestJoin_InSession(t *testing.T) {
 		s.requireFrames(1, 0)
 
 		s.authenticate(signToken(t, subscribeGrant("alice", "chat")))
-		require.Equal(t, "PERMISSION_DENIED", reasonName(s.requireEnded(1).GetReason()))
+		require.Equal(t, "PERMISSION_DENIED", ReasonName(s.requireEnded(1).GetReason()))
 		s.requireFrames(2, 0)
 	})
 }

@@ -424,7 +424,7 @@ func (r *pressureRun) apply(sub *pressureSub, response *fanfarev1.SessionRespons
 		return true
 	case *fanfarev1.SessionResponse_Ended:
 		e := notice.Ended.GetError()
-		r.check(r.causes[reasonName(e.GetReason())] || e.GetReason() == fanfarev1.ErrorReason_ERROR_REASON_TOKEN_EXPIRED, "Ended without a cause: %v", e)
+		r.check(r.causes[ReasonName(e.GetReason())] || e.GetReason() == fanfarev1.ErrorReason_ERROR_REASON_TOKEN_EXPIRED, "Ended without a cause: %v", e)
 		r.check(e.GetPosition() == nil || e.GetPosition().GetSequence() == sub.sequence, "Ended at %v after frame %d", e.GetPosition(), sub.sequence)
 		return true
 	case *fanfarev1.SessionResponse_Subscribed:

@@ -87,7 +87,7 @@ func TestSession_SurvivesRejectedSubscription(t *testing.T) {
 			tt.request.SubscriptionId = 7
 			s.sendSubscribe(tt.request)
 			e := s.requireEnded(7)
-			require.Equal(t, "INVALID_FIELD", reasonName(e.GetReason()))
+			require.Equal(t, "INVALID_FIELD", ReasonName(e.GetReason()))
 			require.Equal(t, tt.field, e.GetField())
 		}
 		s.subscribe(7, name)
@@ -118,7 +118,7 @@ func TestSession_SurvivesPanicInOneStream(t *testing.T) {
 
 		frame := backlog.Frame{Position: fx.store.assignPosition(backlog.Publication{Stream: broken}).Position, EventType: panicEventType}
 		fx.hub.Announce([]backlog.Announcement{{Kind: backlog.AnnounceFrame, Stream: broken, StreamEpoch: fakeEpoch, Frame: frame}})
-		require.Equal(t, "INTERNAL", reasonName(s.requireEnded(1).GetReason()))
+		require.Equal(t, "INTERNAL", ReasonName(s.requireEnded(1).GetReason()))
 
 		s.subscribe(3, broken)
 		fx.publish(other, 1)
@@ -180,7 +180,7 @@ func TestSession_SubscriptionLimits(t *testing.T) {
 				s.sendSubscribe(&fanfarev1.SessionSubscribe{SubscriptionId: 100, Request: &fanfarev1.SubscribeRequest{Channel: "c"}})
 				e := s.requireEnded(100)
 				require.EqualValues(t, codes.ResourceExhausted, e.GetCode())
-				require.Equal(t, "LIMIT_REACHED", reasonName(e.GetReason()))
+				require.Equal(t, "LIMIT_REACHED", ReasonName(e.GetReason()))
 				require.Contains(t, e.GetMessage(), tt.message)
 				require.NotNil(t, e.GetRetryIn())
 				s.unsubscribe(1)
@@ -362,7 +362,7 @@ func TestSession_EndsSlowPausedSubscription(t *testing.T) {
 					continue
 				}
 				ended[id] = true
-				require.Equal(t, "SLOW_SUBSCRIBER", reasonName(e.GetReason()))
+				require.Equal(t, "SLOW_SUBSCRIBER", ReasonName(e.GetReason()))
 				require.EqualValues(t, 1, e.GetPosition().GetSequence())
 				require.NotNil(t, e.GetRetryIn())
 			}

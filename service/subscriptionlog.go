@@ -71,7 +71,7 @@ func endLogEntry(entry *subscriptionlog.Entry, err error) {
 	case rpcErr.revoked:
 		entry.End(subscriptionlog.TokenRevoked, err)
 	case rpcErr.reason != 0:
-		entry.End(reasonName(rpcErr.reason), err)
+		entry.End(ReasonName(rpcErr.reason), err)
 	default:
 		entry.End(strings.ToUpper(rpcErr.code.String()), err)
 	}

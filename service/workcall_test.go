@@ -227,7 +227,7 @@ func TestWork_ReportsClaimErrorWithoutEndingCall(t *testing.T) {
 		responses, err := readAllWorkResponses(stream)
 		require.ErrorIs(t, err, io.EOF)
 		require.Len(t, responses, 2)
-		require.Equal(t, "STORE_UNAVAILABLE", reasonName(responses[1].GetError().GetReason()))
+		require.Equal(t, "STORE_UNAVAILABLE", ReasonName(responses[1].GetError().GetReason()))
 	})
 }
 

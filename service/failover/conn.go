@@ -434,14 +434,11 @@ func classify(err error) errorClass {
 
 func classifyReason(reason string) errorClass {
 	switch reason {
-	case reasonName(fanfarev1.ErrorReason_ERROR_REASON_DRAINING):
+	case service.ReasonName(fanfarev1.ErrorReason_ERROR_REASON_DRAINING):
 		return classDraining
-	case reasonName(fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER):
+	case service.ReasonName(fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER):
 		return classEvicted
 	default:
 		return classOther
 	}
 }
-
-// reasonName returns r as it appears in ErrorInfo.
-func reasonName(r fanfarev1.ErrorReason) string { return r.String()[len("ERROR_REASON_"):] }

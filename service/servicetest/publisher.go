@@ -3,9 +3,9 @@ package servicetest
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"time"
 
+	"github.com/cenkalti/backoff/v7"
 	"github.com/jackc/pgx/v5"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
@@ -58,12 +58,13 @@ func (p *Publisher) PublishWithRetry(ctx context.Context, f *fanfarev1.FrameInpu
 }
 
 func retryTransient[T any](ctx context.Context, call func() (T, error)) (T, error) {
-	for backoff := 10 * time.Millisecond; ; backoff = min(2*backoff, 200*time.Millisecond) {
+	retry := backoff.ExponentialBackOff{InitialInterval: 5 * time.Millisecond, RandomizationFactor: 1, Multiplier: 2, MaxInterval: 100 * time.Millisecond}
+	for {
 		response, err := call()
 		if err == nil || ctx.Err() != nil || !IsNilOrTransient(err) {
 			return response, err
 		}
-		wait.Sleep(ctx, rand.N(backoff))
+		wait.Sleep(ctx, retry.NextBackOff())
 	}
 }
 

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"strings"
 	"sync"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -220,7 +219,7 @@ func toSubscribeResponse(response *fanfarev1.SessionResponse) *fanfarev1.Subscri
 // statusError converts an error from a Session response to the equivalent gRPC status
 // error.
 func statusError(e *fanfarev1.Error) error {
-	info := &errdetails.ErrorInfo{Domain: service.ErrorDomain, Reason: strings.TrimPrefix(e.GetReason().String(), "ERROR_REASON_")}
+	info := &errdetails.ErrorInfo{Domain: service.ErrorDomain, Reason: service.ReasonName(e.GetReason())}
 	if p := e.GetPosition(); p != nil {
 		info.Metadata = map[string]string{"position": positionOf(p).String()}
 	}

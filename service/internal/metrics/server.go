@@ -79,7 +79,7 @@ func newErrorCounter(factory promauto.Factory) func(fanfarev1.ErrorReason) {
 		Name: "fanfare_errors_total", Help: "Errors of RPCs, and of single frames, subscriptions and tasks within streaming RPCs.",
 	}, []string{"reason"})
 	counter := func(reason fanfarev1.ErrorReason) prometheus.Counter {
-		return counters.WithLabelValues(strings.TrimPrefix(reason.String(), "ERROR_REASON_"))
+		return counters.WithLabelValues(service.ReasonName(reason))
 	}
 	for number := range fanfarev1.ErrorReason_name {
 		if number != 0 { // 0 is ERROR_REASON_UNSPECIFIED
