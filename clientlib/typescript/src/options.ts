@@ -1,8 +1,8 @@
 // Checks for mistakes that the compiler misses: in plain JavaScript, or in an object that is not a literal.
 
+import type { Task } from './claimed-task.js';
 import { invalidField } from './errors.js';
 import type { Frame } from './events.js';
-import type { Task } from './tasks.js';
 
 /** Lists every key of T. The compiler refuses a list that lacks one, so a valid key is never rejected. */
 export type Keys<T> = Readonly<Record<keyof T, true>>;

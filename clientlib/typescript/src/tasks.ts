@@ -3,6 +3,7 @@ import { randomUUID } from 'node:crypto';
 import { create } from '@bufbuild/protobuf';
 import { durationFromMs, timestampDate, type Duration } from '@bufbuild/protobuf/wkt';
 
+import type { Task, TaskLease } from './claimed-task.js';
 import { checkText, invalidField } from './errors.js';
 import { EnqueueRequestSchema, FailTaskRequestSchema, type EnqueueRequest, type FailTaskRequest, type TaskClaim } from './gen/fanfare/v1/task_pb.js';
 import { checkHeaders, toBytes, withoutSender, type RequestOptions } from './publish.js';
@@ -11,32 +12,6 @@ const maxDelayMs = 365 * 24 * 3_600_000;
 // Error messages are truncated to this length. The server stores at most 4 KiB of a
 // message, and a request above the server's size limit would make the RPC fail.
 const maxErrorLength = 4096;
-
-/** Identifies one claim of a task. */
-export interface TaskLease {
-  /** The task's ID, unique across channels and groups. */
-  readonly id: bigint;
-  /** Proves ownership of this claim. It can also be passed to the SQL function `complete_task`. */
-  readonly leaseToken: string;
-}
-
-/** A claimed task, with the content and settings given to `enqueue`. */
-export interface Task extends TaskLease {
-  readonly channel: string;
-  readonly group: string;
-  readonly payload: Uint8Array;
-  readonly contentType: string;
-  readonly headers: Readonly<Record<string, string>>;
-  /** Empty if the task was enqueued with `releaseKeyOnClaim`. */
-  readonly uniqueKey: string;
-  readonly maxAttempts: number;
-  /** The number of this attempt, starting at 1. */
-  readonly attempt: number;
-  /** The error of the most recent failed attempt, or empty. */
-  readonly lastError: string;
-  /** When the task was enqueued. */
-  readonly created: Date;
-}
 
 /** Options of `Client.enqueue`. */
 export interface EnqueueOptions extends RequestOptions {

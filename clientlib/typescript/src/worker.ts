@@ -6,12 +6,13 @@ import { create, type MessageInitShape } from '@bufbuild/protobuf';
 import { durationMs } from '@bufbuild/protobuf/wkt';
 
 import { encode } from './calls.js';
+import type { Task } from './claimed-task.js';
 import { checkText, errorFromProto, toFanfareError, FanfareError } from './errors.js';
 import { TaskState, WorkRequestSchema, type WorkResponse, type WorkResult } from './gen/fanfare/v1/task_pb.js';
 import { MovedError } from './health.js';
 import { backoffResetMs, isPermanent, maxTimerMs, sleep, type Backoff } from './retry.js';
 import { onAbort } from './signals.js';
-import { failRequest, leaseToProto, PermanentFailure, RetryAfter, taskFromProto, toDuration, type Task } from './tasks.js';
+import { failRequest, leaseToProto, PermanentFailure, RetryAfter, taskFromProto, toDuration } from './tasks.js';
 
 /**
  * Runs one task. Returning or resolving completes the task, and throwing fails the
