@@ -3,7 +3,6 @@ package integration
 import (
 	"bufio"
 	"fmt"
-	"maps"
 	"net/http"
 	"net/http/httptest"
 	"path/filepath"
@@ -165,17 +164,10 @@ func TestPrivate_NoFrameWithOrAfterRevocation(t *testing.T) {
 			}
 			newest := "frame-first"
 			publishFrame(newest)
-			open := func(subject string) map[string]*transcript {
-				readers := fx.transcribeAll(subject, addresses)
-				if c.pollInterval > 0 { // watches are checked too rarely for this test
-					maps.DeleteFunc(readers, func(name string, _ *transcript) bool { return strings.Contains(name, "atch") })
-				}
-				return readers
-			}
-			bystanders := open("bob")
+			bystanders := fx.transcribeAll("bob", addresses)
 			for i := range len(c.ways) * testenv.Scale(1, 30) {
 				user, way := fmt.Sprint("user-", i), c.ways[i%len(c.ways)]
-				readers := open(user)
+				readers := fx.transcribeAll(user, addresses)
 				awaitText(t, readers, newest)
 				awaitText(t, bystanders, newest)
 				newest = fmt.Sprintf("frame-%04d", i)
