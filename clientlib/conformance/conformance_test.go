@@ -296,6 +296,8 @@ type expectation struct {
 	Subscribed map[string]any `json:"subscribed,omitempty"`
 	// Interrupted matches one or more interruptions.
 	Interrupted bool `json:"interrupted,omitempty"`
+	// Revoked is like Interrupted, but the first interruption must be due to a revocation.
+	Revoked bool `json:"revoked,omitempty"`
 	// Frames is a frame number ("N") or a range ("FROM-TO"). A scope's frames are numbered
 	// from 1 in publish order.
 	Frames   string         `json:"frames,omitempty"`

@@ -539,8 +539,9 @@ func (m *matcher) expect(want expectation) {
 		m.checkFields(m.next("closed"), map[string]any{"last": want.Sealed, "sealed": true})
 	case want.Ended:
 		m.next("ended")
-	case want.Interrupted:
-		m.next("interrupted")
+	case want.Interrupted, want.Revoked:
+		event := m.next("interrupted")
+		require.Equal(t, want.Revoked, event["revoked"] == true, "%s: %v", m.id, event)
 		m.runner.disconnected[m.id] = true
 	case want.Error != "":
 		require.Equal(t, want.Error, formatError(m.next("error")), m.id)

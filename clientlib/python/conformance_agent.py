@@ -333,7 +333,7 @@ def emit_event(id: str, event: Union[Event, MapUpdate, PresenceUpdate]) -> None:
         emit("closed", id=id, last=format_position(event.last), sealed=event.sealed)
     elif isinstance(event, Interrupted):
         logging.info("%s: %s; retrying in %.2f s", id, event.error, event.retry_in)
-        emit("interrupted", id=id)
+        emit("interrupted", id=id, revoked=event.error.revoked)
 
 
 def handle_task(command: Message, task: Task) -> None:

@@ -561,7 +561,8 @@ func encodeEvent(id string, e clientlib.Event) map[string]any {
 	case *clientlib.Closed:
 		return buildEvent("closed", map[string]any{"last": e.Last, "sealed": e.Sealed})
 	case *clientlib.Interrupted:
-		return buildEvent("interrupted", nil)
+		cause, _ := errors.AsType[*clientlib.Error](e.Err)
+		return buildEvent("interrupted", map[string]any{"revoked": cause != nil && cause.Revoked})
 	default:
 		return buildEvent(fmt.Sprintf("%T", e), nil)
 	}

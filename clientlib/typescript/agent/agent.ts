@@ -236,7 +236,7 @@ function encodeEvent(event: Event): Record<string, unknown> & { name: string } {
       return { name: 'closed', last: event.last, sealed: event.sealed };
     case 'interrupted':
       console.error(`${event.error.code} ${event.error.reason}: ${event.error.message}; retrying in ${Math.round(event.retryIn)} ms`);
-      return { name: 'interrupted' };
+      return { name: 'interrupted', revoked: event.error.revoked };
   }
 }
 
