@@ -5063,13 +5063,13 @@ func (x *Revocation) GetUntil() *timestamppb.Timestamp {
 // revocation is reported no later than the first frame that committed with it or afterwards.
 type RevocationReport struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The revocations since the call's previous report. They are listed only if they are few and the
-	// token has the edge permission.
+	// The revocations since the call's previous report or, in the first, of the last three seconds.
+	// They are listed only if they are few and the token has the edge permission.
 	Listed []*Revocation `protobuf:"bytes,1,rep,name=listed,proto3" json:"listed,omitempty"`
 	// True if there are revocations that this call has not listed and will not list.
 	Incomplete bool `protobuf:"varint,2,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
-	// The time of the newest revocation so far, or 1970 if there is none. It is set only in the call's
-	// first report, which is always incomplete.
+	// The time of the newest revocation that is not listed, or 1970 if there is none. It is set only
+	// in the call's first report, which is always incomplete.
 	Newest        *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=newest,proto3" json:"newest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

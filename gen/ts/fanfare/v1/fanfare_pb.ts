@@ -2607,8 +2607,8 @@ export const RevocationSchema: GenMessage<Revocation> = /*@__PURE__*/
  */
 export type RevocationReport = Message<"fanfare.v1.RevocationReport"> & {
   /**
-   * The revocations since the call's previous report. They are listed only if they are few and the
-   * token has the edge permission.
+   * The revocations since the call's previous report or, in the first, of the last three seconds.
+   * They are listed only if they are few and the token has the edge permission.
    *
    * @generated from field: repeated fanfare.v1.Revocation listed = 1;
    */
@@ -2622,8 +2622,8 @@ export type RevocationReport = Message<"fanfare.v1.RevocationReport"> & {
   incomplete: boolean;
 
   /**
-   * The time of the newest revocation so far, or 1970 if there is none. It is set only in the call's
-   * first report, which is always incomplete.
+   * The time of the newest revocation that is not listed, or 1970 if there is none. It is set only
+   * in the call's first report, which is always incomplete.
    *
    * @generated from field: google.protobuf.Timestamp newest = 3;
    */
