@@ -163,7 +163,8 @@ func (e *TaskKeyConflictError) Error() string {
 // Enqueued is the result of Enqueue.
 type Enqueued struct {
 	ID int64
-	// Duplicate is true if ID is an existing task with the same unique key or idempotency key.
+	// Duplicate is true if ID is an existing task with the same unique key or idempotency key. A
+	// repeat with a generated key is a retry of the same call, and gets the first attempt's value.
 	Duplicate bool
 }
 

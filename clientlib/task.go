@@ -45,7 +45,7 @@ type Enqueued struct {
 	// ID identifies the new task or, for a duplicate, the existing task.
 	ID int64
 	// Duplicate is true if nothing was stored, because UniqueKey is in use or IdempotencyKey
-	// was already used. With either key, a retry of this call also sets it.
+	// was already used. With an IdempotencyKey, a retry of this call also sets it.
 	Duplicate bool
 }
 

@@ -33,9 +33,7 @@ func (s *Server) Enqueue(ctx context.Context, req *fanfarev1.EnqueueRequest) (*f
 		return nil, toTaskError(err).withMessageIfReason(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
 			"outcome unknown: the task may or may not have been stored; "+advice)
 	}
-	// Only an earlier attempt of the same call can have used a generated key.
-	isOwnTask := task.GeneratedKey && task.UniqueKey == ""
-	return &fanfarev1.EnqueueResponse{TaskId: result.ID, Duplicate: result.Duplicate && !isOwnTask}, nil
+	return &fanfarev1.EnqueueResponse{TaskId: result.ID, Duplicate: result.Duplicate}, nil
 }
 
 // ClaimTask implements TaskService.

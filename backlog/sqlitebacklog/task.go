@@ -25,11 +25,12 @@ func (s *Store) Enqueue(ctx context.Context, task backlog.NewTask) (backlog.Enqu
 	key := newTaskKey(&task)
 	var result backlog.Enqueued
 	request := &item{task: func(ctx context.Context, tx taskTx) (rejection, err error) {
-		id, rejection, err := tx.findByIdempotencyKey(ctx, key)
-		result = backlog.Enqueued{ID: id, Duplicate: true}
-		if err != nil || id != 0 {
+		first, rejection, err := tx.findByIdempotencyKey(ctx, key)
+		if err != nil || first.ID != 0 {
+			result = backlog.Enqueued{ID: first.ID, Duplicate: first.Duplicate || !task.GeneratedKey}
 			return rejection, err
 		}
+		result.Duplicate = true
 		if result.ID, err = tx.findByKey(ctx, task.Group, task.UniqueKey); err == nil && result.ID == 0 {
 			if rejection := s.space.admit(len(task.Payload) + len(headers)); rejection != nil {
 				return rejection, nil
@@ -40,7 +41,7 @@ func (s *Store) Enqueue(ctx context.Context, task backlog.NewTask) (backlog.Enqu
 			return nil, err
 		}
 		s.keysAdded.Add(1)
-		return nil, tx.storeIdempotencyKey(ctx, key, result.ID)
+		return nil, tx.storeIdempotencyKey(ctx, key, result)
 	}}
 	request.Bytes, request.Refusable = int64(task.Size()), true
 	if err := s.submitAndWait(ctx, request); err != nil {

@@ -130,7 +130,8 @@ func (tx taskTx) findByKey(ctx context.Context, group backlog.GroupName, key str
 	return id, err
 }
 
-// taskKey is a task's row of idempotency_keys, which has the task's ID as its sequence.
+// taskKey is a task's row of idempotency_keys, which has the task's ID as its sequence. Its epoch is 1
+// if the enqueue was merged into an existing task by a unique key, and otherwise 0.
 type taskKey struct {
 	hash     keyHash
 	digest   []byte
@@ -152,21 +153,21 @@ func newTaskKey(task *backlog.NewTask) *taskKey {
 	return key
 }
 
-// findByIdempotencyKey returns the ID of the task that was enqueued with key, or 0 if there is none.
-func (tx taskTx) findByIdempotencyKey(ctx context.Context, key *taskKey) (id int64, rejection, err error) {
+// findByIdempotencyKey returns the result of the first enqueue with key. Its ID is 0 if there is none.
+func (tx taskTx) findByIdempotencyKey(ctx context.Context, key *taskKey) (first backlog.Enqueued, rejection, err error) {
 	if key == nil {
-		return 0, nil, nil
+		return first, nil, nil
 	}
 	var digest []byte
-	found, err := scanOptional(tx.conn.QueryRowContext(ctx, selectKeySQL, key.hash[:]), &digest, new(int64), &id)
+	found, err := scanOptional(tx.conn.QueryRowContext(ctx, selectKeySQL, key.hash[:]), &digest, &first.Duplicate, &first.ID)
 	if found && !bytes.Equal(digest, key.digest) {
-		rejection = &backlog.TaskKeyConflictError{ID: id}
+		rejection = &backlog.TaskKeyConflictError{ID: first.ID}
 	}
-	return id, rejection, err
+	return first, rejection, err
 }
 
-func (tx taskTx) storeIdempotencyKey(ctx context.Context, key *taskKey, id int64) error {
-	_, err := tx.conn.ExecContext(ctx, insertKeySQL, key.hash[:], key.digest, int64(0), id, tx.now.UnixMicro(), key.lifetime)
+func (tx taskTx) storeIdempotencyKey(ctx context.Context, key *taskKey, result backlog.Enqueued) error {
+	_, err := tx.conn.ExecContext(ctx, insertKeySQL, key.hash[:], key.digest, result.Duplicate, result.ID, tx.now.UnixMicro(), key.lifetime)
 	return err
 }
 

@@ -27,7 +27,7 @@ func TestEnqueue(t *testing.T) {
 			taskExists, wantDuplicate bool
 		}{
 			"no key":            {},
-			"unique key":        {uniqueKey: "u", wantDuplicate: true},
+			"unique key":        {uniqueKey: "u"},
 			"unique key in use": {uniqueKey: "u", taskExists: true, wantDuplicate: true},
 			"own key":           {idempotencyKey: "k", wantDuplicate: true},
 		} {

@@ -122,7 +122,7 @@ func TestTaskService_IdempotencyKey(t *testing.T) {
 			return []bool{first.GetDuplicate(), second.GetDuplicate()}
 		}
 		require.Equal(t, []bool{false, true}, repeat(&fanfarev1.EnqueueRequest{IdempotencyKey: "own"}))
-		require.Equal(t, []bool{false, false}, repeat(&fanfarev1.EnqueueRequest{IdempotencyKey: "generated", GeneratedKey: true}))
+		require.Equal(t, []bool{false, false}, repeat(&fanfarev1.EnqueueRequest{IdempotencyKey: "generated", GeneratedKey: true, UniqueKey: "free"}))
 		_, err := fx.replicaA.TaskClient.Enqueue(fx.ctx, &fanfarev1.EnqueueRequest{Channel: "jobs", Group: "emails", UniqueKey: "u"})
 		require.NoError(t, err)
 		require.Equal(t, []bool{true, true}, repeat(&fanfarev1.EnqueueRequest{IdempotencyKey: "merged", GeneratedKey: true, UniqueKey: "u"}))

@@ -16,7 +16,8 @@ end $$;
 
 -- Stores validated tasks and returns one row for each, in order. task_id is null if another
 -- transaction is using one of the task's keys, and the caller must retry. "conflict" is true if the
--- idempotency key was used for task_id with other content.
+-- idempotency key was used for task_id with other content. A key's epoch is 1 if its enqueue was merged
+-- into an existing task by a unique key, and otherwise 0.
 create or replace function _enqueue_tasks(p_channel text[], p_group text[], p_payload bytea[], p_content_type text[],
   p_headers text[], p_delay interval[], p_max_attempts int[], p_key text[], p_release_key boolean[],
   p_idempotency_key text[], p_generated_key boolean[])
@@ -30,6 +31,7 @@ declare
   v_hashes  pg_catalog.uuid[];
   v_digests pg_catalog.bytea[];
   v_repeats bigint[]; -- the IDs of the tasks whose idempotency key is not new
+  v_own     boolean; -- an earlier attempt of this call stored the task
   v_half    int := cardinality(p_channel) / 2;
 begin
   for i in 1 .. cardinality(p_channel) loop
@@ -78,18 +80,20 @@ begin
   end;
   for i in 1 .. cardinality(v_ids) loop
     conflict := false;
+    v_own := false;
     if v_ids[i] = any (v_repeats) then
-      select k.sequence, k.digest <> v_digests[i] into task_id, conflict from idempotency_keys k where k.key_hash = v_hashes[i];
+      select k.sequence, k.digest <> v_digests[i], p_generated_key[i] and k.epoch = 0 into task_id, conflict, v_own
+        from idempotency_keys k where k.key_hash = v_hashes[i];
       conflict := conflict is true;
     else
       task_id := case p_key[i] when '' then v_ids[i] else _task_by_key(p_channel[i], p_group[i], p_key[i]) end;
       if task_id is null then
         delete from idempotency_keys k where k.key_hash = v_hashes[i];
       elsif task_id <> v_ids[i] then
-        update idempotency_keys k set sequence = task_id where k.key_hash = v_hashes[i];
+        update idempotency_keys k set sequence = task_id, epoch = 1 where k.key_hash = v_hashes[i];
       end if;
     end if;
-    duplicate := task_id is distinct from v_ids[i];
+    duplicate := task_id is distinct from v_ids[i] and v_own is not true;
     return next;
   end loop;
 end $$;

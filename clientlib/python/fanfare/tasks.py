@@ -18,7 +18,7 @@ class Enqueued:
 
     If ``duplicate`` is true, nothing was stored, and ``task_id`` identifies the unfinished
     task with the same unique key, or the task of the first call with your idempotency key.
-    With either key, a retry of this call also sets ``duplicate``.
+    With your own idempotency key, a retry of this call also sets ``duplicate``.
     """
 
     task_id: int

@@ -41,7 +41,7 @@ export interface Enqueued {
   readonly taskId: bigint;
   /**
    * True if nothing was stored, because `uniqueKey` is in use or `idempotencyKey` was already used.
-   * With either key, a retry of this call also sets it.
+   * With an `idempotencyKey`, a retry of this call also sets it.
    */
   readonly duplicate: boolean;
 }

@@ -460,8 +460,8 @@ type EnqueueResponse struct {
 	// The ID of the new task or, for a duplicate, of the existing task.
 	TaskId int64 `protobuf:"varint,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
 	// True if nothing was stored, because an unfinished task has the same unique key or the
-	// idempotency key was already used. A retry with a generated key and no unique key gets
-	// false, like the first attempt.
+	// idempotency key was already used. A retry with a generated key gets the same value as
+	// the first attempt.
 	Duplicate     bool `protobuf:"varint,2,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

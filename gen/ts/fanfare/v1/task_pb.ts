@@ -274,8 +274,8 @@ export type EnqueueResponse = Message<"fanfare.v1.EnqueueResponse"> & {
 
   /**
    * True if nothing was stored, because an unfinished task has the same unique key or the
-   * idempotency key was already used. A retry with a generated key and no unique key gets
-   * false, like the first attempt.
+   * idempotency key was already used. A retry with a generated key gets the same value as
+   * the first attempt.
    *
    * @generated from field: bool duplicate = 2;
    */
