@@ -160,7 +160,7 @@ test-compat: $(COMPAT_TOOLS) test-metrics test-existing-application test-sse-cli
 	$(GO_TEST) -tags e2e,compat -count 1 -timeout 10m -run '^TestDNSName$$' ./clientlib/conformance
 
 POSTGRES_VERSIONS := 15 16 17 18
-SUITES := test-long test-benchmarks test-balancing test-upgrade test-compat test-newest-grpc test-browsers test-cluster chaos chaos-tasks fuzz test-deploy test-containers
+SUITES := test-long test-loaded test-benchmarks test-balancing test-upgrade test-compat test-newest-grpc test-browsers test-cluster chaos chaos-tasks fuzz test-deploy test-containers
 
 .PHONY: nightly
 nightly: ## Run the long SUITES on each of POSTGRES_VERSIONS, and print a summary (takes hours)
@@ -168,6 +168,13 @@ nightly: ## Run the long SUITES on each of POSTGRES_VERSIONS, and print a summar
 
 test-long: $(E2E_TOOLS) # Run all Go tests with full-size load and chaos (up to an hour)
 	FANFARE_LONG=1 $(WITH_POSTGRES) go test $(TESTFLAGS) -tags e2e -timeout 120m ./...
+
+ROUNDS ?= 5
+
+.PHONY: test-loaded
+test-loaded: # Run make test ROUNDS times with random seeds, beside a process that keeps a core busy
+	yes >/dev/null & trap "kill $$!" EXIT; \
+		for round in $$(seq $(ROUNDS)); do FANFARE_TEST_SEED=random $(MAKE) test TESTFLAGS="-count=1 $(TESTFLAGS)"; done
 
 # The subst call joins the directories of the tools with colons, for use in PATH.
 test-deploy: $(DEPLOY_TOOLS) $(FANFARE_TEST_PREVIOUS_CHART) # Check the deployment files, and the chart on a Kubernetes API server (needs systemd-analyze)

@@ -3,12 +3,13 @@ package backlog
 import (
 	"cmp"
 	"math"
-	"math/rand/v2"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func TestPolicy_Validate(t *testing.T) {
@@ -58,6 +59,7 @@ func TestPolicy_HasBounds(t *testing.T) {
 
 // Each retention limit (bound) comes from the most specific matching policy that sets it.
 func TestBoundsOf(t *testing.T) {
+	random := testenv.NewRandom(t)
 	hours := func(n int) time.Duration { return time.Duration(n) * time.Hour }
 	policies := []Policy{
 		{Channel: "shop/orders/eu", Backlog: new(uint64(5))},
@@ -87,7 +89,7 @@ func TestBoundsOf(t *testing.T) {
 		// The order of the policies must not matter.
 		for range 10 {
 			require.Equal(t, c.want, BoundsOf(policies, c.channel, c.prefix), "%+v", c)
-			rand.Shuffle(len(policies), func(i, j int) { policies[i], policies[j] = policies[j], policies[i] })
+			random.Shuffle(len(policies), func(i, j int) { policies[i], policies[j] = policies[j], policies[i] })
 		}
 	}
 	require.Equal(t, DefaultBounds, BoundsOf(nil, "c", false))

@@ -8,7 +8,6 @@ import (
 	"crypto/x509"
 	"fmt"
 	"math/big"
-	mathrand "math/rand/v2"
 	"net"
 	"slices"
 	"strconv"
@@ -289,6 +288,7 @@ func TestNew_RejectsTLS(t *testing.T) {
 // Every subscription must receive every frame once and in order.
 func TestClient_SurvivesChaos(t *testing.T) {
 	t.Parallel()
+	random := testenv.NewRandom(t)
 	servicetest.OnEachStore(t, servicetest.Needs{servicetest.Replicas}, func(t *testing.T, db servicetest.Database) {
 		faults, streams := testenv.Scale(8, 200), testenv.Scale(4, 8)
 		cluster := clienttest.StartCluster(t, db.URL)
@@ -328,7 +328,7 @@ func TestClient_SurvivesChaos(t *testing.T) {
 		// All subscriptions may be on one replica, and the random faults may all hit the other.
 		// In that case, continue until a subscription has been interrupted.
 		for n := 0; (n < faults || interruptions.Load() == 0) && ctx.Err() == nil; n++ {
-			i := mathrand.IntN(len(cluster.Proxies))
+			i := random.IntN(len(cluster.Proxies))
 			switch fault := []string{"reset", "drain", "refuse", "crash", "cut", "reset"}[n%6]; fault {
 			case "cut":
 				cluster.Proxies[i].Cut()
@@ -342,7 +342,7 @@ func TestClient_SurvivesChaos(t *testing.T) {
 			case "crash":
 				cluster.Crash(i)
 			}
-			time.Sleep(mathrand.N(300 * time.Millisecond)) // lets the next fault hit any stage of recovery
+			time.Sleep(random.Duration(300 * time.Millisecond)) // lets the next fault hit any stage of recovery
 			cluster.Proxies[i].Restore()
 		}
 		stop.Store(true)

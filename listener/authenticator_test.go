@@ -2,13 +2,13 @@ package listener
 
 import (
 	"fmt"
-	"math/rand/v2"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func newTestAuthenticator(oldestTransaction uint64) *Authenticator {
@@ -49,14 +49,15 @@ func TestAuthenticator_RejectsReplays(t *testing.T) {
 }
 
 func TestAuthenticator_RejectsForgeries(t *testing.T) {
+	random := testenv.NewRandom(t)
 	valid := signedNotification(1, 100, 1)
 	a := newTestAuthenticator(1)
 	_, err := a.Open(Notification{PID: 2, Payload: valid.Payload}, nil)
 	require.ErrorIs(t, err, ErrForged)
 	for range 2000 {
 		b := []byte(valid.Payload)
-		i := rand.IntN(len(b))
-		b[i] ^= byte(1 + rand.IntN(255))
+		i := random.IntN(len(b))
+		b[i] ^= byte(1 + random.IntN(255))
 		_, err := a.Open(Notification{PID: 1, Payload: string(b)}, nil)
 		require.Error(t, err)
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // sendTimes holds the time at which recording started, followed by the time of each
@@ -49,6 +50,7 @@ func (s *sendTimes) forEachInterval(check func(gap time.Duration, at time.Time))
 // and write per heartbeat, 100,000 idle subscriptions used 20% of a CPU.
 func TestHeartbeat_BatchedPerConnection(t *testing.T) {
 	t.Parallel()
+	random := testenv.NewRandom(t)
 	synctest.Test(t, func(t *testing.T) {
 		const calls, rounds = 300, 10
 		fx := newFixture(t, nil)
@@ -57,7 +59,7 @@ func TestHeartbeat_BatchedPerConnection(t *testing.T) {
 		var sent []*sendTimes
 		for i := range calls {
 			sent = append(sent, recordSends(fx.subscribe(backlog.StreamName{Channel: "idle", Scope: fmt.Sprint(i)}, c)))
-			time.Sleep(rand.N(2 * interval / calls))
+			time.Sleep(random.Duration(2 * interval / calls))
 		}
 		time.Sleep(rounds * interval)
 		distinctSendTimes := map[time.Time]bool{}
@@ -90,6 +92,7 @@ func TestCallWriter_NoTimerForDistantDeadline(t *testing.T) {
 // heartbeat interval.
 func TestHeartbeat_NeverLate(t *testing.T) {
 	t.Parallel()
+	random := testenv.NewRandom(t)
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, nil)
 		interval := fx.server.cfg.Heartbeat
@@ -110,14 +113,14 @@ func TestHeartbeat_NeverLate(t *testing.T) {
 			calls = calls[:len(calls)-1]
 		}
 		for range 2000 {
-			time.Sleep(rand.N(interval / 10))
-			switch s := (backlog.StreamName{Channel: "any", Scope: fmt.Sprint(rand.N(10))}); rand.N(4) {
+			time.Sleep(random.Duration(interval / 10))
+			switch s := (backlog.StreamName{Channel: "any", Scope: fmt.Sprint(random.IntN(10))}); random.IntN(4) {
 			case 0:
-				call := fx.subscribe(s, connections[rand.N(len(connections))])
+				call := fx.subscribe(s, connections[random.IntN(len(connections))])
 				calls = append(calls, activeCall{call, recordSends(call)})
 			case 1:
 				if len(calls) > 0 {
-					checkAndCancel(rand.N(len(calls)))
+					checkAndCancel(random.IntN(len(calls)))
 				}
 			default:
 				fx.publish(s, 1)

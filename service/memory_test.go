@@ -36,6 +36,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 	"github.com/fanfare-io/fanfare/service/internal/limits"
 	"github.com/fanfare-io/fanfare/service/internal/work"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 const (
@@ -104,6 +105,7 @@ func hostileLoads(method string) map[string]hostileLoad {
 
 // The test measures the heap, so it does not run in parallel.
 func TestMethods_BoundMemoryOfOneIdentity(t *testing.T) {
+	testenv.MeasuresMemory(t)
 	const requestBudget, responseBudget, slack = 512 << 10, 256 << 10, 1 << 20
 	for _, method := range append(slices.Sorted(maps.Keys(methods)), unknownMethod) {
 		for name, load := range hostileLoads(method) {
@@ -120,9 +122,9 @@ func TestMethods_BoundMemoryOfOneIdentity(t *testing.T) {
 					serveOn(t, fx.Server, networkListener{listener}, grpc.ForceServerCodecV2(pinningCodec{grpcsend.NewCodec()}))
 					fx.conn = dialInMemory(t, listener, insecure.NewCredentials())
 
-					before := liveHeap()
+					before := testenv.LiveHeap()
 					load.send(t, listener, method)
-					assert.Less(t, liveHeap()-before, requestBudget+responseBudget+load.queuedBytes+slack)
+					assert.Less(t, testenv.LiveHeap()-before, requestBudget+responseBudget+load.queuedBytes+slack)
 					runtime.KeepAlive(load)
 					if method != unknownMethod {
 						assert.Equal(t, "ok", fx.callOutcome(t, tenantContext(t, "alice"), method))
@@ -131,15 +133,6 @@ func TestMethods_BoundMemoryOfOneIdentity(t *testing.T) {
 			})
 		}
 	}
-}
-
-// liveHeap excludes the buffers that only a sync.Pool refers to, which survive one collection.
-func liveHeap() int {
-	runtime.GC()
-	runtime.GC()
-	var stats runtime.MemStats
-	runtime.ReadMemStats(&stats)
-	return int(stats.HeapAlloc)
 }
 
 // send uses raw HTTP/2, so that the client holds no memory of its own. It ignores write errors,

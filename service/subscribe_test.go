@@ -24,7 +24,7 @@ import (
 // never block, and every frame must arrive once, in order.
 func TestSubscribe_SendsNeverBlock(t *testing.T) {
 	t.Parallel()
-	for seed := range testenv.Scale[uint64](4, 12) {
+	for seed := range testenv.Seeds(t, testenv.Scale[uint64](4, 12)) {
 		synctest.Test(t, func(t *testing.T) {
 			const frames = 80
 			random := rand.New(rand.NewPCG(seed, 0))
@@ -251,6 +251,7 @@ func TestSubscribe_PublishDuringSend(t *testing.T) {
 // out.
 func TestSubscribe_NoLostWakeups(t *testing.T) {
 	t.Parallel()
+	random := testenv.NewRandom(t)
 	const connections, perConnection, streams, frames = 4, 5, 5, 200
 	fx := newFixture(t, nil)
 	name := func(i int) backlog.StreamName { return backlog.StreamName{Channel: fmt.Sprint("lost", i)} }
@@ -265,7 +266,7 @@ func TestSubscribe_NoLostWakeups(t *testing.T) {
 	for i := range streams {
 		wg.Go(func() {
 			for remaining := frames; remaining > 0; {
-				n := min(remaining, 1+rand.IntN(3))
+				n := min(remaining, 1+random.IntN(3))
 				fx.publish(name(i), n)
 				remaining -= n
 				runtime.Gosched()
@@ -277,7 +278,7 @@ func TestSubscribe_NoLostWakeups(t *testing.T) {
 	for slices.ContainsFunc(calls, func(c *fakeCall) bool { return c.frameCount < frames }) {
 		require.True(t, time.Now().Before(deadline), "timed out waiting for frames")
 		for _, call := range calls {
-			call.read(1 + rand.IntN(grpcsend.MaxInFlight))
+			call.read(1 + random.IntN(grpcsend.MaxInFlight))
 		}
 		runtime.Gosched()
 	}

@@ -117,7 +117,7 @@ func (m *modelDatabase) store(mode string, items []*item) []result {
 // each stream must keep its order. A successful publication must be stored at the reported
 // position. A failed publication must not be stored, unless its error is ErrOutcomeUnknown.
 func TestCommitter_Model(t *testing.T) {
-	for seed := range testenv.Scale[uint64](30, 300) {
+	for seed := range testenv.Seeds(t, testenv.Scale[uint64](30, 300)) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) { runModel(t, seed) })
 		})

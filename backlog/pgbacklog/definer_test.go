@@ -1,7 +1,6 @@
 package pgbacklog
 
 import (
-	"os"
 	"regexp"
 	"strings"
 	"testing"
@@ -11,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // These tests check the privilege rules in functions/README.md. They take the functions from the
@@ -19,11 +19,8 @@ import (
 // documentedWrappers returns the SQL reference's example of SECURITY DEFINER wrappers, granted to role.
 func documentedWrappers(t *testing.T, role string) string {
 	t.Helper()
-	doc, err := os.ReadFile("../../docs/reference/sql.md")
-	require.NoError(t, err)
-	example := regexp.MustCompile("(?s)### Restrict a role to certain channels.*?```sql(.*?)```").FindStringSubmatch(string(doc))
-	require.NotNil(t, example)
-	return strings.ReplaceAll(example[1], "to billing;", "to "+role+";")
+	example := testenv.ReadDoc(t, "docs/reference/sql.md").Section(t, "Restrict a role to certain channels").Block(t, "sql", "")
+	return strings.ReplaceAll(example, "to billing;", "to "+role+";")
 }
 
 // dialWithWrappers connects to a new database that has Fanfare's schema and the documented wrappers.

@@ -6,7 +6,6 @@ import (
 	"log/slog"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -476,12 +475,15 @@ func TestLane_DeadlineBehindOtherWaiter(t *testing.T) {
 	pgtest.Exec(t, appConn, "begin")
 	pgtest.Exec(t, appConn, `select fanfare.publish('c', 'locked', 'external')`)
 	err := retryIfOutcomeUnknown(time.Second, func(timeout time.Duration) error {
-		var otherWaiter sync.WaitGroup
-		defer otherWaiter.Wait()
-		otherWaiter.Go(func() {
-			_, _ = otherConn.Exec(t.Context(), `select fanfare._await_stream('c', 'locked', 500)`)
+		pid := otherConn.PgConn().PID()
+		otherWaiter := runConcurrently(1, func(int) error {
+			_, err := otherConn.Exec(t.Context(), `select fanfare._await_stream('c', 'locked', 500)`)
+			return err
 		})
-		time.Sleep(100 * time.Millisecond)
+		defer func() { <-otherWaiter }() //nolint:errcheck // its lock timeout is expected
+		testenv.Eventually(t, "the other session to wait", func() bool {
+			return len(otherWaiter) > 0 || pgtest.Query[bool](t, appConn, "select pg_blocking_pids($1) <> '{}'", pid)
+		})
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
 		_, err := submit(ctx, s, publication("locked", "expiring")).wait(t)

@@ -710,9 +710,7 @@ func TestMigrationSQL_RestoresSearchPathIfSchemaIsNewer(t *testing.T) {
 // yet its partition or the outbox, so a removal that locks either of those first would deadlock with it.
 func TestDocumentedRemoval_FailsNoWrite(t *testing.T) {
 	t.Parallel()
-	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/operations/installation.md"))
-	require.NoError(t, err)
-	section := regexp.MustCompile("(?s)## Remove Fanfare.*?\n## ").FindString(string(guide))
+	blocks := testenv.ReadDoc(t, "docs/operations/installation.md").Section(t, "Remove Fanfare").Blocks("sql")
 	url := newMigratedDatabase(t)
 	writer, operator, observer := pgtest.Dial(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, writer, `create table orders (id int) partition by list (id); create table other_orders partition of orders default;
@@ -720,10 +718,10 @@ func TestDocumentedRemoval_FailsNoWrite(t *testing.T) {
 
 	pgtest.Exec(t, writer, "begin; lock table only orders in row exclusive mode")
 	removed := runConcurrently(1, func(int) error {
-		for _, block := range regexp.MustCompile("(?s)```sql\n(.*?)```").FindAllStringSubmatch(section, -1) {
-			_, err := operator.Exec(t.Context(), block[1])
+		for _, block := range blocks {
+			_, err := operator.Exec(t.Context(), block)
 			for hasCode(err, codeLockNotAvailable) { // the guide says to repeat it
-				_, err = operator.Exec(t.Context(), "rollback;"+block[1])
+				_, err = operator.Exec(t.Context(), "rollback;"+block)
 			}
 			if err != nil {
 				return err
@@ -743,9 +741,7 @@ func TestDocumentedRemoval_FailsNoWrite(t *testing.T) {
 // SECURITY DEFINER functions run as their owner, which on a subscriber is usually a superuser.
 func TestDocumentedSubscriberRepair_GrantsNothingToPublic(t *testing.T) {
 	t.Parallel()
-	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/operations/deployment.md"))
-	require.NoError(t, err)
-	script := string(regexp.MustCompile("(?s)## Logical replication.*?```sh\n(.*?)```").FindSubmatch(guide)[1])
+	script := testenv.ReadDoc(t, "docs/operations/deployment.md").Section(t, "Logical replication").Block(t, "sh", "")
 	server := pgtest.Start(t)
 	repair := func(t *testing.T, publisher, subscriber, schema string) ([]byte, error) {
 		cmd := exec.CommandContext(t.Context(), "sh", "-c", strings.Replace(script, "fanfare", schema, 1))

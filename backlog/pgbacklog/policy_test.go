@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
@@ -23,20 +22,21 @@ import (
 // The SQL and Go implementations of policy resolution must agree.
 func TestPolicy_SQLAndGoResolutionAgree(t *testing.T) {
 	t.Parallel()
+	random := testenv.NewRandom(t)
 	s := openStore(t)
 	conn := pgtest.Dial(t, s.url)
 	letters := []string{"a", "b", "A", "é", "e\u0301", "日", "😀", "%", "_", `\`, " ", "/", "'"}
 	randomName := func(limit int) string {
 		var b strings.Builder
-		for range rand.IntN(limit + 1) {
-			b.WriteString(letters[rand.IntN(min(len(letters), 2+rand.IntN(len(letters))))])
+		for range random.IntN(limit + 1) {
+			b.WriteString(letters[random.IntN(min(len(letters), 2+random.IntN(len(letters))))])
 		}
 		return b.String()
 	}
 	for round := range testenv.Scale(15, 60) {
 		pgtest.Exec(t, conn, "truncate fanfare.policies")
-		for range rand.IntN(40) {
-			p := randomPolicy(randomName(4))
+		for range random.IntN(40) {
+			p := randomPolicy(random, randomName(4))
 			if !p.HasBounds() {
 				continue
 			}
@@ -48,7 +48,7 @@ func TestPolicy_SQLAndGoResolutionAgree(t *testing.T) {
 		for i := range channels {
 			channels[i] = "a" + randomName(5)
 			if i%3 == 0 && len(policies) > 0 {
-				channels[i] = policies[rand.IntN(len(policies))].Channel + randomName(1)
+				channels[i] = policies[random.IntN(len(policies))].Channel + randomName(1)
 			}
 		}
 		for i, got := range queryBounds(t, conn, channels) {
@@ -69,19 +69,19 @@ func TestPolicy_ReservedChannelInheritsNothing(t *testing.T) {
 }
 
 // randomPolicy returns a policy in which a random subset of the limits is set.
-func randomPolicy(channel string) backlog.Policy {
-	p := backlog.Policy{Channel: channel, Prefix: channel == "" || rand.IntN(3) > 0}
-	if rand.IntN(2) == 0 {
-		n := rand.Uint64N(3)
+func randomPolicy(random testenv.Random, channel string) backlog.Policy {
+	p := backlog.Policy{Channel: channel, Prefix: channel == "" || random.IntN(3) > 0}
+	if random.IntN(2) == 0 {
+		n := random.Uint64N(3)
 		p.Backlog = &n
 	}
 	for _, age := range []**time.Duration{&p.RetentionAge, &p.StreamRetention} {
-		if rand.IntN(2) == 0 {
-			d := time.Duration(1+rand.Int64N(backlog.MaxPolicyAge.Microseconds())) * time.Microsecond
+		if random.IntN(2) == 0 {
+			d := time.Duration(1+random.Int64N(backlog.MaxPolicyAge.Microseconds())) * time.Microsecond
 			*age = &d
 		}
 	}
-	if rand.IntN(4) == 0 {
+	if random.IntN(4) == 0 {
 		p.RetentionAge = new(time.Duration)
 	}
 	return p

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"strconv"
 	"strings"
@@ -140,6 +139,7 @@ func TestPublish_OneOfConcurrentConditionalPublishesSucceeds(t *testing.T) {
 // Replicas and SQL publishers that write to overlapping streams must not deadlock.
 func TestPublish_NoDeadlocks(t *testing.T) {
 	t.Parallel()
+	random := testenv.NewRandom(t)
 	const callers, streams = 12, 20
 	rounds := testenv.Scale(15, 60)
 	url := newMigratedDatabase(t)
@@ -147,7 +147,7 @@ func TestPublish_NoDeadlocks(t *testing.T) {
 	sqlPublishers := []*sqlPublisher{newSQLPublisher(t, url), newSQLPublisher(t, url)}
 	var published atomic.Int64
 	err := publishConcurrently(t.Context(), callers, rounds, func(ctx context.Context, caller, i int) error {
-		randomScope := func() string { return fmt.Sprint("s", rand.IntN(streams)) }
+		randomScope := func() string { return fmt.Sprint("s", random.IntN(streams)) }
 		store := stores[caller%3]
 		if caller < len(sqlPublishers) {
 			published.Add(1)

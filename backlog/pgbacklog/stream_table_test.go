@@ -3,9 +3,7 @@ package pgbacklog
 import (
 	"crypto/sha256"
 	"fmt"
-	"os"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"testing"
 
@@ -391,11 +389,9 @@ func TestStreamTable_DocumentedMigration(t *testing.T) {
 	t.Parallel()
 	conn := pgtest.Dial(t, newMigratedDatabase(t))
 	pgtest.Exec(t, conn, "create table orders (id int primary key, customer_id int, state text)")
-	guide, err := os.ReadFile("../../docs/guides/tables.md")
-	require.NoError(t, err)
-	for _, block := range regexp.MustCompile("(?s)```sql\n(.*?)```").FindAllStringSubmatch(string(guide), -1) {
-		if strings.Contains(block[1], "stream_table('orders'") {
-			pgtest.Exec(t, conn, block[1])
+	for _, block := range testenv.ReadDoc(t, "docs/guides/tables.md").Blocks("sql") {
+		if strings.Contains(block, "stream_table('orders'") {
+			pgtest.Exec(t, conn, block)
 		}
 	}
 	pgtest.Exec(t, conn, "insert into orders values (1, 5000000000, 'new')")

@@ -1,9 +1,6 @@
 package pgbacklog
 
 import (
-	"os"
-	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -117,7 +114,7 @@ func TestDeleteDataGuide(t *testing.T) {
 	require.Equal(t, 1, pgtest.Query[int](t, fx.conn, "select count(*) from fanfare.streams where channel = 'fanfare.presence.chat'"))
 	fx.execute(t, "update fanfare.tasks set last_error = 'bad key s3cret' where payload = 'error'")
 
-	fx.execute(t, strings.ReplaceAll(sqlUnderHeading(t, "docs/operations/backups.md", "Delete data"), "SEQUENCE", "100"))
+	fx.execute(t, strings.ReplaceAll(testenv.ReadDoc(t, "docs/operations/backups.md").Section(t, "Delete data").Block(t, "sql", ""), "SEQUENCE", "100"))
 	require.Equal(t, []string{"other", "other"}, pgtest.Query[[]string](t, fx.conn, `select array(
 		select convert_from(payload, 'UTF8') from (select payload from fanfare.channel_frames union all select payload from fanfare.outbox
 		  union all select payload from fanfare.dead_letters union all select payload from fanfare.tasks) p)`))
@@ -146,16 +143,9 @@ func TestStatistics_HoldNoContent(t *testing.T) {
 	migration := embeddedSchema().migrations[7]
 	fx.execute(t, "set search_path = fanfare;"+strings.ReplaceAll(migration, "statistics 0", "statistics 100")+"analyze;"+migration+"analyze")
 	require.Len(t, columnsWithSecret(), 10)
-	fx.execute(t, sqlUnderHeading(t, "docs/compatibility.md", "Databases from before 0.10.0"))
+	fx.execute(t, testenv.ReadDoc(t, "docs/compatibility.md").Section(t, "Databases from before 0.10.0").Block(t, "sql", ""))
 	require.Empty(t, columnsWithSecret())
 	require.Equal(t, columns, pgtest.Query[[]string](t, fx.conn, columnsSQL))
 	require.Equal(t, files, pgtest.Query[[]string](t, fx.conn, filesSQL), "no table or index may be rewritten")
 	fx.runUntilStored("s", slices.Repeat([]string{"s3cret"}, 2)...)
-}
-
-// sqlUnderHeading returns the first SQL block under a heading of a document.
-func sqlUnderHeading(t *testing.T, path, heading string) string {
-	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), path))
-	require.NoError(t, err)
-	return string(regexp.MustCompile("(?s)## " + heading + ".*?```sql\n(.*?)```").FindSubmatch(guide)[1])
 }

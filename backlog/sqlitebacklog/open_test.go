@@ -5,7 +5,6 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"slices"
@@ -520,12 +519,13 @@ func TestOpen_OrphanedWAL(t *testing.T) {
 }
 
 func TestOpen_AfterCrashDuringCreation(t *testing.T) {
+	random := testenv.NewRandom(t)
 	maxKillDelay := 20 * time.Millisecond // grows until the child survives long enough to publish
 	for round := range testenv.Scale(8, 25) {
 		path := tempPath(t)
 		c := childCommand(t, "publish", path)
 		lines := startChild(t, c)
-		killTimer := time.AfterFunc(time.Duration(rand.Int64N(int64(maxKillDelay))), func() { _ = c.Process.Kill() })
+		killTimer := time.AfterFunc(random.Duration(maxKillDelay), func() { _ = c.Process.Kill() })
 		acknowledged := ackedFrames{}
 		for lines.Scan() {
 			recordAck(t, acknowledged, lines.Text())

@@ -128,8 +128,7 @@ func dumpRows(t *testing.T, s *runningStore) (rows []string) {
 // announcements as running each operation in its own transaction.
 func TestTransaction_GroupedMatchesSeparate(t *testing.T) {
 	t.Parallel()
-	for range testenv.Scale(3, 10) {
-		seed := rand.Uint64()
+	for seed := range testenv.Seeds(t, testenv.Scale[uint64](3, 10)) {
 		t.Logf("seed %d", seed)
 		ops := randomOperations(rand.New(rand.NewPCG(seed, 0)), 40)
 		separateStore := openRunning(t, Config{Path: tempPath(t)})

@@ -66,20 +66,18 @@ func TestThirdPartyClients(t *testing.T) {
 		},
 		"httpx-sse": {command: []string{"bin/python", "-"}},
 	}
-	sections := regexp.MustCompile("(?s)\n## (.*?)\n.*?```\\w+\n(.*?)```").FindAllStringSubmatch(readClientsGuide(t), -1)
-	require.Len(t, sections, len(clients))
-	for _, section := range sections {
-		t.Run(section[1], func(t *testing.T) {
+	require.Equal(t, len(clients)+1, strings.Count(string(readClientsGuide(t)), "\n## "), `each section but "Other clients" needs a test`)
+	for name, client := range clients {
+		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			require.Contains(t, clients, section[1])
-			clients[section[1]].check(t, section[2])
+			client.check(t, firstSnippet(t, name))
 		})
-		if section[1] == "htmx 2" {
+		if name == "htmx 2" {
 			t.Run("htmx 2 with data attributes", func(t *testing.T) {
 				t.Parallel()
-				snippet := strings.NewReplacer(" sse-", " data-sse-", " hx-", " data-hx-").Replace(section[2])
+				snippet := strings.NewReplacer(" sse-", " data-sse-", " hx-", " data-hx-").Replace(firstSnippet(t, name))
 				require.Contains(t, snippet, "data-sse-connect")
-				clients[section[1]].check(t, snippet)
+				client.check(t, snippet)
 			})
 		}
 	}
@@ -103,7 +101,7 @@ func TestThirdPartyClients_Htmx2SwitchesStreams(t *testing.T) {
 			publish("sport")
 			position := publish("weather")
 			client := thirdPartyClient{scripts: []string{"htmx2/dist/htmx.js", "htmx-ext-sse/sse.js"}}
-			page := client.open(t, f, regexp.MustCompile("<script src=\"/resume.js[^`]*").FindString(readClientsGuide(t)))
+			page := client.open(t, f, regexp.MustCompile("<script src=\"/resume.js[^`]*").FindString(string(readClientsGuide(t))))
 			page.Wait("the first stream", `news.textContent.includes("sport")`)
 
 			page.Run(prepare + `news.setAttribute("sse-connect", "/v1/events/news/weather"); htmx.process(news)`)
@@ -145,7 +143,7 @@ func TestThirdPartyClients_EventSourceReopensClosedStream(t *testing.T) {
 
 // firstSnippet returns the first code block in a section of the guide.
 func firstSnippet(t *testing.T, section string) string {
-	return regexp.MustCompile("(?s)\n## " + section + "\n.*?```\\w+\n(.*?)```").FindStringSubmatch(readClientsGuide(t))[1]
+	return readClientsGuide(t).Section(t, section).Block(t, "", "")
 }
 
 func (c thirdPartyClient) checkBackForwardCache(t *testing.T, snippet, replayed string) {
@@ -198,10 +196,8 @@ func (c thirdPartyClient) checkBackForwardCache(t *testing.T, snippet, replayed 
 	require.Equal(t, replayed+"onetwolast", browsertest.Eval[string](page, `news.textContent.replaceAll("\n", "")`))
 }
 
-func readClientsGuide(t *testing.T) string {
-	guide, err := os.ReadFile("../../docs/guides/sse-clients.md")
-	assert.NoError(t, err)
-	return string(guide)
+func readClientsGuide(t *testing.T) testenv.Doc {
+	return testenv.ReadDoc(t, "docs/guides/sse-clients.md")
 }
 
 func clientsDir() string { return os.Getenv("FANFARE_TEST_COMPAT_PACKAGES") }
@@ -250,7 +246,7 @@ func (c thirdPartyClient) open(t *testing.T, f *fixture, snippet string) *browse
 	f.mux.Handle("/node_modules/", http.FileServer(http.Dir(clientsDir())))
 	f.mux.HandleFunc("/resume.js", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "text/javascript")
-		fmt.Fprint(w, regexp.MustCompile("// resume.js[^`]*").FindString(readClientsGuide(t)))
+		fmt.Fprint(w, regexp.MustCompile("// resume.js[^`]*").FindString(string(readClientsGuide(t))))
 	})
 	f.mux.HandleFunc("/client", func(w http.ResponseWriter, _ *http.Request) {
 		if c.strictCSP {

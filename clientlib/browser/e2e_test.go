@@ -15,7 +15,6 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
-	"regexp"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -841,12 +840,8 @@ func eventSourcesScript(n int) string {
 	})`, n)
 }
 
-var codeBlocks = regexp.MustCompile("(?s)```js\n(.*?)```")
-
 func TestREADME_ExamplesRun(t *testing.T) {
 	t.Parallel()
-	readme, err := os.ReadFile("README.md")
-	require.NoError(t, err)
 	secret, secretFile := bytes.Repeat([]byte("k"), 32), filepath.Join(t.TempDir(), "secret")
 	require.NoError(t, os.WriteFile(secretFile, secret, 0o600))
 	key, err := auth.ParseSecret("", secret)
@@ -875,11 +870,11 @@ func TestREADME_ExamplesRun(t *testing.T) {
 	serve("/issues.html", "text/html", `<li>Issue 2</li>`)
 	serve("/api/orders", "application/json", `{"rows": [{"id": 1}], "position": "0-0"}`)
 
-	examples := codeBlocks.FindAllStringSubmatch(string(readme), -1)
+	examples := testenv.ReadDoc(t, "clientlib/browser/README.md").Blocks("js")
 	require.GreaterOrEqual(t, len(examples), 6)
 	page := browsertest.Start(t).OpenBlank()
 	for i, block := range examples {
-		code := strings.NewReplacer("import { Client } from '@fanfare/browser';", "", "https://events.example.com", site.URL).Replace(block[1])
+		code := strings.NewReplacer("import { Client } from '@fanfare/browser';", "", "https://events.example.com", site.URL).Replace(block)
 		if !strings.Contains(code, "client.") {
 			code += "client.subscribe(" + lobbyJS + ", {onframe});"
 		}

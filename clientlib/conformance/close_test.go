@@ -13,6 +13,7 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // TestClose checks that closing a client stores the frames that its publisher has queued, or fails.
@@ -67,7 +68,7 @@ func TestClose(t *testing.T) {
 		for _, outage := range []string{"refuses connections", "does not answer"} {
 			t.Run(name+"/fails if the server "+outage, func(t *testing.T) {
 				t.Parallel()
-				address := pgtest.FreeAddress(t)
+				address := testenv.FreeAddress(t)
 				if outage == "does not answer" {
 					proxy := pgtest.Proxy(t, servicetest.Start(t, clienttest.MemoryStore).Addr)
 					proxy.Blackhole(pgtest.BothWays)

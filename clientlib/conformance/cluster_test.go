@@ -43,7 +43,7 @@ func newCluster(t *testing.T, flags ...string) *cluster {
 	t.Helper()
 	c := &cluster{databaseURL: pgtest.NewDatabase(t), flags: flags}
 	for range 2 {
-		address := pgtest.FreeAddress(t)
+		address := testenv.FreeAddress(t)
 		conn := clienttest.Connect(t, []string{address}, grpc.WithConnectParams(fastReconnect), grpc.WithPerRPCCredentials(bearerToken(signToken(t, "", time.Hour))))
 		c.replicas = append(c.replicas, &replica{address: address, client: fanfarev1.NewFanfareServiceClient(conn)})
 	}

@@ -29,7 +29,6 @@ import (
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
-	"github.com/fanfare-io/fanfare/service/servicetest/haproxytest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -95,7 +94,7 @@ func newDeployment(t *testing.T, replicas int, flags ...string) *deployment {
 	d := &deployment{t: t, ctx: t.Context(), databaseURL: pgtest.NewDatabase(t), flags: flags, authFlags: authFlags(t)}
 	ips := make([]string, replicas)
 	for i := range ips {
-		ips[i] = haproxytest.NewIP(t)
+		ips[i] = testenv.FreeIP(t)
 	}
 	for _, ip := range ips {
 		n := &node{ip: ip, link: pgtest.Proxy(t, d.databaseURL), listenLink: pgtest.Proxy(t, d.databaseURL)}
@@ -145,7 +144,7 @@ func (d *deployment) awaitStable(nodes ...*node) {
 
 // startEdge starts an edge that knows all replicas, and returns its HTTP address.
 func (d *deployment) startEdge() string {
-	address := haproxytest.NewIP(d.t) + ":7480"
+	address := testenv.FreeIP(d.t) + ":7480"
 	command := servicetest.Command(d.t, append([]string{"edge", "--http", address, "--server", strings.Join(d.addresses(), ",")}, d.authFlags...)...)
 	command.Env = append(command.Env, "FANFARE_TOKEN="+d.token("service:edge"))
 	_, err := servicetest.Launch(d.t, command).AwaitOutput(d.ctx, "serving")

@@ -14,9 +14,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 	"github.com/fanfare-io/fanfare/service/servicetest/tlstest"
 )
 
@@ -42,7 +42,7 @@ func privateHosts(t *testing.T, names ...string) (inNamespace []string, resolveT
 func TestDNSName(t *testing.T) {
 	const lookupTimeout = 90 * time.Second // clients look up the name every 30 s
 	certificates := tlstest.New(t)
-	_, port, err := net.SplitHostPort(pgtest.FreeAddress(t))
+	_, port, err := net.SplitHostPort(testenv.FreeAddress(t))
 	require.NoError(t, err)
 
 	// Each replica has its own store, so the epoch of a position identifies the replica.

@@ -3,7 +3,6 @@ package sse_test
 import (
 	"fmt"
 	"io"
-	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -19,11 +18,7 @@ import (
 
 func heapBytes() int64 {
 	synctest.Wait()
-	runtime.GC()
-	runtime.GC() // the second cycle frees the buffers that grpc-go keeps in a sync.Pool
-	var m runtime.MemStats
-	runtime.ReadMemStats(&m)
-	return int64(m.HeapAlloc)
+	return int64(testenv.LiveHeap())
 }
 
 // The handler caches each stream's recent events in a ring buffer. Clients that need older
@@ -46,7 +41,9 @@ func TestBudget_BoundsPagesOfStalledClients(t *testing.T) {
 			require.LessOrEqual(t, f.Stats().ReplayBytes, maxExpectedBytes)
 			return f.Stats().Slow >= clients/4
 		})
-		require.Less(t, heapBytes()-before, 4*maxExpectedBytes)
+		if testenv.Long() {
+			require.Less(t, heapBytes()-before, 4*maxExpectedBytes)
+		}
 		healthyClient := f.open(fmt.Sprint(streamPath, "?after=1-", clients))
 		for n := 1; n <= 4; n++ {
 			require.Equal(t, fmt.Sprint("1-", clients+n), healthyClient.next().id)

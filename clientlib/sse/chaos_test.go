@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log"
-	"math/rand/v2"
 	"net"
 	"net/http"
 	"net/url"
@@ -20,7 +19,6 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -74,12 +72,13 @@ func (e *edge) restart(t *testing.T, drain bool) {
 // with Last-Event-ID on either SSE server and over either HTTP version.
 func TestHandler_GuaranteesHoldUnderChaos(t *testing.T) {
 	t.Parallel()
+	random := testenv.NewRandom(t)
 	servicetest.OnEachStore(t, servicetest.Needs{servicetest.Replicas}, func(t *testing.T, db servicetest.Database) {
 		cluster := clienttest.StartCluster(t, db.URL)
 		var edges []*edge
 		var httpClients []*http.Client
 		for i, options := range [][]clientlib.Option{nil, {clientlib.WithSession()}} {
-			e := &edge{client: clienttest.FromConn(t, cluster.Connect(), options...), addr: pgtest.FreeAddress(t)}
+			e := &edge{client: clienttest.FromConn(t, cluster.Connect(), options...), addr: testenv.FreeAddress(t)}
 			e.start(t)
 			t.Cleanup(e.stop)
 			edges = append(edges, e)
@@ -91,11 +90,11 @@ func TestHandler_GuaranteesHoldUnderChaos(t *testing.T) {
 		// The index is the HTTP major version, 1 or 2.
 		var responsesByVersion [3]atomic.Uint64
 		traffic := servicetest.StartTraffic(t, func() fanfarev1.FanfareServiceClient {
-			return &sseAdapter{replicaClient, "http://" + edges[rand.N(2)].addr, httpClients[rand.N(2)], &responsesByVersion}
+			return &sseAdapter{replicaClient, "http://" + edges[random.IntN(2)].addr, httpClients[random.IntN(2)], &responsesByVersion}
 		})
 		for n := range testenv.Scale(5, 150) {
-			traffic.AwaitAcknowledged(20 + rand.Int64N(100))
-			switch i := rand.N(2); n % 5 {
+			traffic.AwaitAcknowledged(20 + random.Int64N(100))
+			switch i := random.IntN(2); n % 5 {
 			case 0:
 				cluster.Crash(i)
 			case 1:

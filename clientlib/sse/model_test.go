@@ -224,7 +224,7 @@ func (b *modelBrowser) forceReconnect() {
 func TestHandler_Model(t *testing.T) {
 	t.Parallel()
 	var total sse.Stats
-	for seed := range uint64(testenv.Scale(100, 5000)) {
+	for seed := range testenv.Seeds(t, testenv.Scale[uint64](100, 5000)) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				s := runModel(t, rand.New(rand.NewPCG(seed, 0)), seed%2 == 1)

@@ -27,6 +27,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 	"github.com/fanfare-io/fanfare/service/servicetest/tlstest"
 )
 
@@ -309,7 +310,7 @@ func (h *fanfareHistory) resumeOverGRPC(address string, missed uint64) connectFu
 }
 
 func startEdge(b *testing.B, path string, replicas ...replica) (pid int, address string) {
-	address = pgtest.FreeAddress(b)
+	address = testenv.FreeAddress(b)
 	args := []string{"edge", "--http", address, "--drain-delay", "0"}
 	for _, r := range replicas {
 		args = append(args, "--server", r.grpcAddr)

@@ -14,6 +14,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // cachedReplay is a replay of a stream that is in the database's memory, but not in the replica's.
@@ -96,7 +97,7 @@ func (c cachedReplay) publish(b *testing.B, r replica, stream string) {
 // startPgBouncer returns the URL of a pooler in transaction mode, behind which each query is planned anew.
 func startPgBouncer(b *testing.B, db *pgtest.Server) string {
 	target := pgtest.Dial(b, db.URL("postgres")).Config()
-	address := pgtest.FreeAddress(b)
+	address := testenv.FreeAddress(b)
 	host, port, _ := net.SplitHostPort(address)
 	var user string
 	if os.Geteuid() == 0 {

@@ -133,7 +133,7 @@ func startFanfare(b *testing.B, path string) replica {
 }
 
 func startReplica(b *testing.B, path string, db *pgtest.Server, flags ...string) replica {
-	grpcAddr, httpAddr := pgtest.FreeAddress(b), pgtest.FreeAddress(b)
+	grpcAddr, httpAddr := testenv.FreeAddress(b), testenv.FreeAddress(b)
 	args := []string{"serve", "--grpc", grpcAddr, "--http", httpAddr, "--drain-delay", "0"}
 	if !slices.Contains(flags, "--store") {
 		args = append(args, "--store", db.URL("postgres"))
@@ -226,7 +226,7 @@ func subscribeGRPC(ctx context.Context, address, stream string, from startPoint)
 // lets subscribers resume. BYTEA columns are cheaper than the default JSONB. Centrifugo
 // replays a backlog as one message, so its limits are raised to fit a whole backlog.
 func startCentrifugo(b *testing.B, db *pgtest.Server, shards int, s *security) (pid int, address string) {
-	address = pgtest.FreeAddress(b)
+	address = testenv.FreeAddress(b)
 	host, port, _ := net.SplitHostPort(address)
 	tlsConfig, authentication := "{}", `"insecure": true`
 	if s != nil {
@@ -341,7 +341,7 @@ func jetStreamCluster(ids messageIDs) func(*testing.B) server {
 }
 
 func startNATSCluster(b *testing.B) (leaderAddress string, pids []int) {
-	routes := []string{pgtest.FreeAddress(b), pgtest.FreeAddress(b), pgtest.FreeAddress(b)}
+	routes := []string{testenv.FreeAddress(b), testenv.FreeAddress(b), testenv.FreeAddress(b)}
 	addresses := map[string]string{} // by node name
 	for i, route := range routes {
 		name := fmt.Sprint("node", i)
@@ -369,7 +369,7 @@ func startNATSCluster(b *testing.B) (leaderAddress string, pids []int) {
 }
 
 func startNATS(b *testing.B, syncInterval, moreConfig string) (address string, pid int) {
-	address = pgtest.FreeAddress(b)
+	address = testenv.FreeAddress(b)
 	config := writeConfig(b, "nats.conf", "listen: %q\njetstream { store_dir: %q, sync_interval: %q }\n%s\n", address, b.TempDir(), syncInterval, moreConfig)
 	return address, launch(b, address, *natsPath, "--config", config).PID()
 }
@@ -447,7 +447,7 @@ func nchanServer(address string, pids ...int) server {
 
 // startNchan starts one nginx worker per core. Messages stay in shared memory.
 func startNchan(b *testing.B) (pid int, address string) {
-	address = pgtest.FreeAddress(b)
+	address = testenv.FreeAddress(b)
 	config := writeConfig(b, "nginx.conf", `
 		load_module %q;
 		daemon off;

@@ -12,7 +12,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -292,13 +291,11 @@ func TestContainers_Compose(t *testing.T) {
 	})
 
 	t.Run("replacing replicas one at a time", func(t *testing.T) {
-		guide := readFile(t, "../docs/operations/installation.md")
-		script := regexp.MustCompile("(?s)```sh\n(docker compose build\n.*?)```").FindStringSubmatch(guide)
-		require.NotNil(t, script)
+		script := testenv.ReadDoc(t, "docs/operations/installation.md").Block(t, "sh", "docker compose build\n")
 		p.awaitUp(t, 3)
 		old, awaitDelivery := p.replicas(t), p.follow(t)
 
-		replace := exec.Command("sh", "-c", strings.ReplaceAll(script[1], "docker ", p.engine+" "))
+		replace := exec.Command("sh", "-c", strings.ReplaceAll(script, "docker ", p.engine+" "))
 		replace.Env = p.env
 		var output strings.Builder
 		replace.Stdout, replace.Stderr = &output, &output

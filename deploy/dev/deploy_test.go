@@ -8,7 +8,6 @@ package dev_test
 import (
 	"fmt"
 	"io"
-	"math/rand/v2"
 	"net/http"
 	"os"
 	"os/exec"
@@ -68,18 +67,6 @@ func directiveValue(t *testing.T, text, prefix string) string {
 	return matches[len(matches)-1][1]
 }
 
-// codeBlock returns the first code block of a document that has the language and contains text.
-func codeBlock(t *testing.T, document, language, text string) string {
-	t.Helper()
-	for _, match := range regexp.MustCompile("(?s)```(\\w*)\n(.*?)```").FindAllStringSubmatch(readFile(t, "../"+document), -1) {
-		if match[1] == language && strings.Contains(match[2], text) {
-			return match[2]
-		}
-	}
-	require.FailNow(t, "example not found", "%s has no %s block that contains %q", document, language, text)
-	return ""
-}
-
 // httpGet returns the body of a response, and whether its status is 200.
 func httpGet(url string) (string, bool) {
 	response, err := (&http.Client{Timeout: testenv.Timeout}).Get(url)
@@ -100,11 +87,6 @@ func stopAndCheckLog(t *testing.T, server *servicetest.Process) {
 	require.NotContains(t, server.Log(), "unknown environment variables")
 }
 
-// randomLoopbackIP returns an address on which a server can use its default ports.
-func randomLoopbackIP() string {
-	return fmt.Sprintf("127.%d.%d.%d", 1+rand.N(254), rand.N(256), rand.N(256))
-}
-
 // container simulates a container by running fanfare as a local process with the
 // Dockerfile's environment variables. A loopback address replaces the container's
 // network, and a temporary directory replaces its file system.
@@ -115,7 +97,7 @@ type container struct {
 }
 
 func newContainer(t *testing.T) *container {
-	ip := randomLoopbackIP()
+	ip := testenv.FreeIP(t)
 	env := strings.Fields(directiveValue(t, readFile(t, "Dockerfile"), "ENV "))
 	return &container{t: t, ip: ip, root: t.TempDir(), env: append(env, "FANFARE_SERVER="+ip+":7420")}
 }

@@ -14,12 +14,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // startKubernetes starts an API server without controllers or nodes, and returns the path
 // of its kubeconfig file.
 func startKubernetes(t *testing.T) string {
-	dir, ip := t.TempDir(), randomLoopbackIP()
+	dir, ip := t.TempDir(), testenv.FreeIP(t)
 	etcd := "http://" + ip + ":2379"
 	servicetest.Launch(t, exec.Command("etcd", "--data-dir", dir+"/etcd", "--unsafe-no-fsync",
 		"--listen-client-urls", etcd, "--advertise-client-urls", etcd, "--listen-peer-urls", "http://"+ip+":2380"))
@@ -175,7 +176,7 @@ func TestKubernetes(t *testing.T) {
 
 	t.Run("examples of the installation guide", func(t *testing.T) {
 		example := func(text string) string {
-			return writeFile(t, t.TempDir()+"/example.yaml", codeBlock(t, "docs/operations/installation.md", "yaml", text))
+			return writeFile(t, t.TempDir()+"/example.yaml", testenv.ReadDoc(t, "docs/operations/installation.md").Block(t, "yaml", text))
 		}
 		n := newNamespace(t, kubeconfig, "guide")
 		n.deploy(chart, "--values", example("extraVolumes"))

@@ -9,6 +9,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 unset FANFARE_TEST_DATABASE_URL # an existing server would have another version
 # Go's test cache does not know that the server has changed.
 export GOFLAGS="${GOFLAGS:-} -count=1"
+export FANFARE_TEST_SEED=${FANFARE_TEST_SEED:-random}
 mkdir -p bin/nightly
 summary=('| PostgreSQL | Suite | Result | Seconds |' '|---|---|---|---|')
 status=0

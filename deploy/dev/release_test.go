@@ -32,7 +32,7 @@ type sandbox struct {
 }
 
 func newSandbox(t *testing.T) *sandbox {
-	s := &sandbox{t: t, dir: t.TempDir(), ip: randomLoopbackIP(), version: run(t, exec.Command("dev/version.sh"))}
+	s := &sandbox{t: t, dir: t.TempDir(), ip: testenv.FreeIP(t), version: run(t, exec.Command("dev/version.sh"))}
 	s.env = append(os.Environ(), "RELEASE="+testenv.Root(t)+"/bin/release", "VERSION="+s.version,
 		"PATH="+s.dir+"/bin:"+os.Getenv("PATH"), "PYTHONPATH=", "NODE_PATH=", "no_proxy="+s.ip, "XDG_DATA_HOME="+s.dir,
 		"FANFARE_GRPC="+s.ip+":7420", "FANFARE_HTTP="+s.ip+":7480", "FANFARE_SERVER="+s.ip+":7420")
@@ -62,7 +62,7 @@ func (s *sandbox) await(command, pattern string) *servicetest.Process {
 // example is like codeBlock, but uses the sandbox's address.
 func (s *sandbox) example(document, language, text string) string {
 	s.t.Helper()
-	return strings.ReplaceAll(codeBlock(s.t, document, language, text), "127.0.0.1", s.ip)
+	return strings.ReplaceAll(testenv.ReadDoc(s.t, document).Block(s.t, language, text), "127.0.0.1", s.ip)
 }
 
 // checkLicense checks that exactly one file matches pattern, and that it is the project's license.

@@ -47,7 +47,7 @@ func TestMain(m *testing.M) { os.Exit(browsertest.Run(m)) }
 // startReplica runs a server with a store of its own, and returns its IP address.
 func startReplica(t *testing.T, flags ...string) string {
 	t.Helper()
-	ip := haproxytest.NewIP(t)
+	ip := testenv.FreeIP(t)
 	serve(t, ip, clienttest.MemoryStore, flags...)
 	return ip
 }
@@ -261,7 +261,7 @@ func TestReplicas_FromDNS(t *testing.T) {
 	t.Parallel()
 	ips := make([]string, 100)
 	for i := range ips {
-		ips[i] = haproxytest.NewIP(t)
+		ips[i] = testenv.FreeIP(t)
 	}
 	proxy := haproxytest.Start(t, ips...)
 	testenv.Eventually(t, "all addresses to be in use", func() bool {
@@ -275,7 +275,7 @@ func TestReplicas_FromDNS(t *testing.T) {
 // one that is dead.
 func TestReplicas_DeadReplicaStaysDownWhileNoneCountsAsReady(t *testing.T) {
 	t.Parallel()
-	proxy := haproxytest.StartConfig(t, edit(t, haproxytest.Config(t), "rise 40", "rise 4000 init-state fully-down"), haproxytest.NewIP(t), startReplica(t))
+	proxy := haproxytest.StartConfig(t, edit(t, haproxytest.Config(t), "rise 40", "rise 4000 init-state fully-down"), testenv.FreeIP(t), startReplica(t))
 	testenv.Eventually(t, "a replica to be up", func() bool { return haproxytest.CountUp(proxy.Log(), "grpc") > 0 })
 	stub := fanfarev1.NewFanfareServiceClient(clienttest.Connect(t, []string{proxy.GRPC}))
 	for range 20 {
@@ -298,7 +298,7 @@ func TestReplicas_FromList(t *testing.T) {
 // HAProxy retries refused connections only for HTTP/1, so gRPC calls must stop at the first check.
 func TestReplicas_KilledReplicaGetsNoCallsBeforeItIsDown(t *testing.T) {
 	t.Parallel()
-	ip := haproxytest.NewIP(t)
+	ip := testenv.FreeIP(t)
 	killed := serve(t, ip, clienttest.MemoryStore)
 	proxy := startProxy(t, haproxytest.Config(t), ip, startReplica(t))
 	proxy.AwaitUp(t, 2, "ready")
@@ -354,7 +354,7 @@ func TestConsole(t *testing.T) {
 func TestSSE_ProxyErrorsBecomeEmptyStreams(t *testing.T) {
 	t.Parallel()
 	const origin = "https://app.example.com"
-	ip := haproxytest.NewIP(t)
+	ip := testenv.FreeIP(t)
 	listener, err := net.Listen("tcp", ip+":7480")
 	require.NoError(t, err)
 	var abort atomic.Bool
@@ -403,7 +403,7 @@ func TestSSE_EventSourceKeepsItsPosition(t *testing.T) {
 	t.Parallel()
 	site := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
 	defer site.Close()
-	ip, store := haproxytest.NewIP(t), "sqlite:"+filepath.Join(t.TempDir(), "fanfare.db")
+	ip, store := testenv.FreeIP(t), "sqlite:"+filepath.Join(t.TempDir(), "fanfare.db")
 	flags := []string{"--http-allowed-origin", site.URL, "--http-retry", "100ms"}
 	replica := serve(t, ip, store, flags...)
 	proxy := startProxy(t, haproxytest.Config(t), ip)
@@ -522,7 +522,7 @@ func TestHTTP_IdleAnonymousClientsDoNotReachTheReplica(t *testing.T) {
 // killed one.
 func TestHTTP_RefusedConnectionsAreRetried(t *testing.T) {
 	t.Parallel()
-	ip := haproxytest.NewIP(t)
+	ip := testenv.FreeIP(t)
 	killed := serve(t, ip, clienttest.MemoryStore)
 	proxy := startProxy(t, edit(t, haproxytest.Config(t), "rise 40", "rise 40 init-state fully-down"), ip, startReplica(t))
 	killed.Kill()

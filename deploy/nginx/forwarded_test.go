@@ -17,9 +17,9 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 const (
@@ -45,7 +45,7 @@ func requireForwarded(t *testing.T, address, client string, want int) {
 
 func serveWithoutKeys(t *testing.T) (httpAddress, grpcAddress string) {
 	t.Helper()
-	httpAddress = pgtest.FreeAddress(t)
+	httpAddress = testenv.FreeAddress(t)
 	_, grpcAddress = servicetest.Serve(t, "--store", "sqlite::memory:", "--http", httpAddress)
 	require.NoError(t, servicetest.Command(t, "publish", "c", "s", "--data", "private", "--seal", "--server", grpcAddress).Run())
 	return httpAddress, grpcAddress
@@ -77,7 +77,7 @@ func TestServerWithoutKeys_ServesLocalClientsOfVite(t *testing.T) {
 	t.Parallel()
 	target, _ := serveWithoutKeys(t)
 	for _, proxy := range []string{`"http://%s"`, `{target: "http://%s", xfwd: true}`} {
-		address := pgtest.FreeAddress(t)
+		address := testenv.FreeAddress(t)
 		host, port, err := net.SplitHostPort(address)
 		require.NoError(t, err)
 		vite := exec.Command(filepath.Join(os.Getenv("FANFARE_TEST_E2E_PACKAGES"), "node_modules/.bin/vite"), "--host", host, "--port", port, "--strictPort")

@@ -66,7 +66,7 @@ type proxy struct {
 // replacement text; each old text must occur in the configuration.
 func startNginx(t *testing.T, replicas upstreams, edits ...string) *proxy {
 	t.Helper()
-	p := &proxy{http: pgtest.FreeAddress(t), grpc: pgtest.FreeAddress(t)}
+	p := &proxy{http: testenv.FreeAddress(t), grpc: testenv.FreeAddress(t)}
 	replacements := []string{"listen 80;", "listen " + p.http + ";", "listen 127.0.0.1:8420 http2;", "listen " + p.grpc + " http2;"}
 	for i := range 3 {
 		replacements = append(replacements,
@@ -98,7 +98,7 @@ func startNginx(t *testing.T, replicas upstreams, edits ...string) *proxy {
 // the configuration with a free address.
 func startCustomNginx(t *testing.T, siteConfig string) *proxy {
 	t.Helper()
-	p := &proxy{http: pgtest.FreeAddress(t)}
+	p := &proxy{http: testenv.FreeAddress(t)}
 	runNginx(t, map[string]string{"conf.d/site.conf": strings.ReplaceAll(siteConfig, "LISTEN", p.http)})
 	return p
 }
@@ -167,7 +167,7 @@ func addressOrUnused(t *testing.T, addresses []string, i int) string {
 	if i < len(addresses) {
 		return addresses[i]
 	}
-	return pgtest.FreeAddress(t)
+	return testenv.FreeAddress(t)
 }
 
 func readFile(t *testing.T, name string) string {
@@ -315,7 +315,7 @@ func TestWatch_IsNotBuffered(t *testing.T) {
 
 func TestSubscribeOverHTTP_IsNotBuffered(t *testing.T) {
 	t.Parallel()
-	address := pgtest.FreeAddress(t)
+	address := testenv.FreeAddress(t)
 	servicetest.Serve(t, "--store", "sqlite::memory:", "--http", address, "--insecure-allow-remote") // a default nginx hides its clients
 	for name, nginx := range startProxyVariants(t, address) {
 		for protocol, option := range map[string]connect.ClientOption{"Connect": connect.WithProtoJSON(), "gRPC-Web": connect.WithGRPCWeb()} {
@@ -429,7 +429,7 @@ func TestProxy_RawPublishAndReadOnlyAccess(t *testing.T) {
 // nginx counts each of these requests as a failure of the replica, although the client causes it.
 func TestProxy_ClientCannotMarkAllReplicasDown(t *testing.T) {
 	t.Parallel()
-	httpAddress := pgtest.FreeAddress(t)
+	httpAddress := testenv.FreeAddress(t)
 	_, grpcAddress := servicetest.Serve(t, "--store", "sqlite::memory:", "--http", httpAddress)
 	replicas := upstreams{http: slices.Repeat([]string{httpAddress}, 3), grpc: slices.Repeat([]string{grpcAddress}, 3)}
 
@@ -479,7 +479,7 @@ func TestProxy_ReachesLastReplicaAsBackup(t *testing.T) {
 	t.Parallel()
 	replica := newReplica(t)
 	server := newSSEServer(t, replica, sse.Config{})
-	stopped := pgtest.FreeAddress(t)
+	stopped := testenv.FreeAddress(t)
 	nginx := startNginx(t, upstreams{http: []string{stopped, stopped, server.address}, grpc: []string{stopped, stopped, replica.Addr}},
 		server.address+" max_fails=1", server.address+" down", replica.Addr+" max_fails=1", replica.Addr+" down")
 	openStream(t, nginx.http, "s").expectSubscribed()

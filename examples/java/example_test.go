@@ -60,7 +60,7 @@ type deployment struct {
 }
 
 func newDeployment(t *testing.T) *deployment {
-	d := &deployment{t: t, db: pgtest.Start(t), dir: t.TempDir(), grpcAddr: pgtest.FreeAddress(t)}
+	d := &deployment{t: t, db: pgtest.Start(t), dir: t.TempDir(), grpcAddr: testenv.FreeAddress(t)}
 	require.NoError(t, os.WriteFile(filepath.Join(d.dir, "secret"), []byte(strings.Repeat("secret", 6)), 0o600))
 	d.renewTokens()
 	d.target = d.grpcAddr
@@ -71,7 +71,7 @@ func newDeployment(t *testing.T) *deployment {
 func (d *deployment) start(instances int) {
 	t := d.t
 	for i := range instances {
-		d.addresses[i] = pgtest.FreeAddress(t)
+		d.addresses[i] = testenv.FreeAddress(t)
 		d.startInstance(i)
 	}
 	pgtest.Exec(t, d.dial(), instrumentSQL)

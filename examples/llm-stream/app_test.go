@@ -95,7 +95,7 @@ type demo struct {
 func newDemo(t *testing.T) *demo {
 	return &demo{
 		t: t, binary: testenv.Build(t, "cmd/fanfare"), database: pgtest.NewDatabase(t), transcriptPath: filepath.Join(t.TempDir(), "transcript"),
-		pageAddr: pgtest.FreeAddress(t), httpAddr: pgtest.FreeAddress(t), grpcAddr: pgtest.FreeAddress(t),
+		pageAddr: testenv.FreeAddress(t), httpAddr: testenv.FreeAddress(t), grpcAddr: testenv.FreeAddress(t),
 	}
 }
 

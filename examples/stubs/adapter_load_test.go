@@ -104,7 +104,7 @@ func followNumbers(ctx context.Context, url string, received *atomic.Int64) erro
 
 // startNginx runs nginx with a site that listens on LISTEN, and returns that address.
 func startNginx(t *testing.T, site string) string {
-	dir, address := t.TempDir(), pgtest.FreeAddress(t)
+	dir, address := t.TempDir(), testenv.FreeAddress(t)
 	config := `daemon off; master_process off; pid nginx.pid; error_log stderr warn; events { worker_connections 4096; }
 		http { access_log off; client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;
 		uwsgi_temp_path uwsgi; scgi_temp_path scgi; ` + strings.Replace(site, "LISTEN", address, 1) + "}"

@@ -25,15 +25,7 @@ import (
 // guideBlock returns the first code block of a guide that contains text.
 func guideBlock(t *testing.T, guide, text string) string {
 	t.Helper()
-	content, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/guides", guide))
-	require.NoError(t, err)
-	for _, block := range regexp.MustCompile("(?s)```\\w*\n(.*?)```").FindAllStringSubmatch(string(content), -1) {
-		if strings.Contains(block[1], text) {
-			return block[1]
-		}
-	}
-	require.FailNow(t, "code block not found", "%s has none that contains %q", guide, text)
-	return ""
+	return testenv.ReadDoc(t, "docs/guides/"+guide).Block(t, "", text)
 }
 
 // consumerFixture runs the code of docs/guides/consumers.md through a transaction pooler.

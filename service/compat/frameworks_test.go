@@ -3,11 +3,9 @@
 package compat
 
 import (
-	"cmp"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"testing"
 
@@ -31,18 +29,15 @@ func frameworkCommand(t *testing.T, dir, script string) *exec.Cmd {
 
 func TestTestingGuide(t *testing.T) {
 	t.Parallel()
-	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/guides/testing.md"))
-	require.NoError(t, err)
+	guide := testenv.ReadDoc(t, "docs/guides/testing.md")
 
 	// The SQL examples run as an application's role, with the guide's grants.
 	url := pgtest.NewDatabase(t)
 	mustRunCommand(t, servicetest.Command(t, "migrate", "--store", url))
 	conn := pgtest.Dial(t, url)
 	role := conn.Config().Database + "_shop"
-	grants := regexp.MustCompile("(?s)```sql\n(.*?)```").FindSubmatch(guide)
-	require.NotNil(t, grants)
 	pgtest.Exec(t, conn, strings.ReplaceAll(`create role shop; grant usage on schema fanfare to shop;
-		grant execute on function fanfare.send, fanfare.enqueue to shop;`+string(grants[1]), "shop", role))
+		grant execute on function fanfare.send, fanfare.enqueue to shop;`+guide.Block(t, "sql", ""), "shop", role))
 
 	for _, test := range []struct{ language, script, want string }{
 		{"go", `file=$PWD/shop_test.go; cd "$0"; go test -v "$file"`, "--- PASS: TestPay"},
@@ -53,8 +48,12 @@ func TestTestingGuide(t *testing.T) {
 		t.Run(test.language, func(t *testing.T) {
 			// A code block starts with a comment that names its file, except in Go.
 			dir := t.TempDir()
-			for _, block := range regexp.MustCompile("(?s)```"+test.language+"\n(?:(?:#|//) (\\S+)\n)?(.*?)```").FindAllSubmatch(guide, -1) {
-				require.NoError(t, os.WriteFile(filepath.Join(dir, cmp.Or(string(block[1]), "shop_test.go")), block[2], 0o600))
+			files := guide.Files(test.language)
+			if test.language == "go" {
+				files = []testenv.DocFile{{Name: "shop_test.go", Code: guide.Block(t, "go", "")}}
+			}
+			for _, file := range files {
+				require.NoError(t, os.WriteFile(filepath.Join(dir, file.Name), []byte(file.Code), 0o600))
 			}
 			cmd := frameworkCommand(t, dir, test.script)
 			cmd.Env = append(cmd.Env, "DATABASE_URL="+url, "PGOPTIONS=-c role="+role)

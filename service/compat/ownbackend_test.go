@@ -18,7 +18,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/relaytest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
@@ -32,7 +31,7 @@ type ownBackend struct {
 }
 
 func newOwnBackend(t *testing.T, file string) *ownBackend {
-	b := &ownBackend{t: t, dir: t.TempDir(), grpcAddr: pgtest.FreeAddress(t), httpAddr: pgtest.FreeAddress(t), origin: "http://" + pgtest.FreeAddress(t)}
+	b := &ownBackend{t: t, dir: t.TempDir(), grpcAddr: testenv.FreeAddress(t), httpAddr: testenv.FreeAddress(t), origin: "http://" + testenv.FreeAddress(t)}
 	require.NoError(t, os.CopyFS(b.dir, os.DirFS("testdata/own-backend")))
 	block := func(text string) string {
 		return strings.ReplaceAll(guideBlock(t, "own-backend.md", text), "127.0.0.1:7480", b.httpAddr)

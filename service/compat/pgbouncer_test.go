@@ -24,6 +24,7 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // setUnusualDefaults gives the role of url uncommon settings that Fanfare must tolerate.
@@ -208,7 +209,7 @@ func startPgBouncer(t *testing.T, version, mode, databaseURL string) string {
 	if db.Password != "" {
 		target += " password=" + db.Password
 	}
-	addr := pgtest.FreeAddress(t)
+	addr := testenv.FreeAddress(t)
 	host, port, err := net.SplitHostPort(addr)
 	require.NoError(t, err)
 	config := fmt.Sprintf(`[databases]

@@ -7,7 +7,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"testing"
 
@@ -43,15 +42,13 @@ func TestTLS_GuideExamples(t *testing.T) {
 	t.Parallel()
 	certs, root := tlstest.New(t), testenv.Root(t)
 	_, address := servicetest.Serve(t, append(certs.ServerFlags(), "--store", "sqlite::memory:")...)
-	guide, err := os.ReadFile(filepath.Join(root, "docs/guides/tls.md"))
-	require.NoError(t, err)
+	guide := testenv.ReadDoc(t, "docs/guides/tls.md")
 	// Replace the guide's port and file names with the values for this test.
 	rewrite := strings.NewReplacer("7420", strings.TrimPrefix(address, "127.0.0.1:"), "ca.crt", certs.CA, "client.crt", certs.Cert, "client.key", certs.Key)
 	for language, script := range map[string]string{"python": "./python.sh -", "typescript": "./setup.sh </dev/null && node --input-type=module"} {
-		example := regexp.MustCompile("(?s)```" + language + "\n(.*?)```").FindStringSubmatch(string(guide))
-		require.NotNil(t, example, language)
+		example := guide.Block(t, language, "")
 		cmd := exec.Command("sh", "-c", script)
-		cmd.Dir, cmd.Stdin = filepath.Join(root, "clientlib", language), strings.NewReader(rewrite.Replace(example[1]))
+		cmd.Dir, cmd.Stdin = filepath.Join(root, "clientlib", language), strings.NewReader(rewrite.Replace(example))
 		mustRunCommand(t, cmd)
 	}
 }

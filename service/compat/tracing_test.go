@@ -3,7 +3,6 @@
 package compat
 
 import (
-	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
@@ -22,8 +21,7 @@ func TestTracing_GuideExamples(t *testing.T) {
 	t.Parallel()
 	root := testenv.Root(t)
 	_, address := servicetest.Serve(t, "--store", "sqlite::memory:")
-	guide, err := os.ReadFile(filepath.Join(root, "docs/operations/tracing.md"))
-	require.NoError(t, err)
+	guide := testenv.ReadDoc(t, "docs/operations/tracing.md")
 	// Each shell script runs the example that it receives on standard input. The script
 	// starts in an empty directory, and $0 is the directory of the client library.
 	for language, script := range map[string]string{
@@ -31,10 +29,9 @@ func TestTracing_GuideExamples(t *testing.T) {
 		"typescript": `"$0/setup.sh" </dev/null; mkdir -p node_modules/@fanfare; ln -s "$0" node_modules/@fanfare/client
 			ln -s "${FANFARE_TEST_COMPAT_PACKAGES:?}/node_modules/@opentelemetry" node_modules; node --input-type=module`,
 	} {
-		example := regexp.MustCompile("(?s)```" + language + "\n(.*?)```").FindStringSubmatch(string(guide))
-		require.NotNil(t, example, language)
+		example := guide.Block(t, language, "")
 		cmd := exec.Command("sh", "-ec", script, filepath.Join(root, "clientlib", language))
-		cmd.Dir, cmd.Stdin = t.TempDir(), strings.NewReader(strings.ReplaceAll(example[1], "127.0.0.1:7420", address))
+		cmd.Dir, cmd.Stdin = t.TempDir(), strings.NewReader(strings.ReplaceAll(example, "127.0.0.1:7420", address))
 		traceIDs := regexp.MustCompile(`(?m)^[0-9a-f]{32}$`).FindAllString(mustRunCommand(t, cmd), -1)
 		require.Len(t, traceIDs, 2, language)
 		require.NotEqual(t, strings.Repeat("0", 32), traceIDs[0], language)

@@ -224,7 +224,7 @@ func startDeployment(t *testing.T, oldBinary string, replicas int, flags ...stri
 	trafficToken := bearer(d.token("", "--publish", "*", "--quota-publish-rate", "1000000000"))
 	d.processes = make([]*servicetest.Process, replicas)
 	for i := range replicas {
-		d.addresses = append(d.addresses, pgtest.FreeAddress(t))
+		d.addresses = append(d.addresses, testenv.FreeAddress(t))
 		d.start(i, oldBinary)
 		d.stubs = append(d.stubs, fanfarev1.NewFanfareServiceClient(
 			clienttest.Connect(t, []string{d.addresses[i]}, grpc.WithPerRPCCredentials(trafficToken))))

@@ -352,7 +352,7 @@ func TestConn_WaitsForHubRestart(t *testing.T) {
 			fx := newFixture(t)
 			cfg := failover.Config{RestartWait: testenv.Timeout}
 			if test.tcp {
-				cfg.Hub = pgtest.FreeAddress(t)
+				cfg.Hub = testenv.FreeAddress(t)
 			}
 			startHub := func() *servicetest.Replica {
 				if !test.tcp {

@@ -3,7 +3,6 @@ package integration
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -98,9 +97,9 @@ func (c *chaos) startFollower(i int) {
 	s := nthStream(i % chaosStreams)
 	cfg := servicetest.FollowerConfig{Client: func() fanfarev1.FanfareServiceClient {
 		if i/10%2 == 1 {
-			return c.sessions[rand.N(2)].Load()
+			return c.sessions[c.fx.random.IntN(2)].Load()
 		}
-		return c.replicas[rand.N(2)].Load().Client
+		return c.replicas[c.fx.random.IntN(2)].Load().Client
 	}}
 	if i%3 == 1 {
 		cfg.ReconnectEvery = time.Second
@@ -118,7 +117,7 @@ func (c *chaos) startFollower(i int) {
 
 // stallFollower makes a random follower stop reading, and resumes it after a delay.
 func (c *chaos) stallFollower() error {
-	resume := c.followers[rand.N(len(c.followers))].Stall()
+	resume := c.followers[c.fx.random.IntN(len(c.followers))].Stall()
 	defer resume()
 	time.Sleep(testenv.Scale(500*time.Millisecond, 2*time.Second))
 	return nil
@@ -155,13 +154,13 @@ func (c *chaos) killListeners() error {
 // randomFrames returns between 1 and maxFrames frames. Some are too large to inline in a
 // NOTIFY, and half of the streams also carry ephemeral frames.
 func (c *chaos) randomFrames(maxFrames int) []*fanfarev1.FrameInput {
-	return makeSlice(1+rand.N(maxFrames), func(int) *fanfarev1.FrameInput {
-		stream, padding := rand.N(chaosStreams), rand.N(300)
-		if rand.N(10) == 0 {
-			padding = rand.N(20_000)
+	return makeSlice(1+c.fx.random.IntN(maxFrames), func(int) *fanfarev1.FrameInput {
+		stream, padding := c.fx.random.IntN(chaosStreams), c.fx.random.IntN(300)
+		if c.fx.random.IntN(10) == 0 {
+			padding = c.fx.random.IntN(20_000)
 		}
 		frame := durable(nthStream(stream), paddedNumber(int(c.lastID.Add(1)), padding))
-		frame.Ephemeral = stream%2 == 0 && rand.N(4) == 0
+		frame.Ephemeral = stream%2 == 0 && c.fx.random.IntN(4) == 0
 		return frame
 	})
 }
@@ -186,7 +185,7 @@ func (c *chaos) startPublisher(i int) (stop func()) {
 				}
 			}
 			return c.publishInTransaction(publisher, conn)
-		case i%4 == 3 && rand.N(4) == 0:
+		case i%4 == 3 && c.fx.random.IntN(4) == 0:
 			return publisher.PublishBatch(c.ctx, c.randomFrames(8))
 		case i%4 == 3:
 			return publisher.PublishBurst(c.ctx, c.randomFrames(32))
@@ -213,12 +212,12 @@ func (c *chaos) startPublisher(i int) (stop func()) {
 // which can deadlock.
 func (c *chaos) publishInTransaction(publisher *servicetest.Publisher, conn *pgx.Conn) error {
 	frames := c.randomFrames(5)
-	if rand.N(20) > 0 {
+	if c.fx.random.IntN(20) > 0 {
 		slices.SortStableFunc(frames, func(a, b *fanfarev1.FrameInput) int { return strings.Compare(a.GetChannel(), b.GetChannel()) })
 	}
 	var holdOpenFor time.Duration
-	if rand.N(3) == 0 {
-		holdOpenFor = rand.N(20 * time.Millisecond)
+	if c.fx.random.IntN(3) == 0 {
+		holdOpenFor = c.fx.random.Duration(20 * time.Millisecond)
 	}
-	return publisher.PublishInTransaction(c.ctx, conn, frames, holdOpenFor, rand.N(5) > 0)
+	return publisher.PublishInTransaction(c.ctx, conn, frames, holdOpenFor, c.fx.random.IntN(5) > 0)
 }

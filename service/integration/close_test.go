@@ -1,7 +1,6 @@
 package integration
 
 import (
-	"math/rand/v2"
 	"strconv"
 	"testing"
 	"time"
@@ -95,6 +94,7 @@ func TestCloseStream_PublishReopensWithNewEpoch(t *testing.T) {
 // A frame that is published concurrently with a close must either arrive before the Closed
 // notice or reopen the stream as the first frame of a new epoch.
 func TestCloseStream_RacesWithPublish(t *testing.T) {
+	random := testenv.NewRandom(t)
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
 		for round := range testenv.Scale(12, 100) {
@@ -102,10 +102,10 @@ func TestCloseStream_RacesWithPublish(t *testing.T) {
 			first := fx.publish(durable(s, "first"))
 			sub := fx.subscribe(fromOldest(s))
 			closeResult := async(func() error {
-				time.Sleep(rand.N(2 * time.Millisecond))
+				time.Sleep(random.Duration(2 * time.Millisecond))
 				return fx.closeStream(s)
 			})
-			time.Sleep(rand.N(2 * time.Millisecond))
+			time.Sleep(random.Duration(2 * time.Millisecond))
 			second := fx.publish(durable(s, "second"))
 			require.NoError(t, <-closeResult)
 			if second.Epoch == first.Epoch {

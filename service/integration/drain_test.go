@@ -3,7 +3,6 @@ package integration
 import (
 	"context"
 	"errors"
-	"math/rand/v2"
 	"strconv"
 	"sync/atomic"
 	"testing"
@@ -46,11 +45,12 @@ func TestDrain_KeepsServingDuringDelay(t *testing.T) {
 
 func TestDrain_SubscribersResumeOnOtherReplica(t *testing.T) {
 	parallel(t)
+	random := testenv.NewRandom(t)
 	fx := newCluster(t, postgres(t), drainGrace(testenv.Timeout))
 	const streams = 20
 	fx.publishToStreams(streams, "first")
 	subs := fx.subscribeN(fx.replicaB.Client, testenv.Scale(200, 5000), liveRequests(streams)...)
-	stop := repeatInBackground(t, 10*time.Millisecond, func() error { return fx.tryPublish(durable(nthStream(rand.N(streams)), "x")) })
+	stop := repeatInBackground(t, 10*time.Millisecond, func() error { return fx.tryPublish(durable(nthStream(random.IntN(streams)), "x")) })
 	defer stop()
 	require.NoError(t, fx.replicaB.Drain(fx.ctx))
 	stop()

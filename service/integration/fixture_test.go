@@ -9,7 +9,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"strconv"
 	"strings"
@@ -114,6 +113,7 @@ type fixture struct {
 	ctx                context.Context
 	db                 servicetest.Database
 	options            []option
+	random             testenv.Random
 	replicaA, replicaB *servicetest.Replica
 }
 
@@ -123,7 +123,7 @@ func newFixture(t *testing.T, db servicetest.Database, options ...option) *fixtu
 	testenv.Integration(t)
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Scale(2*testenv.Timeout, 30*time.Minute))
 	t.Cleanup(cancel)
-	fx := &fixture{t: t, ctx: ctx, db: db, options: append([]option{applyTestDefaults}, options...)}
+	fx := &fixture{t: t, ctx: ctx, db: db, random: testenv.NewRandom(t), options: append([]option{applyTestDefaults}, options...)}
 	fx.replicaA = fx.startReplica(db.URL)
 	fx.replicaB = fx.replicaA
 	return fx
@@ -175,7 +175,9 @@ func (fx *fixture) client(i int) fanfarev1.FanfareServiceClient {
 	return fx.replicaB.Client
 }
 
-func (fx *fixture) randomClient() fanfarev1.FanfareServiceClient { return fx.client(rand.N(2)) }
+func (fx *fixture) randomClient() fanfarev1.FanfareServiceClient {
+	return fx.client(fx.random.IntN(2))
+}
 
 // dialSQL opens an application's connection to PostgreSQL.
 func (fx *fixture) dialSQL() *pgx.Conn { return pgtest.Dial(fx.t, fx.db.URL) }

@@ -3,7 +3,6 @@ package integration
 import (
 	"errors"
 	"io"
-	"math/rand/v2"
 	"runtime"
 	"testing"
 	"time"
@@ -18,16 +17,6 @@ import (
 )
 
 // The tests in this file measure the whole process, so they must not run in parallel.
-
-func heapBytes() int {
-	// Collect twice, because objects with finalizers and sync.Pool contents survive the
-	// first collection.
-	runtime.GC()
-	runtime.GC()
-	var stats runtime.MemStats
-	runtime.ReadMemStats(&stats)
-	return int(stats.HeapAlloc)
-}
 
 // startLeakCheck records the goroutine count. The returned function waits until the hub is
 // empty and the count is back at that level.
@@ -75,20 +64,22 @@ func (fx *fixture) churnStreams(from, to int) {
 }
 
 func TestMemory_ShortLivedStreams(t *testing.T) {
+	testenv.MeasuresMemory(t)
 	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
 		fx := newFixture(t, db, evictIdleStreamsQuickly)
 		awaitCleanup := fx.startLeakCheck()
 		streams := testenv.Scale(300, 60_000)
 		fx.churnStreams(0, streams/4)
 		awaitCleanup()
-		before := heapBytes()
+		before := testenv.LiveHeap()
 		fx.churnStreams(streams/4, streams)
 		awaitCleanup()
-		require.Less(t, heapBytes()-before, testenv.Scale(1<<20, 2<<20))
+		require.Less(t, testenv.LiveHeap()-before, testenv.Scale(1<<20, 2<<20))
 	})
 }
 
 func TestMemory_LongLivedSubscription(t *testing.T) {
+	testenv.MeasuresMemory(t)
 	const batchSize = 200
 	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Hub.TailFrames = batchSize })
 	sub := fx.subscribe(live(testStream))
@@ -100,18 +91,19 @@ func TestMemory_LongLivedSubscription(t *testing.T) {
 		}
 	}
 	deliver(1000)
-	heapBefore, goroutinesBefore := heapBytes(), runtime.NumGoroutine()
+	heapBefore, goroutinesBefore := testenv.LiveHeap(), runtime.NumGoroutine()
 	deliver(testenv.Scale(5000, 2_000_000))
-	require.Less(t, heapBytes()-heapBefore, 512<<10)
+	require.Less(t, testenv.LiveHeap()-heapBefore, 512<<10)
 	testenv.Eventually(t, "a stable goroutine count", func() bool { return runtime.NumGoroutine() <= goroutinesBefore+2 })
 }
 
 func TestMemory_StalledSubscribers(t *testing.T) {
+	testenv.MeasuresMemory(t)
 	const tailBytes, frameBytes, stalledCalls = 1 << 20, 50_000, 10
 	fx := newFixture(t, sqlite(t), func(c *servicetest.Config) { c.Hub.TailBytes = tailBytes })
 	activeSub := fx.subscribe(live(testStream))
 	fx.subscribeN(dial(t, fx.replicaB.Addr), stalledCalls, live(testStream))
-	before := heapBytes()
+	before := testenv.LiveHeap()
 	for i := range testenv.Scale(200, 3600) {
 		frame := durable(testStream, paddedNumber(i, frameBytes))
 		frame.Ephemeral = i%10 != 0
@@ -121,24 +113,25 @@ func TestMemory_StalledSubscribers(t *testing.T) {
 	// Each stalled call holds one frame and two 64 KiB buffers: the client's flow-control
 	// window and the server's write buffer.
 	const bytesPerCall, slack = 2*64<<10 + frameBytes, 2 << 20
-	require.Less(t, heapBytes()-before, tailBytes+stalledCalls*bytesPerCall+slack)
+	require.Less(t, testenv.LiveHeap()-before, tailBytes+stalledCalls*bytesPerCall+slack)
 }
 
 // If a client does not read its responses, the server must not load a page of frames into
 // memory for every ReadFrames call that the client makes.
 func TestMemory_UnreadPages(t *testing.T) {
+	testenv.MeasuresMemory(t)
 	fx := newFixture(t, postgres(t))
 	const calls, pageBytes = 100, 1_000_000
 	fx.publishN(testStream, 1, pageBytes)
 	fx.publishN(otherStream, 1, 0)
-	before := heapBytes()
+	before := testenv.LiveHeap()
 	client := dialRaw(t, fx.replicaB.Addr)
 	client.startCalls(calls, fanfarev1.FanfareService_ReadFrames_FullMethodName, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, Scope: testStream.Scope})
 	// Other connections are still served. These reads also give the stalled calls time to run.
 	for range calls {
 		require.Len(t, fx.readFrames(otherStream, nil).GetFrames(), 1)
 	}
-	require.Less(t, heapBytes()-before, calls*pageBytes*6/10, "the heap must grow by less than 60% of the total size of the requested pages")
+	require.Less(t, testenv.LiveHeap()-before, calls*pageBytes*6/10, "the heap must grow by less than 60% of the total size of the requested pages")
 
 	// Cancel most calls and enlarge the flow-control windows so that the rest can
 	// finish.
@@ -154,6 +147,7 @@ func TestMemory_UnreadPages(t *testing.T) {
 }
 
 func TestMemory_SubscribersDisconnectDuringDelivery(t *testing.T) {
+	random := testenv.NewRandom(t)
 	fx := newFixture(t, postgres(t), evictIdleStreamsQuickly)
 	awaitCleanup := fx.startLeakCheck()
 	stop := repeatInBackground(t, time.Millisecond, func() error { return fx.tryPublish(ephemeral(testStream, "x")) })
@@ -166,7 +160,7 @@ func TestMemory_SubscribersDisconnectDuringDelivery(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			_, err = sub.tryNext(rand.N(6))
+			_, err = sub.tryNext(random.IntN(6))
 			switch i % 3 {
 			case 0:
 				sub.cancel()
@@ -181,6 +175,7 @@ func TestMemory_SubscribersDisconnectDuringDelivery(t *testing.T) {
 }
 
 func TestMemory_AbortedSessions(t *testing.T) {
+	random := testenv.NewRandom(t)
 	const limit = 200
 	fx := newFixture(t, postgres(t), evictIdleStreamsQuickly, maxSubscriptions(limit), shortWriteTimeout, shortUnreadTimeout)
 	for i := range 4 {
@@ -190,18 +185,18 @@ func TestMemory_AbortedSessions(t *testing.T) {
 	for round := range testenv.Scale(12, 400) {
 		client := dial(t, fx.replicaB.Addr)
 		session := fx.openSession(client)
-		n := rand.N(40)
+		n := random.IntN(40)
 		for id := 1; id <= n; id++ {
 			request := subscribeRequest(id, fromOldest(nthStream(id%6)))
 			if id%5 == 0 {
-				request.GetSubscribe().Credit = new(rand.Uint64N(100_000))
+				request.GetSubscribe().Credit = new(random.Uint64N(100_000))
 			}
 			session.send(request)
 			if id%7 == 0 {
 				session.send(unsubscribeRequest(id - 1))
 			}
 		}
-		for range rand.N(n/4 + 1) {
+		for range random.IntN(n/4 + 1) {
 			require.NoError(t, session.recv())
 		}
 		switch round % 4 {
@@ -220,6 +215,7 @@ func TestMemory_AbortedSessions(t *testing.T) {
 }
 
 func TestMemory_SessionSubscriptions(t *testing.T) {
+	testenv.MeasuresMemory(t)
 	fx := newFixture(t, postgres(t), evictIdleStreamsQuickly)
 	n, maxBytesPerSubscription := testenv.Scale(2000, 20_000), testenv.Scale(2048, 1024)
 	awaitCleanup := fx.startLeakCheck()
@@ -246,14 +242,14 @@ func TestMemory_SessionSubscriptions(t *testing.T) {
 	measure := func(streams int) (used, retained int) {
 		session := fx.openSession(fx.replicaB.Client)
 		defer session.cancel()
-		before := heapBytes()
+		before := testenv.LiveHeap()
 		sendAndAwaitAll(session.call, func(id int) *fanfarev1.SessionRequest { return subscribeRequest(id, live(nthStream(id%streams))) },
 			func(r *fanfarev1.SessionResponse) bool { return r.GetCaughtUp() != nil })
 		require.Equal(t, n, fx.replicaB.Hub.Stats().Subscribers)
-		used = heapBytes() - before
+		used = testenv.LiveHeap() - before
 		sendAndAwaitAll(session.call, unsubscribeRequest, func(r *fanfarev1.SessionResponse) bool { return r.GetUnsubscribed() != nil })
 		awaitCleanup()
-		return used, heapBytes() - before
+		return used, testenv.LiveHeap() - before
 	}
 	for _, streams := range []int{1, n} {
 		const maxBytesPerStream = 1536

@@ -4,7 +4,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"testing"
 
@@ -88,10 +87,7 @@ const withSessionCheck = `psql() {
 // does not own the schema, and cannot guard it.
 func TestMigration_DocumentedRepairOfViewsLosesNothing(t *testing.T) {
 	parallel(t)
-	page, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/operations/troubleshooting.md"))
-	require.NoError(t, err)
-	script := regexp.MustCompile("(?s)```sh\n(SCHEMA=.*?)```").FindSubmatch(page)
-	require.NotNil(t, script)
+	script := testenv.ReadDoc(t, "docs/operations/troubleshooting.md").Block(t, "sh", "SCHEMA=")
 
 	server := pgtest.Start(t)
 	admin := pgtest.Dial(t, server.URL("postgres"))
@@ -108,7 +104,7 @@ func TestMigration_DocumentedRepairOfViewsLosesNothing(t *testing.T) {
 	fx := newFixture(t, servicetest.Database{URL: replicaURL})
 	sub := fx.subscribe(live(applicationStream))
 	repair := func(url string) {
-		cmd := exec.CommandContext(fx.ctx, "sh", "-ec", withSessionCheck+string(script[1]))
+		cmd := exec.CommandContext(fx.ctx, "sh", "-ec", withSessionCheck+script)
 		cmd.Dir, cmd.Env = t.TempDir(), append(os.Environ(), "OWNER_DATABASE_URL="+url, "SCRATCH_DATABASE_URL="+server.NewDatabase(t),
 			"PATH="+server.BinDir()+":"+filepath.Dir(testenv.Build(t, "cmd/fanfare"))+":"+os.Getenv("PATH"))
 		output, err := cmd.CombinedOutput()

@@ -3,7 +3,6 @@ package integration
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -123,10 +122,11 @@ func TestListener_DetectsHalfOpenConnection(t *testing.T) {
 
 func TestListener_KilledRepeatedlyUnderLoad(t *testing.T) {
 	parallel(t)
+	random := testenv.NewRandom(t)
 	fx := newCluster(t, postgres(t), noPeriodicResync)
 	sub, conn := fx.subscribeAndPublishEphemeral(), fx.dialSQL()
 	clients := []fanfarev1.FanfareServiceClient{fx.replicaA.Client, fx.replicaB.Client, sessionClient(t, fx.replicaB)}
-	traffic := servicetest.StartTraffic(t, func() fanfarev1.FanfareServiceClient { return clients[rand.N(len(clients))] })
+	traffic := servicetest.StartTraffic(t, func() fanfarev1.FanfareServiceClient { return clients[random.IntN(len(clients))] })
 	for range testenv.Scale(3, 50) {
 		traffic.AwaitAcknowledged(100)
 		fx.forceReconnect(func() { fx.killListener(conn) })

@@ -1,7 +1,6 @@
 package integration
 
 import (
-	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
 	"strconv"
@@ -28,13 +27,14 @@ func noOutboxPoll(c *servicetest.Config) { c.OutboxPollInterval = 10_000 * time.
 // make sends and commits race with the sequencer becoming idle.
 func TestSend_AlwaysWakesSequencer(t *testing.T) {
 	parallel(t)
+	random := testenv.NewRandom(t)
 	fx := newCluster(t, postgres(t), noOutboxPoll, noPeriodicResync)
 	sub := fx.subscribe(live(testStream))
 	conns := makeSlice(3, func(int) *pgx.Conn { return fx.dialSQL() })
 	for range testenv.Scale(50, 1000) {
-		senders, frames := 1+rand.N(len(conns)), 1+rand.N(2)
+		senders, frames := 1+random.IntN(len(conns)), 1+random.IntN(2)
 		concurrently(t, senders, func(i int) error {
-			time.Sleep(rand.N(10 * time.Millisecond))
+			time.Sleep(random.Duration(10 * time.Millisecond))
 			_, err := conns[i].Exec(fx.ctx, "select fanfare.send($1, $2, ''), pg_sleep(random() * 0.004 - 0.002) from generate_series(1, $3::int)",
 				testStream.Channel, testStream.Scope, frames)
 			return err

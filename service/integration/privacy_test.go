@@ -2,9 +2,6 @@ package integration
 
 import (
 	"context"
-	"os"
-	"path/filepath"
-	"regexp"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -98,11 +95,8 @@ func TestPrivacy_FloodOnPublicChannelsCostsLittle(t *testing.T) {
 // replaceKey runs the SQL reference's statements.
 func (fx *fixture) replaceKey() {
 	fx.t.Helper()
-	doc, err := os.ReadFile(filepath.Join(testenv.Root(fx.t), "docs/reference/sql.md"))
-	require.NoError(fx.t, err)
-	example := regexp.MustCompile("(?s)### Replace the signing key.*?```sql(.*?)```").FindSubmatch(doc)
-	require.NotNil(fx.t, example)
-	pgtest.Exec(fx.t, fx.dialSQL(), string(example[1]))
+	example := testenv.ReadDoc(fx.t, "docs/reference/sql.md").Section(fx.t, "Replace the signing key").Block(fx.t, "sql", "")
+	pgtest.Exec(fx.t, fx.dialSQL(), example)
 }
 
 // withoutPings leaves a notification as the only way to learn of a new name.

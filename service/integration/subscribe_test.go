@@ -3,7 +3,6 @@ package integration
 import (
 	"context"
 	"errors"
-	"math/rand/v2"
 	"strconv"
 	"testing"
 	"time"
@@ -35,6 +34,7 @@ func TestSubscribe_ReceivesFramePublishedRightAfterSubscribed(t *testing.T) {
 // Each round publishes a single frame, because a later frame would wake the subscriber and
 // hide a missed wake-up for the first frame.
 func TestSubscribe_RacesWithPublish(t *testing.T) {
+	random := testenv.NewRandom(t)
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db, noPeriodicResync)
 		clients := []fanfarev1.FanfareServiceClient{fx.replicaB.Client, sessionClient(t, fx.replicaB)}
@@ -44,7 +44,7 @@ func TestSubscribe_RacesWithPublish(t *testing.T) {
 				// already in the replica's memory in the second.
 				s, sequence := nthStream(1000*worker+round/2), uint64(1+round%2)
 				publishResult := async(func() error {
-					time.Sleep(rand.N(3 * time.Millisecond))
+					time.Sleep(random.Duration(3 * time.Millisecond))
 					return fx.tryPublish(durable(s, "x"))
 				})
 				sub, err := fx.trySubscribe(fx.ctx, clients[worker%2], fromOldest(s))
@@ -120,6 +120,7 @@ func TestSubscribe_WaitsForListener(t *testing.T) {
 
 // Half of the calls time out within milliseconds, which must not affect the other calls.
 func TestSubscribe_BurstAtStartup(t *testing.T) {
+	random := testenv.NewRandom(t)
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newFixture(t, db)
 		subs := make([]*subscription, testenv.Scale(50, 200))
@@ -128,7 +129,7 @@ func TestSubscribe_BurstAtStartup(t *testing.T) {
 				subs[i/2], err = fx.trySubscribe(fx.ctx, fx.replicaB.Client, live(nthStream(i/2)))
 				return err
 			}
-			ctx, cancel := context.WithTimeout(fx.ctx, rand.N(10*time.Millisecond))
+			ctx, cancel := context.WithTimeout(fx.ctx, random.Duration(10*time.Millisecond))
 			defer cancel()
 			_, _ = fx.trySubscribe(ctx, fx.replicaB.Client, live(nthStream(i)))
 			return nil
@@ -207,10 +208,11 @@ func TestSubscribe_BatchesFramesUpTo64KiB(t *testing.T) {
 
 func TestSubscribe_HeartbeatsInterleaveWithFrames(t *testing.T) {
 	parallel(t)
+	random := testenv.NewRandom(t)
 	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Service.Heartbeat = time.Millisecond })
 	subs := fx.subscribeN(fx.replicaB.Client, 4, liveRequests(4)...)
 	concurrently(t, len(subs), func(i int) error {
-		stopPublishing := repeatInBackground(t, 3*time.Millisecond, func() error { return fx.tryPublish(durable(nthStream(i), paddedNumber(0, rand.N(20_000)))) })
+		stopPublishing := repeatInBackground(t, 3*time.Millisecond, func() error { return fx.tryPublish(durable(nthStream(i), paddedNumber(0, random.IntN(20_000)))) })
 		defer stopPublishing()
 		defer subs[i].cancel()
 		return subs[i].readUntil(func() bool { return len(subs[i].frames) >= testenv.Scale(30, 150) && subs[i].heartbeats >= 3 })

@@ -2,7 +2,6 @@ package integration
 
 import (
 	"context"
-	"math/rand/v2"
 	"net"
 	"slices"
 	"strconv"
@@ -106,6 +105,7 @@ func TestTransaction_ConcurrentLargeFrames(t *testing.T) {
 // must never leave a transaction open.
 func TestTransaction_NeverWaitsForClient(t *testing.T) {
 	parallel(t)
+	random := testenv.NewRandom(t)
 	fx := newFixture(t, postgres(t), noJanitor)
 	fx.startWithPoolProxy().Delay(5 * time.Millisecond)
 	fx.replicaA = fx.replicaB // publish through the replica that was just started behind the proxy
@@ -124,7 +124,7 @@ func TestTransaction_NeverWaitsForClient(t *testing.T) {
 			_, _ = uploader.Publish(fx.ctx, &fanfarev1.PublishRequest{Frame: durable(testStream, paddedNumber(0, 1_000_000))})
 		}()
 		defer repeatInBackground(t, 20*time.Millisecond, func() error {
-			ctx, cancel := context.WithTimeout(fx.ctx, rand.N(15*time.Millisecond))
+			ctx, cancel := context.WithTimeout(fx.ctx, random.Duration(15*time.Millisecond))
 			defer cancel()
 			if _, err := fx.replicaA.Client.Publish(ctx, &fanfarev1.PublishRequest{Frame: durable(otherStream, "x")}); !servicetest.IsNilOrTransient(err) {
 				return err

@@ -35,6 +35,7 @@ const (
 type Traffic struct {
 	t        testing.TB
 	recorder *Recorder
+	random   testenv.Random
 	client   func() fanfarev1.FanfareServiceClient
 
 	acknowledged atomic.Int64
@@ -53,7 +54,7 @@ type Traffic struct {
 // server's backlog must retain every frame.
 func StartTraffic(t testing.TB, client func() fanfarev1.FanfareServiceClient) *Traffic {
 	t.Helper()
-	tr := &Traffic{t: t, recorder: NewRecorder(), client: client}
+	tr := &Traffic{t: t, recorder: NewRecorder(), random: testenv.NewRandom(t), client: client}
 	var followCtx context.Context
 	tr.publishCtx, tr.stopPublishing = context.WithCancel(context.Background())
 	followCtx, tr.stopFollowing = context.WithCancel(context.Background())
@@ -93,8 +94,8 @@ func (tr *Traffic) AddSQLPublisher(conn *pgx.Conn) {
 	tr.startPublisher(fmt.Sprint("SQL ", len(tr.publishers)), func(p *trafficPublisher, ctx context.Context) error {
 		// Each transaction locks a stream. Pause between transactions, so that the other
 		// publishers often find the stream unlocked and use the server's normal commit path.
-		wait.Sleep(ctx, rand.N(5*time.Millisecond))
-		return p.PublishInTransaction(context.WithoutCancel(ctx), conn, []*fanfarev1.FrameInput{p.nextFrame()}, 0, rand.N(8) != 0)
+		wait.Sleep(ctx, tr.random.Duration(5*time.Millisecond))
+		return p.PublishInTransaction(context.WithoutCancel(ctx), conn, []*fanfarev1.FrameInput{p.nextFrame()}, 0, tr.random.IntN(8) != 0)
 	})
 }
 
@@ -182,12 +183,13 @@ func (tr *Traffic) deliverFinalFrame(ctx context.Context, i int) {
 
 type trafficPublisher struct {
 	Publisher
+	random       testenv.Random
 	sent         int
 	acknowledged atomic.Int64
 }
 
 func (tr *Traffic) newPublisher(name string) *trafficPublisher {
-	p := &trafficPublisher{Publisher: Publisher{Name: name, Recorder: tr.recorder, Client: tr.client, Timeout: testenv.Timeout}}
+	p := &trafficPublisher{random: tr.random, Publisher: Publisher{Name: name, Recorder: tr.recorder, Client: tr.client, Timeout: testenv.Timeout}}
 	p.OnConfirmed = func() {
 		p.acknowledged.Add(1)
 		tr.acknowledged.Add(1)
@@ -198,11 +200,11 @@ func (tr *Traffic) newPublisher(name string) *trafficPublisher {
 // nextFrame returns a frame of random size. Some frames are too large for a NOTIFY payload.
 func (p *trafficPublisher) nextFrame() *fanfarev1.FrameInput {
 	p.sent++
-	pad := rand.N(300)
-	if rand.N(50) == 0 {
-		pad = rand.N(20_000)
+	pad := p.random.IntN(300)
+	if p.random.IntN(50) == 0 {
+		pad = p.random.IntN(20_000)
 	}
-	s := trafficStream(rand.N(trafficStreams))
+	s := trafficStream(p.random.IntN(trafficStreams))
 	return &fanfarev1.FrameInput{
 		Channel: s.Channel,
 		Scope:   s.Scope,
@@ -223,7 +225,7 @@ func (p *trafficPublisher) publishPipelined(ctx context.Context) error {
 	frames := make([]*fanfarev1.FrameInput, framesPerBurst)
 	for i := range frames {
 		frames[i] = p.nextFrame()
-		frames[i].Ephemeral = rand.N(8) == 0
+		frames[i].Ephemeral = p.random.IntN(8) == 0
 	}
 	return ignoreTransient(ctx, p.PublishBurst(ctx, frames))
 }

@@ -4,14 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -147,7 +144,7 @@ func newServer(populate func(*workDir) error, settings []string) (*Server, error
 	}
 	s := &Server{dir: dir}
 	if err = populate(dir); err == nil {
-		s.port, err = freePort()
+		s.port, err = testenv.FreePort()
 	}
 	if err == nil {
 		err = dir.configure(append(settings, fmt.Sprint("port=", s.port)))
@@ -268,40 +265,6 @@ func (s *Server) baseBackup(dir *workDir) error {
 func readFileOrEmpty(path string) string {
 	content, _ := os.ReadFile(path)
 	return strings.TrimRight(string(content), "\n")
-}
-
-// firstEphemeralPort is the start of Linux's ephemeral port range. On other systems, the
-// range starts at 49152.
-const firstEphemeralPort = 32768
-
-var usedPorts sync.Map
-
-// FreeAddress returns an unused loopback address for a server that must know its address
-// in advance or restart on it. The port is below the ephemeral range, so the kernel
-// cannot assign it to another socket in the meantime. No port is returned twice.
-func FreeAddress(t testing.TB) string {
-	t.Helper()
-	port, err := freePort()
-	require.NoError(t, err)
-	return fmt.Sprint("127.0.0.1:", port)
-}
-
-func freePort() (int, error) {
-	for range 1000 {
-		port := 10_000 + rand.IntN(firstEphemeralPort-10_000)
-		if _, used := usedPorts.LoadOrStore(port, true); used {
-			continue
-		}
-		// Check the port by connecting to it, not by listening on it. If another test forked
-		// a child at that moment, the child would inherit the listening socket and keep the
-		// port in use until it called exec.
-		conn, err := net.Dial("tcp", fmt.Sprint("127.0.0.1:", port))
-		if err != nil {
-			return port, nil
-		}
-		_ = conn.Close()
-	}
-	return 0, errors.New("no free loopback port")
 }
 
 // BinDir returns the directory of the server's programs.

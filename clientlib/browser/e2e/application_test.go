@@ -9,7 +9,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -43,8 +42,8 @@ func newApplication(t *testing.T) *application {
 	a := &application{
 		project:    project{dir: t.TempDir()},
 		t:          t,
-		url:        "http://" + pgtest.FreeAddress(t),
-		fanfareURL: "http://" + pgtest.FreeAddress(t),
+		url:        "http://" + testenv.FreeAddress(t),
+		fanfareURL: "http://" + testenv.FreeAddress(t),
 	}
 
 	// Roles belong to the whole PostgreSQL server, so the guide's names need a server of their own.
@@ -72,16 +71,16 @@ func newApplication(t *testing.T) *application {
 		"PATH="+strings.Join(path, string(os.PathListSeparator)),
 		"OWNER_DATABASE_URL="+a.ownerURL,
 		"DATABASE_URL="+a.appURL,
-		"FANFARE_GRPC="+pgtest.FreeAddress(t),
+		"FANFARE_GRPC="+testenv.FreeAddress(t),
 		"FANFARE_HTTP="+strings.TrimPrefix(a.fanfareURL, "http://"))
 
 	require.NoError(t, os.CopyFS(a.dir, os.DirFS("testdata/application")))
 	require.NoError(t, os.Symlink(filepath.Join(tools, "node_modules"), filepath.Join(a.dir, "node_modules")))
 	files := map[string]string{"package.json": `{"type": "module"}`}
-	// A file's code blocks start with a comment that names it.
-	fileBlock := regexp.MustCompile("(?s)```\\w+\n(?://|--|<!--) (\\w[\\w.]*)[^\n]*\n(.*?)```")
-	for _, block := range fileBlock.FindAllStringSubmatch(readDoc(t, applicationGuide), -1) {
-		files[block[1]] += a.adapt(block[2])
+	for _, file := range testenv.ReadDoc(t, applicationGuide).Files("") {
+		if filepath.Ext(file.Name) != ".rb" { // not part of the Node.js application
+			files[file.Name] += a.adapt(file.Code)
+		}
 	}
 	for name, content := range files {
 		a.write(t, name, content)

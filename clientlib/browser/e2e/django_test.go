@@ -48,15 +48,15 @@ func newDjangoApp(t *testing.T) *djangoApp {
 	pgtest.Exec(t, admin, `create role helpdesk login createdb; create role helpdesk_web login`)
 
 	a := &djangoApp{project: project{dir: t.TempDir()}, t: t, files: map[string]string{}}
-	a.address = pgtest.FreeAddress(t)
-	a.serverAddress = pgtest.FreeAddress(t)
+	a.address = testenv.FreeAddress(t)
+	a.serverAddress = testenv.FreeAddress(t)
 	a.addresses = strings.NewReplacer("127.0.0.1:8000", a.address, "127.0.0.1:7480", a.serverAddress)
 	fanfare := servicetest.Command(t)
 	path := []string{filepath.Join(webGuideTools(t), "bin"), filepath.Dir(fanfare.Path), postgres.BinDir(), os.Getenv("PATH")}
 	a.env = append(fanfare.Env, "PATH="+strings.Join(path, ":"), "PYTHONUNBUFFERED=1",
 		"PGUSER=helpdesk", "PGHOST="+admin.Config().Host, fmt.Sprint("PGPORT=", admin.Config().Port))
-	for _, block := range guideFile.FindAllStringSubmatch(readDoc(t, djangoGuide), -1) {
-		a.files[block[1]] = a.addresses.Replace(block[2])
+	for _, file := range testenv.ReadDoc(t, djangoGuide).Files("") {
+		a.files[file.Name] = a.addresses.Replace(file.Code)
 	}
 
 	a.shell(a.example("startproject"))

@@ -24,12 +24,12 @@ const embeddingGuide = "docs/guides/embedding.md"
 // startEmbeddingGuide builds and starts the guide's application, and returns its URL.
 func startEmbeddingGuide(t *testing.T, database string) string {
 	p := project{dir: t.TempDir()}
-	for _, block := range guideFile.FindAllStringSubmatch(readDoc(t, embeddingGuide), -1) {
-		p.write(t, block[1], block[2])
+	for _, file := range testenv.ReadDoc(t, embeddingGuide).Files("") {
+		p.write(t, file.Name, file.Code)
 	}
 	sources, err := filepath.Glob(filepath.Join(p.dir, "*.go"))
 	require.NoError(t, err)
-	binary, address := filepath.Join(p.dir, "shop"), pgtest.FreeAddress(t)
+	binary, address := filepath.Join(p.dir, "shop"), testenv.FreeAddress(t)
 	// The working directory is in this module, which provides the dependencies.
 	output, err := exec.Command("go", append([]string{"build", "-ldflags=-s -w", "-o", binary}, sources...)...).CombinedOutput()
 	require.NoError(t, err, "%s", output)

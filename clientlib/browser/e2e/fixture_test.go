@@ -17,7 +17,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -51,26 +50,10 @@ type project struct {
 	tokensURL string
 }
 
-// guideFile matches a code block whose first line is a comment with a file name.
-var guideFile = regexp.MustCompile("(?s)```\\w+\n(?://|--|#|\\{#|<!--) (\\S+\\.\\w+)[^\n]*\n(.*?)```")
-
-func readDoc(t *testing.T, name string) string {
-	t.Helper()
-	content, err := os.ReadFile(filepath.Join(testenv.Root(t), name))
-	require.NoError(t, err)
-	return string(content)
-}
-
 // example returns the first code block of a document that contains text.
 func example(t *testing.T, document, text string) string {
 	t.Helper()
-	for _, block := range regexp.MustCompile("(?s)```\\w*\n(.*?)```").FindAllStringSubmatch(readDoc(t, document), -1) {
-		if strings.Contains(block[1], text) {
-			return block[1]
-		}
-	}
-	require.FailNow(t, "example not found", "%s has no code block that contains %q", document, text)
-	return ""
+	return testenv.ReadDoc(t, document).Block(t, "", text)
 }
 
 // newProject creates a project from a directory, a guide's files and the packed package. Other
@@ -92,8 +75,8 @@ func newProject(t *testing.T, tools, template, guide string) project {
 
 func (p project) addGuide(t *testing.T, guide string) {
 	t.Helper()
-	for _, block := range guideFile.FindAllStringSubmatch(readDoc(t, guide), -1) {
-		p.write(t, block[1], block[2])
+	for _, file := range testenv.ReadDoc(t, guide).Files("") {
+		p.write(t, file.Name, file.Code)
 	}
 }
 
@@ -190,7 +173,7 @@ type site struct {
 // newSite returns a site whose Fanfare server has not started.
 func newSite(t *testing.T, p project) *site {
 	t.Helper()
-	s := &site{t: t, project: p, database: pgtest.NewDatabase(t), mux: http.NewServeMux(), fanfareURL: "http://" + pgtest.FreeAddress(t)}
+	s := &site{t: t, project: p, database: pgtest.NewDatabase(t), mux: http.NewServeMux(), fanfareURL: "http://" + testenv.FreeAddress(t)}
 	var err error
 	s.db, err = pgxpool.New(t.Context(), s.database)
 	require.NoError(t, err)

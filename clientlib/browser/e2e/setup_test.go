@@ -33,7 +33,7 @@ func newShop(t *testing.T, p project) *shop {
 	s.mux.HandleFunc("GET /api/orders", func(w http.ResponseWriter, r *http.Request) {
 		s.respond(w, r, asJSON(`select * from orders order by id`))
 	})
-	return &shop{site: s, store: s.database, origin: s.url, sql: example(t, "README.md", "stream_table"), edgeURL: "http://" + pgtest.FreeAddress(t)}
+	return &shop{site: s, store: s.database, origin: s.url, sql: example(t, "README.md", "stream_table"), edgeURL: "http://" + testenv.FreeAddress(t)}
 }
 
 // setUp follows the README, and waits for the page's first result or error.
@@ -75,7 +75,7 @@ func testREADME(t *testing.T, p project) {
 
 func testGettingStarted(t *testing.T, p project) {
 	const tutorial = "docs/getting-started.md"
-	s, address := newSite(t, p), pgtest.FreeAddress(t)
+	s, address := newSite(t, p), testenv.FreeAddress(t)
 	host, port, _ := strings.Cut(address, ":")
 	adapt := strings.NewReplacer("postgres://postgres@127.0.0.1:7432/postgres", s.database, "http://127.0.0.1:7480", s.fanfareURL,
 		"localhost:3000", address, "3000, 'localhost'", fmt.Sprintf("%s, '%s', () => console.log('listening')", port, host)).Replace

@@ -12,7 +12,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -33,14 +32,8 @@ type postgresMain struct{ m *testing.M }
 func (p postgresMain) Run() int { return pgtest.Run(p.m) }
 
 func TestAISDKGuide(t *testing.T) {
-	guide, err := os.ReadFile("../../../docs/guides/ai-sdk.md")
-	require.NoError(t, err)
-	snippet := func(pattern string) string {
-		match := regexp.MustCompile(pattern).FindSubmatch(guide)
-		require.NotNil(t, match, pattern)
-		return string(match[1])
-	}
-	project := buildProject(t, snippet("(?s)```ts\n(.*?)```"), snippet("(?s)## Write the page.*?```ts\n(.*?)```"))
+	guide := testenv.ReadDoc(t, "docs/guides/ai-sdk.md")
+	project := buildProject(t, guide.Block(t, "ts", ""), guide.Section(t, "Write the page").Block(t, "ts", ""))
 
 	secret := filepath.Join(project, "secret")
 	require.NoError(t, os.WriteFile(secret, []byte(strings.Repeat("secret", 8)), 0o600))
@@ -60,8 +53,11 @@ func TestAISDKGuide(t *testing.T) {
 		cmd.Env = append(cmd.Env, "FANFARE_TOKEN="+token)
 		return run(t, project, cmd)
 	}
-	fanfare(snippet(`fanfare (policy .*)`)+" --server "+targets[0], fanfare("token --jwt-secret-file secret --admin", ""))
-	token := fanfare(snippet(`fanfare (token .*)`), "")
+	arguments := func(command string) string {
+		return strings.TrimSpace(strings.TrimPrefix(guide.Block(t, "sh", "fanfare "+command), "fanfare"))
+	}
+	fanfare(arguments("policy")+" --server "+targets[0], fanfare("token --jwt-secret-file secret --admin", ""))
+	token := fanfare(arguments("token"), "")
 	producer, other := startApp(t, project, targets, token), startApp(t, project, targets, token)
 
 	browser := browsertest.Start(t)

@@ -86,7 +86,7 @@ func TestAttack_OtherClientsAreServed(t *testing.T) {
 			d := deploy(t, a, "sqlite::memory:")
 			baselineMiB := d.memoryMiB("VmRSS")
 			a.run(d, testenv.Scale(a.size, a.fullSize))
-			if !a.authenticated {
+			if !a.authenticated && testenv.Long() {
 				require.Less(t, d.memoryMiB("VmHWM")-baselineMiB, float64(maxAnonymousGrowthMiB))
 			}
 		})

@@ -3,9 +3,7 @@
 package e2e
 
 import (
-	"os"
 	"os/exec"
-	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -26,14 +24,12 @@ func maskRunSpecificText(text string) string {
 // Each "$ curl" command in the HTTP reference must print the lines that follow it.
 func TestDocs_CurlExamples(t *testing.T) {
 	t.Parallel()
-	doc, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/reference/http.md"))
-	require.NoError(t, err)
 	server, _ := serveInMemory(t)
 	urlReplacer := strings.NewReplacer("http://127.0.0.1:7480", httpURL(t, server), "http://localhost:7480", httpURL(t, server))
 	exampleCount := 0
 	assignment := "" // a NAME=$(curl ...) line that must run in the same shell as the next command
-	for _, block := range regexp.MustCompile("(?s)```console(\n.*?)```").FindAllStringSubmatch(string(doc), -1) {
-		for _, example := range strings.Split(strings.ReplaceAll(block[1], "\\\n", ""), "\n$ ") {
+	for _, block := range testenv.ReadDoc(t, "docs/reference/http.md").Blocks("console") {
+		for _, example := range strings.Split(strings.ReplaceAll("\n"+block, "\\\n", ""), "\n$ ") {
 			line, want, _ := strings.Cut(example, "\n")
 			if strings.Contains(line, "=$(curl ") {
 				assignment = line + "\n"

@@ -124,7 +124,7 @@ func TestServers_OutliveLogReader(t *testing.T) {
 	t.Parallel()
 	_, address := serveInMemory(t)
 	for _, line := range []string{"serve --grpc 127.0.0.1:0 --store sqlite::memory:", "edge --server " + address} {
-		httpAddress := pgtest.FreeAddress(t)
+		httpAddress := testenv.FreeAddress(t)
 		cmd := command(t, line+" --drain-delay 0 --http", httpAddress)
 		log, err := cmd.StderrPipe()
 		require.NoError(t, err)

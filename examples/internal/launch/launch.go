@@ -42,7 +42,7 @@ func Environment(database string) []string {
 // restarts.
 func FreeAddresses(n int) (addresses []string, err error) {
 	for tries := 0; len(addresses) < n; tries++ {
-		lis, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", 10_000+rand.IntN(22_000)))
+		lis, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", 11_000+rand.IntN(9_000)))
 		if err != nil && tries < 1000 {
 			continue
 		}

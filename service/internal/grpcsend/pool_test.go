@@ -1,7 +1,6 @@
 package grpcsend
 
 import (
-	"math/rand/v2"
 	"runtime"
 	"slices"
 	"sync"
@@ -107,6 +106,7 @@ func TestStream_CloseUnregisters(t *testing.T) {
 
 // If the last write completes during CanSend, either CanSend succeeds or the stream is woken.
 func TestStream_CanSendRacesWithWrite(t *testing.T) {
+	random := testenv.NewRandom(t)
 	rounds := testenv.Scale[int64](20_000, 100_000)
 	s := openStream(t, &Pool{IdleInterval: time.Hour, Spawn: func(func()) {}}, newTestConn(), hookFlusher{})
 	var roundsStarted, writesCompleted atomic.Int64
@@ -127,7 +127,7 @@ func TestStream_CanSendRacesWithWrite(t *testing.T) {
 		s.tracker.Ref() // simulates a write in progress
 		s.woken.Store(false)
 		roundsStarted.Add(1)
-		for range rand.IntN(30) { // vary the timing
+		for range random.IntN(30) { // vary the timing
 			s.woken.Load()
 		}
 		ok, _ := s.CanSend(MaxMessageBytes + 1)

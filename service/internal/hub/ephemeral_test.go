@@ -3,7 +3,6 @@ package hub
 import (
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
@@ -13,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // A reconnecting client relies on Subscribed.Ephemeral to learn that it may have missed
@@ -129,6 +129,7 @@ func TestEphemeral_FollowsCaughtUp(t *testing.T) {
 // must arrive exactly once.
 func TestEphemeral_RacesWithSubscribe(t *testing.T) {
 	t.Parallel()
+	random := testenv.NewRandom(t)
 	rounds := 1000
 	if testing.Short() {
 		rounds = 200
@@ -137,7 +138,7 @@ func TestEphemeral_RacesWithSubscribe(t *testing.T) {
 	for i := range rounds {
 		name := streamName(i % 50)
 		start := []Start{Oldest(), Live(), Last(1)}[i%3]
-		delay := time.Duration(rand.IntN(200)) * time.Microsecond
+		delay := time.Duration(random.IntN(200)) * time.Microsecond
 		payload := fmt.Sprint("round ", i)
 		subscribeDone, publishedAfterSubscribe := make(chan struct{}), make(chan bool)
 		go func() {

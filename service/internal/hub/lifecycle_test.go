@@ -139,7 +139,7 @@ func TestLifecycle_TwoFaults(t *testing.T) {
 // TestLifecycle_RandomScripts runs scripts that are too long to enumerate.
 func TestLifecycle_RandomScripts(t *testing.T) {
 	t.Parallel()
-	for seed := range uint64(4) {
+	for seed := range testenv.Seeds(t, 4) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			t.Parallel()
 			random := rand.New(rand.NewPCG(seed, 0))

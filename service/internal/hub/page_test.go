@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync"
@@ -62,6 +61,7 @@ func (fx *fixture) readAndClose(start Start, n int) backlog.Position {
 }
 
 func TestPage_SharedBetweenSubscriptions(t *testing.T) {
+	random := testenv.NewRandom(t)
 	withHub(t, Config{TailFrames: 10, PageFrames: 50, PageReaders: 2}, func(t *testing.T, fx *fixture) {
 		fx.publishDurables(ordersStream, 0, 1000)
 		var mu sync.Mutex
@@ -88,7 +88,7 @@ func TestPage_SharedBetweenSubscriptions(t *testing.T) {
 					if _, err := s.next(t.Context()); err != nil {
 						return err
 					}
-					time.Sleep(rand.N(time.Millisecond))
+					time.Sleep(random.Duration(time.Millisecond))
 				}
 				return nil
 			})

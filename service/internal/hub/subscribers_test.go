@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func (fx *fixture) expectLag(name backlog.StreamName, want uint64, description string) {
@@ -132,7 +133,7 @@ func TestMaxLag_AcrossLostCommits(t *testing.T) {
 }
 
 func TestMaxLag_RandomOperations(t *testing.T) {
-	for seed := range uint64(20) {
+	for seed := range testenv.Seeds(t, 20) {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			random := rand.New(rand.NewPCG(seed, 1))
 			name := backlog.StreamName{Channel: "c"}

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -23,6 +22,7 @@ import (
 // to be delivered too.
 func TestSubscription_PublishRacesWithSubscribe(t *testing.T) {
 	t.Parallel()
+	random := testenv.NewRandom(t)
 	rounds := 1000
 	if testing.Short() {
 		rounds = 200
@@ -34,7 +34,7 @@ func TestSubscription_PublishRacesWithSubscribe(t *testing.T) {
 		start := []Start{Oldest(), Live(), Last(1), After(headBefore)}[i%4]
 		publishDone := make(chan struct{})
 		payload := fmt.Sprint("round ", i)
-		delay := time.Duration(rand.IntN(300)) * time.Microsecond
+		delay := time.Duration(random.IntN(300)) * time.Microsecond
 		go func() {
 			defer close(publishDone)
 			time.Sleep(delay)

@@ -7,7 +7,6 @@ package haproxytest
 import (
 	"cmp"
 	"fmt"
-	"math/rand/v2"
 	"net"
 	"os"
 	"os/exec"
@@ -21,24 +20,6 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
-
-// NewIP returns a loopback address that no other test uses, in any process, until this test ends.
-// A replica can listen there on ports 7420 and 7480, which the configuration expects.
-func NewIP(t testing.TB) string {
-	t.Helper()
-	var err error
-	for range 100 {
-		ip := fmt.Sprintf("127.%d.%d.%d", 1+rand.IntN(254), rand.IntN(256), 1+rand.IntN(254))
-		// This socket reserves the address.
-		var reservation net.PacketConn
-		if reservation, err = net.ListenPacket("udp", ip+":7420"); err == nil {
-			t.Cleanup(func() { _ = reservation.Close() })
-			return ip
-		}
-	}
-	t.Fatalf("no free loopback address: %v", err)
-	return ""
-}
 
 // Proxy is a running HAProxy process. It is safe for concurrent use.
 type Proxy struct {
@@ -70,7 +51,7 @@ func Config(t testing.TB) string {
 func StartConfig(t testing.TB, config string, ips ...string) *Proxy {
 	t.Helper()
 	binary := findBinary(t)
-	ip := NewIP(t)
+	ip := testenv.FreeIP(t)
 	p := &Proxy{GRPC: ip + ":7420", HTTP: ip + ":7480", Relay: ip + ":7481", dns: startNameServer(t)}
 	p.SetReplicas(ips...)
 	for old, replacement := range map[string]string{

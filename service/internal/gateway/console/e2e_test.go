@@ -558,7 +558,7 @@ func TestConsole_ReportsOutagesAndRecovers(t *testing.T) {
 	t.Parallel()
 	database := pgtest.NewDatabase(t)
 	proxy := pgtest.Proxy(t, database)
-	address := pgtest.FreeAddress(t)
+	address := testenv.FreeAddress(t)
 	s := serve(t, proxy.URL(database), "--http", address)
 	s.publish(textFrame("c", "s", "before"))
 	browser := browsertest.Start(t)

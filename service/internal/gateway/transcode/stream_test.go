@@ -6,7 +6,6 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
-	"runtime"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -84,6 +83,7 @@ func TestServeStream_RejectsMalformedRequest(t *testing.T) {
 
 // This test is not parallel, because it measures the heap of the whole process.
 func TestServeStream_IdleStreamsRetainNoMessages(t *testing.T) {
+	testenv.MeasuresMemory(t)
 	const streams = 10
 	f := newFixture(t, fakeServer{responses: []*fanfarev1.SubscribeResponse{frameResponse(largeFrameBytes)}, beforeReturn: blockUntilDone}, Config{})
 	subscribe := func() {
@@ -101,7 +101,7 @@ func TestServeStream_IdleStreamsRetainNoMessages(t *testing.T) {
 		require.NoError(t, err)
 	}
 	subscribe() // warm up, so that one-time allocations are not measured
-	before := liveHeapBytes()
+	before := testenv.LiveHeap()
 	for range streams {
 		subscribe()
 	}
@@ -109,16 +109,7 @@ func TestServeStream_IdleStreamsRetainNoMessages(t *testing.T) {
 	requireMemoryReleased(t, f.handler.jsonMemory)
 	// If each stream retained its frame, the heap would grow by at least
 	// streams*largeFrameBytes.
-	require.Less(t, liveHeapBytes()-before, streams*largeFrameBytes*3/4)
-}
-
-func liveHeapBytes() int {
-	for range 3 { // sync.Pool contents survive one collection
-		runtime.GC()
-	}
-	var stats runtime.MemStats
-	runtime.ReadMemStats(&stats)
-	return int(stats.HeapAlloc)
+	require.Less(t, testenv.LiveHeap()-before, streams*largeFrameBytes*3/4)
 }
 
 func TestServeStream_LimitsResponseMemory(t *testing.T) {
