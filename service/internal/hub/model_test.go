@@ -79,9 +79,7 @@ func TestModel(t *testing.T) {
 		for mode, maxDirectWakes := range wakeModes {
 			t.Run(name+"/woken "+mode, func(t *testing.T) {
 				t.Parallel()
-				seed := testenv.Scale(1, rand.Uint64())
-				t.Logf("seed %d", seed)
-				newModelRun(t, seed, faults, maxDirectWakes).run(rounds)
+				newModelRun(t, testenv.Seed(t), faults, maxDirectWakes).run(rounds)
 			})
 		}
 	}
@@ -107,7 +105,7 @@ func TestModel_EpochDeletedDuringReplay(t *testing.T) {
 		synctest.Wait()
 
 		c := &modelClient{modelRun: &modelRun{fixture: fx}, stream: stream}
-		for _, reason := range []GapReason{GapEphemeralMaybeMissed, GapEphemeralMaybeMissed, GapEpochChanged} {
+		for _, reason := range []GapReason{GapEphemeralMaybeMissed, GapEpochChanged} {
 			require.NoError(t, c.checkNotice(s.expectGap(reason)))
 		}
 		expectPayloads(t, s.readDurables(1), []string{"reopened"})
@@ -293,9 +291,8 @@ type modelClient struct {
 	position backlog.Position
 	frames   int
 	notices  []Notice
-	// unexplainedGaps counts the GapEphemeralMaybeMissed notices that no outage explains.
-	// A GapEpochChanged must follow them.
-	unexplainedGaps int
+	// awaitsEpochChange is true after a GapEphemeralMaybeMissed that no outage explains.
+	awaitsEpochChange bool
 }
 
 func (c *modelClient) readUntilFinalFrame(ctx context.Context) error {
@@ -337,7 +334,7 @@ func (c *modelClient) readSubscription(ctx context.Context, sub *Subscription, s
 	if subscribed.Resumed && s.position.Sequence != c.position.Sequence {
 		return false, fmt.Errorf("resumed after %s, asked for %s", s.position, c.position)
 	}
-	c.notices, c.unexplainedGaps = nil, 0
+	c.notices, c.awaitsEpochChange = nil, false
 	for range c.random.IntN(60) {
 		readCtx, cancel := context.WithTimeout(ctx, time.Duration(1+c.random.IntN(30))*time.Millisecond)
 		framesBefore := len(s.durable)
@@ -385,12 +382,10 @@ func (c *modelClient) stall() { time.Sleep(time.Duration(c.random.IntN(5000)) * 
 // reported seal was committed. n is nil for a delivery of frames.
 func (c *modelClient) checkNotice(n Notice) error {
 	g, isGap := n.(Gap)
-	if g.Reason == GapEpochChanged {
-		c.unexplainedGaps = 0
-	}
-	if c.unexplainedGaps > 0 && g.Reason != GapEphemeralMaybeMissed {
+	if c.awaitsEpochChange && (!isGap || g.Reason != GapEpochChanged) {
 		return fmt.Errorf("ephemeral gap without a cause, followed by %+v", n)
 	}
+	c.awaitsEpochChange = false
 	if n == nil {
 		return nil
 	}
@@ -405,10 +400,8 @@ func (c *modelClient) checkNotice(n Notice) error {
 		c.ephemeralGapCount.Add(1)
 		return nil
 	}
-	// A move to another epoch can skip ephemeral frames. The hub may report that twice: when it
-	// abandons the old tail, and when it moves the subscription.
-	if g.Reason == GapEphemeralMaybeMissed && c.unexplainedGaps < 2 {
-		c.unexplainedGaps++
+	if g.Reason == GapEphemeralMaybeMissed {
+		c.awaitsEpochChange = true // a move to another epoch can skip ephemeral frames
 		return nil
 	}
 	closed, trimmed, lost := c.stream.closes.Load() > 0, c.stream.trims.Load() > 0, c.stream.commitLosses.Load() > 0

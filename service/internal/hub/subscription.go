@@ -482,6 +482,9 @@ type pendingGap struct {
 	// the move may skip epochs with ephemeral frames, or because a hub that only polls the store
 	// (Config.PollOnly) cannot deliver such frames.
 	needsEphemeralGap bool
+	// sentEphemeralGap is true once such a Gap has been delivered with nothing left in the old tail.
+	// It covers whatever that tail still receives, because its epoch ended before the Gap was sent.
+	sentEphemeralGap bool
 }
 
 // queueDivergenceGapLocked queues a Gap that moves the subscription to the next tail. It
@@ -502,13 +505,15 @@ func (s *Subscription) queueDivergenceGapLocked() {
 // leads to another tail, the current tail's remaining ephemeral frames are delivered first.
 func (s *Subscription) deliverGapLocked(maxBytes int) (Delivery, stepResult) {
 	pending := s.pendingGap
-	if pending.tail != s.tail && s.ephemeralID < s.tail.ephemerals.lastID {
+	if pending.tail != s.tail && s.ephemeralID < s.tail.ephemerals.lastID && !pending.sentEphemeralGap {
 		if d, result := s.deliverWithEphemeralsLocked(maxBytes); result != stepContinue {
+			_, isGap := d.Notice.(Gap)
+			pending.sentEphemeralGap = isGap && s.ephemeralID == s.tail.ephemerals.lastID
 			return d, result
 		}
 	}
-	if pending.needsEphemeralGap {
-		pending.needsEphemeralGap = false
+	if pending.needsEphemeralGap && !pending.sentEphemeralGap {
+		pending.sentEphemeralGap = true
 		return s.outageGapLocked(), stepDelivered
 	}
 	if pending.gap.Reason == 0 && pending.after.Sequence != s.cursor.Sequence {
