@@ -70,7 +70,8 @@ func newPool(ctx context.Context, config *pgxpool.Config, lender *pool, logger *
 		}
 		return configure(ctx, conn)
 	}
-	config.AfterConnect = func(context.Context, *pgx.Conn) error {
+	config.AfterConnect = func(_ context.Context, conn *pgx.Conn) error {
+		markPrepared(conn)
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		p.refusal = nil
@@ -78,7 +79,11 @@ func newPool(ctx context.Context, config *pgxpool.Config, lender *pool, logger *
 	}
 	config.ShouldPing = func(_ context.Context, conn pgxpool.ShouldPingParams) bool {
 		lostAt := p.lostAt.Load()
-		return conn.IdleDuration > pingAfterIdle || lostAt != nil && conn.IdleDuration >= time.Since(*lostAt)
+		ping := conn.IdleDuration > pingAfterIdle || lostAt != nil && conn.IdleDuration >= time.Since(*lostAt)
+		if ping {
+			markPrepared(conn.Conn)
+		}
+		return ping
 	}
 	var err error
 	if p.conns, err = pgxpool.NewWithConfig(ctx, config); err != nil {
@@ -164,7 +169,20 @@ func (e connectionLostError) Unwrap() error { return e.error }
 // isOverloaded reports whether a read that has been queued since the given time should be refused,
 // because it had to wait and its deadline is too near for the query.
 func (p *pool) isOverloaded(ctx context.Context, queued time.Time) bool {
-	return time.Since(queued) > p.reads.Duration() && p.reads.TooLate(ctx, readMargin)
+	query := p.reads.Duration()
+	return query > 0 && time.Since(queued) > query && p.reads.TooLate(ctx, readMargin)
+}
+
+// preparedAtKey is the key in a connection's CustomData of the time when it was opened or last pinged.
+const preparedAtKey = "fanfare.preparedAt"
+
+func markPrepared(conn *pgx.Conn) { conn.PgConn().CustomData()[preparedAtKey] = time.Now() }
+
+// wasPreparedSince reports whether conn was opened or pinged after the given time. A call that has
+// waited since then was delayed by the connection itself, which is no sign of overload.
+func wasPreparedSince(conn *pgxpool.Conn, since time.Time) bool {
+	preparedAt, _ := conn.Conn().PgConn().CustomData()[preparedAtKey].(time.Time)
+	return preparedAt.After(since)
 }
 
 // awaitSlot takes one of the slots that limit a kind of read to a part of the pool. The wait

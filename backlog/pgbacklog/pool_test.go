@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -166,6 +167,30 @@ func TestPool_OverloadRefusesReadsWithNearDeadlines(t *testing.T) {
 		}
 		return errors.Is(read(), errReadOverloaded)
 	})
+}
+
+func TestPool_SlowConnectionIsNotOverload(t *testing.T) {
+	t.Parallel()
+	const query = 200 * time.Millisecond
+	s := openStore(t)
+	config, err := pgxpool.ParseConfig(s.url)
+	require.NoError(t, err)
+	// This hook runs within each Acquire, like the handshake and the ping that it stands for.
+	config.PrepareConn = func(context.Context, *pgx.Conn) (bool, error) {
+		time.Sleep(2 * query)
+		return true, nil
+	}
+	p, err := newPool(t.Context(), config, nil, discardLogger)
+	require.NoError(t, err)
+	defer p.conns.Close()
+	for _, connection := range []string{"new", "pinged"} {
+		p.reads.Record(slowSample(query))
+		ctx, cancel := context.WithTimeout(t.Context(), readMargin*query)
+		err := s.read(ctx, p, 0, "read", "select", nil, func(pgx.Rows) (serverIdentity, error) { return serverIdentity{}, nil })
+		cancel()
+		require.NotErrorIs(t, err, errReadOverloaded, connection)
+		p.lostAt.Store(new(time.Now().Add(time.Hour))) // forces a ping
+	}
 }
 
 func TestReadPage_OverloadRefusesLongPagesWithNearDeadlines(t *testing.T) {

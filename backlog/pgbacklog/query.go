@@ -39,7 +39,7 @@ func (s *Store) read(ctx context.Context, pool *pool, wantOrigin uint64, label, 
 	err := retryRead(func() error {
 		queued := time.Now()
 		return pool.use(ctx, func(queryCtx context.Context, conn *pgxpool.Conn) (err error) {
-			if pool.isOverloaded(ctx, queued) {
+			if pool.isOverloaded(ctx, queued) && !wasPreparedSince(conn, queued) {
 				return errReadOverloaded
 			}
 			sample := pool.reads.Begin()
