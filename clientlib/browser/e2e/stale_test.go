@@ -6,6 +6,10 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -133,7 +137,7 @@ func (p *hooksPage) awaitReport(details string) {
 // testSilentLoss has the fourth cause.
 func testStaleCauses(t *testing.T, s *site) {
 	page := openHooks(s)
-	require.NotContains(t, s.server.Log(), "subscription interrupted")
+	require.NotContains(t, s.server.Log(), `msg="subscription`)
 	page.network.Cut()
 	page.awaitReport(`cause=closed`)
 	page.await("open 1 ok")
@@ -154,4 +158,15 @@ func testStaleCauses(t *testing.T, s *site) {
 	s.locked(func() { s.lifetime, s.renewalStatus = 0, 0 })
 	page.awaitReport(`cause=token`)
 	page.await("open 2 ok")
+
+	// The troubleshooting page's search finds these causes.
+	dir := t.TempDir()
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "replica.log"), []byte(s.server.Log()), 0o600))
+	_, search, _ := strings.Cut(example(t, "docs/operations/troubleshooting.md", "grep"), "\n")
+	cmd := exec.Command("sh", "-c", strings.ReplaceAll(search, "alice", "ann"))
+	cmd.Dir = dir
+	lines, err := cmd.Output()
+	require.NoError(t, err)
+	evidence := regexp.MustCompile(`(cause|reason)=\w+`).FindAllString(string(lines), -1)
+	require.Subset(t, evidence, []string{"cause=closed", "cause=fetch", "cause=token", "reason=TOKEN_EXPIRED"}, "%s", lines)
 }
