@@ -56,6 +56,7 @@ paths:
         - $ref: '#/components/parameters/heartbeat'
         - $ref: '#/components/parameters/reconnect'
         - $ref: '#/components/parameters/perStream'
+        - $ref: '#/components/parameters/eventIds'
         - $ref: '#/components/parameters/join'
         - $ref: '#/components/parameters/member'
         - $ref: '#/components/parameters/lastEventID'
@@ -133,6 +134,7 @@ paths:
         - $ref: '#/components/parameters/heartbeat'
         - $ref: '#/components/parameters/reconnect'
         - $ref: '#/components/parameters/perStream'
+        - $ref: '#/components/parameters/eventIds'
         - $ref: '#/components/parameters/join'
         - $ref: '#/components/parameters/member'
         - $ref: '#/components/parameters/lastEventID'
@@ -230,7 +232,7 @@ paths:
                 properties:
                   url:
                     type: string
-                    description: The path and query, including the signature. Clients may append the parameters `after`, `last`, `from`, `format`, `heartbeat`, `per_stream` and `reconnect`.
+                    description: The path and query, including the signature. Clients may append the parameters `after`, `last`, `from`, `format`, `heartbeat`, `per_stream`, `event_ids` and `reconnect`.
                   expires:
                     type: string
                     format: date-time
@@ -312,6 +314,11 @@ components:
       in: query
       description: Makes the streams independent. The format is JSON, each stream's events have its `index` in the URL, and a forbidden or invalid stream gets `fanfare.error` while the others continue.
       schema: {type: boolean, default: false}
+    eventIds:
+      name: event_ids
+      in: query
+      description: If false, events have no ID, which would hold every stream's position. Requires `per_stream=true`.
+      schema: {type: boolean, default: true}
     join:
       name: join
       in: query
