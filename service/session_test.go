@@ -465,7 +465,7 @@ func TestSession_StatusSurvivesUnsubscribe(t *testing.T) {
 // reported to each subscription must match the actual state of the database listener.
 func TestSession_StatusModel(t *testing.T) {
 	t.Parallel()
-	for seed := range testenv.Scale[uint64](40, 100) {
+	for seed := range testenv.Seeds(t, testenv.Scale[uint64](40, 100)) {
 		synctest.Test(t, func(t *testing.T) {
 			m := &statusModel{fixture: newFixtureWithHub(t, hub.Config{StatusNotices: true}, nil), listening: make(map[uint32]bool)}
 			m.session = m.fixture.startSession(newConn())
@@ -559,7 +559,7 @@ func (m *statusModel) apply(responses []*fanfarev1.SessionResponse) {
 func TestSession_SendsNeverBlock(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
-	for seed := range testenv.Scale[uint64](3, 12) {
+	for seed := range testenv.Seeds(t, testenv.Scale[uint64](3, 12)) {
 		synctest.Test(t, func(t *testing.T) {
 			const frames, streams = 60, 3
 			random := rand.New(rand.NewPCG(seed, 0))

@@ -72,9 +72,7 @@ func newStubsProject(t *testing.T) stubsProject {
 	python, err := exec.LookPath(cmp.Or(os.Getenv("FANFARE_TEST_GRPCIO_TOOLS"), "python3"))
 	require.NoError(t, err)
 	p := stubsProject{t: t, python: python, dir: t.TempDir()}
-	for _, block := range regexp.MustCompile("(?s)```python\n(.*?)```").FindAllStringSubmatch(readStubsGuide(t), -1) {
-		p.code += block[1]
-	}
+	p.code = strings.Join(testenv.ReadDoc(t, stubsGuide).Blocks("python"), "")
 	require.NoError(t, os.CopyFS(filepath.Join(p.dir, "proto"), os.DirFS(filepath.Join(testenv.Root(t), "proto"))))
 	generate := exec.Command(python, p.arguments("python")...)
 	generate.Dir = p.dir
@@ -82,17 +80,18 @@ func newStubsProject(t *testing.T) stubsProject {
 	return p
 }
 
-func readStubsGuide(t *testing.T) string {
-	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/guides/stubs.md"))
-	require.NoError(t, err)
-	return string(guide)
-}
+const stubsGuide = "docs/guides/stubs.md"
 
 // arguments returns the arguments of the guide's first command for a program, without any redirection.
 func (p stubsProject) arguments(program string) []string {
-	match := regexp.MustCompile("```sh\n" + program + " ([^>\n]*)").FindStringSubmatch(readStubsGuide(p.t))
-	require.NotNil(p.t, match, "the guide does not run %s", program)
-	return strings.Fields(match[1])
+	command := regexp.MustCompile("^" + program + " ([^>\n]*)")
+	for _, block := range testenv.ReadDoc(p.t, stubsGuide).Blocks("sh") {
+		if match := command.FindStringSubmatch(block); match != nil {
+			return strings.Fields(match[1])
+		}
+	}
+	require.FailNow(p.t, "command not found", "the guide does not run %s", program)
+	return nil
 }
 
 func (p stubsProject) setToken(token string) {
