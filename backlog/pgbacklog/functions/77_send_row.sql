@@ -18,8 +18,8 @@ $$;
 -- send_row can also request truncation, by making "truncated" the first field of the change. A
 -- null scope stands for every scope of the channel that has an open stream or an outbox row.
 --
--- A null change sends nothing. It tells replicas that stream_table or unstream_table has changed the
--- triggers of the source, which needs no further grant this way.
+-- A null change sends nothing. It tells replicas that stream_table or unstream_table changes the
+-- triggers of the source, which needs no further grant this way. The scope is 'before' or 'after'.
 --
 -- send_row marks a change that has no usable scope with a control character in the scope, so
 -- that resend refuses it too. chr(30) marks a missing column, and chr(31) an ambiguous "/".
@@ -42,7 +42,11 @@ begin
     end if;
   end if;
   if change is null then
-    perform _record_table(source, channel collate "C");
+    if scope collate "C" = 'before' then
+      perform _keep_pending_reload(source, channel collate "C");
+    else
+      perform _record_table(source, channel collate "C");
+    end if;
     return;
   end if;
   perform _check_text('channel', channel, 1, 255);

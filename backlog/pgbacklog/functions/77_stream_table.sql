@@ -19,6 +19,7 @@ declare
   v_channel   pg_catalog.text collate "C" := coalesce(channel collate "C", v_class.relname);
   v_scope     pg_catalog.text[] collate "C" := array(select unnest(scope));
   v_columns   pg_catalog.text[] collate "C" := array(select unnest(columns));
+  v_may_send  boolean := has_function_privilege('send_change'::regproc, 'execute');
   v_key       pg_catalog.text[] collate "C";
   v_name      pg_catalog.text collate "C";
   v_names     pg_catalog.text[] collate "C"; -- of the triggers to create
@@ -134,6 +135,7 @@ begin
        and (tgrelid = "table" or tgparentid <> 0 and name <> v_name || '_truncate')
      group by tgrelid, name order by array_position(v_tables, tgrelid));
 
+  if v_may_send then perform send_change(v_channel, 'before', null, "table"); end if; -- see 77_table_watch.sql
   for r in select name from unnest(v_existing) name where name <> all (v_names) loop
     execute format('drop trigger %I on %s', r.name, "table");
   end loop;
@@ -162,9 +164,7 @@ begin
     execute v_statement;
   end loop;
 
-  if has_function_privilege('send_change'::regproc, 'execute') then -- see 77_table_watch.sql
-    perform send_change(v_channel, null, null, "table");
-  end if;
+  if v_may_send then perform send_change(v_channel, 'after', null, "table"); end if;
 
   -- The recorded names reveal a migration that gives one of them to another table or column.
   if pg_has_role(v_class.relowner, 'usage') then -- only the owner may comment
@@ -200,7 +200,7 @@ begin
   end loop;
   if not found then raise notice 'fanfare: % has no matching trigger', "table"; end if;
   if has_function_privilege('send_change'::regproc, 'execute') then -- see 77_table_watch.sql
-    perform send_change(channel collate "C", null, null, "table");
+    perform send_change(channel collate "C", 'after', null, "table");
   end if;
 end $$;
 
@@ -236,7 +236,7 @@ begin
   perform head(v_channel, v_scope); -- validates both
   -- The channel is compared as bytes, so that no other trigger's arguments are decoded.
   execute $q$select *, count(*) over () as sources
-               from (select distinct relation, signals, scope_columns, columns from ({{triggers}}) t
+               from (select distinct relation, signals, hand_written, scope_columns, columns from ({{triggers}}) t
                       where substr(arguments, 1, octet_length($2)) = $2 and type & 1 = 1 and authorized) t
               order by signals desc$q$
      into v_trigger using current_schema(), convert_to(v_channel, 'UTF8') || decode('00', 'hex');
@@ -294,6 +294,10 @@ begin
   v_key := array(select a.attname from pg_constraint c, unnest(c.conkey) with ordinality k(attnum, i), pg_attribute a
                   where c.conrelid = v_trigger.relation and c.contype = 'p' and a.attrelid = c.conrelid
                     and a.attnum = k.attnum order by k.i);
+  if not v_trigger.hand_written and not v_key <@ v_trigger.columns collate "default" then
+    raise exception using errcode = '42703', hint = 'Call stream_table again with the current columns.',
+      message = format('fanfare: the primary key of %s has a column that is not sent', v_trigger.relation);
+  end if;
   -- One statement reads the position and the rows, so that no change falls between them.
   v_query := format($q$
     select pg_catalog.jsonb_build_object('channel', $1, 'scope', $2, 'position', %I.head($1, $2), 'key', $3,

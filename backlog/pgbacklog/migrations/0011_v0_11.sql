@@ -50,9 +50,9 @@ create table streamed_tables (
   signals         boolean not null,
   unstreamed      boolean not null default false, -- the triggers were dropped on purpose
   definition      text collate "C", -- this column and the next three are the result of _table_state
-  version         xid,
   file            oid,
-  partition_files oid[] not null,
+  column_versions bigint,
+  parts           text[] collate "C" not null,
   reloaded        timestamptz,      -- when subscribers were last told to reload
   primary key (schema_name, table_name, channel)
 );

@@ -68,6 +68,12 @@ problems(relation, channel, fatal, problem, remedy) as (
    where function = 'send_row' and c is not null
      and c <> all (select attname::text from pg_attribute where attrelid = relation and attnum > 0)
   union all
+  select relation, channel, true, format('the primary key has the column %I, which is not sent', a.attname),
+         'call stream_table with this channel and the current columns'
+    from t join pg_constraint k on k.conrelid = relation and k.contype = 'p'
+    join pg_attribute a on a.attrelid = relation and a.attnum = any (k.conkey)
+   where type & 1 = 1 and not signals and not hand_written and a.attname::text <> all (columns)
+  union all
   select s.relation, s.channel, true,
          format('scope column %I has type %s, whose equal values can differ as text', c, format_type(a.atttypid, a.atttypmod)),
          'call stream_table with a scope that is an integer, a uuid, an enum or text, or ask the table''s owner to change the type, which can rewrite the table and block its queries'

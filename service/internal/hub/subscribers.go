@@ -159,13 +159,13 @@ func (h *Hub) AwaitedStreams() []backlog.StreamName {
 }
 
 // SubscribedScopes implements pgbacklog.SubscribedScopes.
-func (h *Hub) SubscribedScopes(channel string, all bool) (scopes []string) {
+func (h *Hub) SubscribedScopes(channel string) (scopes []string) {
 	for _, s := range h.residentStreams() {
 		if s.name.Channel != channel {
 			continue
 		}
 		s.mu.Lock()
-		if s.current != nil && len(s.subscribers.list) > 0 && (all || s.current.state == tailWaiting || s.current.head.Sequence == 0) {
+		if len(s.subscribers.list) > 0 {
 			scopes = append(scopes, s.name.Scope)
 		}
 		s.mu.Unlock()
