@@ -19,9 +19,9 @@ import (
 // Header returns the values of an HTTP header or of a gRPC metadata key, whatever the name's case.
 type Header func(name string) []string
 
-// addressHeaders hold the addresses of the client and of any earlier proxies. The last two survive
+// addressHeaders hold the addresses of the client and of any earlier proxies. All but the first two survive
 // a second proxy that replaces X-Forwarded-For with the loopback address of the first.
-var addressHeaders = []string{"X-Forwarded-For", "Forwarded", "X-Real-Ip", "Cf-Connecting-Ip"}
+var addressHeaders = []string{"X-Forwarded-For", "Forwarded", "X-Real-Ip", "Cf-Connecting-Ip", "True-Client-Ip", "X-Envoy-External-Address"}
 
 const hostHeader = "X-Forwarded-Host"
 

@@ -34,6 +34,8 @@ func TestCheckHTTP(t *testing.T) {
 		{"appended to a local address", "1.1", "X-Forwarded-For: 127.0.0.1, 203.0.113.7", true},
 		{"second line, as from HAProxy", "1.1", "X-Forwarded-For: 127.0.0.1\nX-Forwarded-For: 203.0.113.7", true},
 		{"tunnel before Vite", "1.1", "X-Forwarded-For: 203.0.113.7,127.0.0.1", true},
+		{"Envoy", "1.1", "X-Envoy-External-Address: 203.0.113.7", true},
+		{"Akamai", "1.1", "True-Client-IP: 203.0.113.7", true},
 		{"Cloudflare before nginx", "1.1", "X-Forwarded-For: 127.0.0.1\nCF-Connecting-IP: 203.0.113.7", true},
 		{"nginx with X-Real-IP", "1.1", "X-Real-IP: 203.0.113.7", true},
 		{"RFC 7239", "1.1", `Forwarded: for=127.0.0.1, proto=https;For="[2001:db8::7]:4711"`, true},
