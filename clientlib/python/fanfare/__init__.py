@@ -44,7 +44,7 @@ from .presence import Member, PresenceUpdate
 from .streams import Page, StreamState
 from .tasks import Enqueued, PermanentFailure, RetryAfter, Task
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 __all__ = [
     "FEED_CHANNEL",

@@ -9,7 +9,7 @@ import (
 )
 
 // release is the newest release in CHANGELOG.md.
-const release = "0.10.0"
+const release = "0.11.0"
 
 // sourceVersion returns the release and, for a build in a Git clone, the commit, as in
 // "v1.2.3+0123abcd.dirty". It takes the results of debug.ReadBuildInfo.
