@@ -154,7 +154,7 @@ func countMigrations() int {
 
 // releasedChecksums maps each released schema version to its checksum. Another schema with
 // such a version comes from a development build, and cannot be upgraded.
-var releasedChecksums = map[int]string{1: "13d75488c8f0921b", 2: "cad7b3f614d04614", 3: "c262718785317c8f", 4: "4da59cc12b2b145e", 5: "91d2380c48adb501", 6: "1fdd44086d66b075", 7: "f4c680886a46ff5c", 8: "c54a75cf9081cb79", 9: "69c6236599442e0d", 10: "427acbfd091249ba"}
+var releasedChecksums = map[int]string{1: "13d75488c8f0921b", 2: "cad7b3f614d04614", 3: "c262718785317c8f", 4: "4da59cc12b2b145e", 5: "91d2380c48adb501", 6: "1fdd44086d66b075", 7: "f4c680886a46ff5c", 8: "c54a75cf9081cb79", 9: "69c6236599442e0d", 10: "427acbfd091249ba", 11: "ff01298ac3bddade"}
 
 // migrationLocks maps a schema version to the existing tables that its migration alters, indexes
 // or drops. An upgrade locks them first, with retries, so that it cannot deadlock with an application.

@@ -43,6 +43,7 @@ func TestReleasedSchemasAreUnchanged(t *testing.T) {
 		"0.8.0":  {Version: 7, Migrations: "d6d1a9df2772c49c", Checksum: releasedChecksums[7]},
 		"0.9.0":  {Version: 8, Migrations: "8e00f47f11b47237", Checksum: releasedChecksums[8]},
 		"0.10.0": {Version: 10, Migrations: "747b5edb7478500a", Checksum: releasedChecksums[10]},
+		"0.11.0": {Version: 11, Migrations: "499febbdd858446c", Checksum: releasedChecksums[11]},
 
 		"0.10.0 candidate": {Version: 9, Migrations: "1ea0e200da84274c", Checksum: releasedChecksums[9]},
 	}, migrations, embeddedSchema().checksum)

@@ -427,7 +427,7 @@ var (
 	schemaVersion = len(migrations)
 	// releasedChecksums maps each released schema version to its checksum. Another schema with
 	// such a version comes from a development build, and cannot be upgraded.
-	releasedChecksums = map[int]int32{1: -1744183494, 2: 798633233, 3: 669570925}
+	releasedChecksums = map[int]int32{1: -1744183494, 2: 798633233, 3: 669570925, 4: 1477273370}
 )
 
 func readMigrations() (scripts []string, checksum int32) {

@@ -282,6 +282,7 @@ func TestReleasedSchemasAreUnchanged(t *testing.T) {
 		"0.8.0":  {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
 		"0.9.0":  {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
 		"0.10.0": {Version: 3, Migrations: "43269a58dec95a36", Checksum: fmt.Sprint(releasedChecksums[3])},
+		"0.11.0": {Version: 4, Migrations: "41acf58172ac4c8e", Checksum: fmt.Sprint(releasedChecksums[4])},
 	}, migrations, fmt.Sprint(schemaChecksum))
 }
 
