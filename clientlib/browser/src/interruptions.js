@@ -13,6 +13,9 @@ const [reportJitterMs, reportIntervalMs] = [5_000, 30_000];
 // A query is reported once this many fetches in a row have failed, or it has stopped retrying.
 const notableFailures = 2;
 
+// A single failed fetch, or an interruption that a reload ends, is reported if it has lasted this long.
+const notableMs = 10_000;
+
 /**
  * @typedef {object} Report
  * @property {Cause} [cause] unset while the interruption is routine
@@ -37,16 +40,44 @@ export class Interruptions {
   #sent;
   #timer;
   #notBefore = 0;
+  #storageKey;
 
   /**
    * @param {Env} env
+   * @param {string} name tells the links of a page apart
    * @param {() => void} onDue
    */
-  constructor(env, onDue) {
+  constructor(env, name, onDue) {
     this.#env = env;
     this.#clock = Clock.of(env);
     this.#onDue = onDue;
     this.#timer = new Timer(env);
+    this.#storageKey = `fanfare.interruption ${name}`;
+    this.#useStorage((storage) => {
+      const { cause, stale, failedFetches } = JSON.parse(storage.getItem(this.#storageKey) ?? '{}');
+      const until = this.#clock.now();
+      this.#report = cause && { cause, since: until - stale, until, failedFetches };
+    });
+  }
+
+  /** Leaves the report to the tab's next page, because people reload a page that looks stale. */
+  save() {
+    const { cause, since = 0, until = this.#clock.now(), failedFetches } = this.#report ?? {};
+    if (cause && until - since >= notableMs) {
+      const text = JSON.stringify({ cause, stale: until - since, failedFetches });
+      this.#useStorage((storage) => storage.setItem(this.#storageKey, text));
+    }
+  }
+
+  /** @param {(storage: Storage) => void} use */
+  #useStorage(use) {
+    try {
+      if (this.#env.document) {
+        use(this.#env.window.sessionStorage);
+      }
+    } catch {
+      // A sandbox or a privacy setting can forbid storage.
+    }
   }
 
   get #ongoing() {
@@ -103,6 +134,7 @@ export class Interruptions {
 
   /** Records that the response to the latest request has started. */
   accept() {
+    this.#useStorage((storage) => storage.removeItem(this.#storageKey));
     if (this.#report === this.#sent || this.#ongoing) {
       this.#report = undefined;
       this.cancel();
@@ -130,7 +162,8 @@ export class Interruptions {
         this.#ongoing.failedFetches++; // the network is the likelier cause
       } else {
         failures ??= { since: start, count: 0, reported: false };
-        if ((++failures.count >= notableFailures || FanfareError.from(error).final) && !failures.reported) {
+        const notable = ++failures.count >= notableFailures || this.#clock.now() - start >= notableMs;
+        if ((notable || FanfareError.from(error).final) && !failures.reported) {
           failures.reported = true;
           this.#reportFetches(failures);
         }

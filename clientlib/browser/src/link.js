@@ -72,7 +72,7 @@ export class Link {
     this.#route = route;
     this.#credentials = credentials;
     this.#client = client;
-    this.interruptions = new Interruptions(env, () => this.queueReconcile());
+    this.interruptions = new Interruptions(env, route.path, () => this.queueReconcile());
     this.#backoff = new Backoff(env);
     this.#retryTimer = new Timer(env);
   }
@@ -121,8 +121,11 @@ export class Link {
       return;
     }
     const { paused, frozen } = this.#client.page();
-    if (frozen && this.#current) {
-      this.interruptions.begin('offline');
+    if (frozen) {
+      this.interruptions.save();
+      if (this.#current) {
+        this.interruptions.begin('offline');
+      }
     }
     if (paused) {
       this.#suspend(statuses.paused, frozen);

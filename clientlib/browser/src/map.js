@@ -116,6 +116,7 @@ export class Watcher extends Follower {
   #tracker = new StatusTracker();
   #batchTimer;
   #handOverTimer;
+  #warn;
 
   /**
    * @param {Env} env
@@ -127,6 +128,7 @@ export class Watcher extends Follower {
     this.invalid = findInvalidField({ stream }, 'prefix');
     this.#batchTimer = new Timer(env);
     this.#handOverTimer = new Timer(env);
+    this.#warn = env.warn;
   }
 
   /** Records that the connection has been closed in favor of a new one. */
@@ -203,6 +205,9 @@ export class Watcher extends Follower {
     this.#changes = this.#incoming;
     this.#incoming = undefined;
     this.#data.forEach((_, scope) => this.#changes.has(scope) || this.#changes.set(scope, undefined));
+    if (this.#loading && this.#changes.size === 0 && this.stream.scope.endsWith('*')) {
+      this.#warn(`fanfare: the prefix ${JSON.stringify(this.stream.scope)} has no streams; omit the "*" of a pattern`);
+    }
     this.#loading = false;
     this.#handOverTimer.clear();
     this.backoff.reset();

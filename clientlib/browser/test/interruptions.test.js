@@ -1,6 +1,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
+import { FakeBrowser } from './fake-browser.js';
 import { setup } from './fake-server.js';
 import { FakeWatch } from './fake-watch.js';
 
@@ -123,3 +124,36 @@ test('reports the interruption of a signed watch, and does without if the server
   await (await FakeWatch.accept(env)).sync();
   assert.deepEqual([map.state.status, reports(env).length], ['open', 1]);
 });
+
+test('reports a single fetch that hangs', async () => {
+  const fixture = setup();
+  let calls = 0;
+  fixture.client.liveQuery({ channel: 'a' }, () => (++calls === 2 ? new Promise(() => {}) : new Response('[]')));
+  await run(fixture, 5);
+  fixture.server.publish('a');
+  await run(fixture, 60);
+  assert.deepEqual(reports(fixture.env), ['fetch,45000,1']);
+});
+
+for (const [name, silentMs, want] of [
+  ['reports the silence that made the user reload, once', 22_000, [/^silent,22\d{3},0$/, /^$/]],
+  ['reports nothing after the reload of a healthy page', 12_000, [/^$/]],
+]) {
+  test(name, async () => {
+    const items = new Map();
+    const sessionStorage = { getItem: (key) => items.get(key), setItem: items.set.bind(items), removeItem: items.delete.bind(items) };
+    const load = async () => {
+      const env = new FakeBrowser();
+      Object.assign(env.window, { sessionStorage });
+      await setup({}, env).open('a');
+      return env;
+    };
+    let page = await load();
+    await page.advance(silentMs);
+    for (const pattern of want) {
+      await page.fire('pagehide');
+      page = await load();
+      assert.match(reports(page).join(), pattern);
+    }
+  });
+}

@@ -147,3 +147,11 @@ test('warns once of a scope that looks like a pattern and has no frames', async 
   assert.equal(env.warnings.length, 1);
   assert.match(env.warnings[0][0], /liveMap\({"channel":"c","prefix":"acme\/"}\)/);
 });
+
+test('warns of a prefix that looks like a pattern and has no streams', async () => {
+  const { env, client } = setup();
+  client.liveMap({ channel: 'c', prefix: 'acme/*' }, {});
+  await (await FakeWatch.accept(env)).sync({});
+  assert.match(env.warnings.join(), /prefix "acme\/\*" has no streams/);
+  assert.deepEqual((await setupMap({}, {})).env.warnings, []);
+});
