@@ -59,6 +59,25 @@ func BenchmarkReconnect(b *testing.B) {
 	fmt.Printf("\n%s\n", table(section{"Mass reconnect (less is better)", []metric{reconnectTime, reconnectMemory, secureReconnectTime, secureReconnectMemory}}, rows))
 }
 
+// BenchmarkBaselineReconnect compares a mass reconnect with that of the build in -baseline. Each browser
+// reports why it is back, as ours do.
+func BenchmarkBaselineReconnect(b *testing.B) {
+	if *baseline == "" {
+		b.Skip("needs -baseline")
+	}
+	histories := [2]*fanfareHistory{newFanfareHistory(b, fanfarePath()), newFanfareHistory(b, *baseline)}
+	histories[0].query = "?reconnect=closed,4000,0"
+	takeTurns(*rounds, func(build, _ int) float64 {
+		b.Run([]string{"current", "baseline"}[build], func(b *testing.B) {
+			pid, connect := histories[build].restart(b, nil)
+			cpuUsed := startCPUTimer(b, []int{pid})
+			b.ReportMetric(secondsUntilOpen(b, returningBrowsers, connect), "s")
+			b.ReportMetric(cpuUsed().Seconds(), "cpu-s")
+		})
+		return 0
+	})
+}
+
 // BenchmarkOverloadedReconnect fails unless every subscriber returns to a server that is short of
 // CPU time or of room.
 func BenchmarkOverloadedReconnect(b *testing.B) {
@@ -229,8 +248,10 @@ func signToken(i int, name string, value any) string {
 
 // fanfareHistory is a database that has a stream for each returning browser.
 type fanfareHistory struct {
+	path  string
 	db    *pgtest.Server
 	heads [returningBrowsers]clientlib.Position
+	query string // of each browser's URL
 }
 
 // historySQL repeats each stream's first frame, which is much faster than publishing.
@@ -259,7 +280,7 @@ func startMigratedPostgreSQL(b *testing.B, path string) *pgtest.Server {
 }
 
 func newFanfareHistory(b *testing.B, path string) *fanfareHistory {
-	h := &fanfareHistory{db: startMigratedPostgreSQL(b, path)}
+	h := &fanfareHistory{path: path, db: startMigratedPostgreSQL(b, path)}
 	fillHistory(b, h.db, returningBrowsers, historyFrames, "stream_id, n")
 	epochs := pgtest.Query[[]uint64](b, pgtest.Dial(b, h.db.URL("postgres")),
 		"select array_agg(epoch # head_origin order by substr(scope, 2)::int) from fanfare.streams")
@@ -274,7 +295,7 @@ func (h *fanfareHistory) restart(b *testing.B, s *security) (pid int, connect co
 	if s != nil {
 		flags = []string{"--tls-cert-file", s.Cert, "--tls-key-file", s.Key, "--jwt-secret-file", writeConfig(b, "secret", jwtSecret)}
 	}
-	r := startReplica(b, fanfarePath(), h.db, flags...)
+	r := startReplica(b, h.path, h.db, flags...)
 	return r.pids[0], h.resume(r.httpAddr, s, 0)
 }
 
@@ -290,7 +311,7 @@ func (h *fanfareHistory) resume(address string, s *security, missed uint64) conn
 			grant := map[string]any{"subscribe": []map[string]string{{"channel": "bench", "scope": streamName(i)}}}
 			header.Set("Authorization", "Bearer "+signToken(i, "fanfare", grant))
 		}
-		return openEventSource(ctx, s, s.url(address)+"/v1/events/bench/"+streamName(i), header, fmt.Sprintf(`"position":"%s"`, h.heads[i]))
+		return openEventSource(ctx, s, s.url(address)+"/v1/events/bench/"+streamName(i)+h.query, header, fmt.Sprintf(`"position":"%s"`, h.heads[i]))
 	}
 }
 

@@ -57,26 +57,29 @@ func BenchmarkBaselineReplay(b *testing.B) {
 }
 
 // compare returns the milliseconds of each replay, first for this build and then for the baseline.
-// The builds share a database, and each replays each stream once.
+// Each build replays each stream once.
 func (c cachedReplay) compare(b *testing.B) (elapsed, cpu [2][]float64) {
 	n := *rounds * 20
 	if c.frames > history {
 		n = *rounds * 3
 	}
-	db := startMigratedPostgreSQL(b, fanfarePath())
-	flags := []string{"--backlog", fmt.Sprint(c.frames)}
-	if c.pooled {
-		flags = append(flags, "--store", startPgBouncer(b, db), "--listen-store", db.URL("postgres"))
+	var replicas [2]replica
+	for build, path := range []string{fanfarePath(), *baseline} {
+		db := startMigratedPostgreSQL(b, path)
+		flags := []string{"--backlog", fmt.Sprint(c.frames)}
+		if c.pooled {
+			flags = append(flags, "--store", startPgBouncer(b, db), "--listen-store", db.URL("postgres"))
+		}
+		replicas[build] = startReplica(b, path, db, flags...)
+		for i := range n {
+			c.publish(b, replicas[build], streamName(i))
+		}
+		pgtest.Exec(b, pgtest.Dial(b, db.URL("postgres")), "vacuum analyze")
 	}
-	replicas := [2]replica{startReplica(b, fanfarePath(), db, flags...), startReplica(b, *baseline, db, flags...)}
-	for i := range n {
-		c.publish(b, replicas[0], streamName(i))
-	}
-	pgtest.Exec(b, pgtest.Dial(b, db.URL("postgres")), "vacuum analyze")
 	elapsed = takeTurns(n, func(build, i int) float64 {
 		s := neighbor{overSSE: c.overSSE}.transport(replicas[build])
 		time.Sleep(20 * time.Millisecond) // lets the servers become idle
-		cpuUsed := startCPUTimer(b, []int{db.PID()})
+		cpuUsed := startCPUTimer(b, []int{replicas[build].db.PID()})
 		defer func() { cpu[build] = append(cpu[build], cpuUsed().Seconds()*1000) }()
 		return timeReplay(b, s, streamName(i), c.frames)
 	})

@@ -126,6 +126,8 @@ type replica struct {
 	pids               []int
 	grpcAddr, httpAddr string
 	client             *clientlib.Client
+	// subscriberOptions are those of each gRPC subscriber's client.
+	subscriberOptions []clientlib.Option
 }
 
 func startFanfare(b *testing.B, path string) replica {
@@ -161,7 +163,7 @@ func (r replica) overGRPC() server {
 			return err
 		},
 		subscribe: func(ctx context.Context, stream string, from startPoint) (func() ([]byte, error), error) {
-			return subscribeGRPC(ctx, r.grpcAddr, stream, from)
+			return subscribeGRPC(ctx, r.grpcAddr, stream, from, r.subscriberOptions)
 		},
 	}
 }
@@ -195,10 +197,11 @@ func frameInput(stream string, payload []byte) clientlib.FrameInput {
 	return clientlib.FrameInput{Stream: clientlib.Stream{Channel: "bench", Scope: stream}, Payload: payload}
 }
 
-func subscribeGRPC(ctx context.Context, address, stream string, from startPoint) (func() ([]byte, error), error) {
-	client, err := clientlib.Dial(address, clientlib.WithDialOptions(grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) {
+func subscribeGRPC(ctx context.Context, address, stream string, from startPoint, options []clientlib.Option) (func() ([]byte, error), error) {
+	dialer := clientlib.WithDialOptions(grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) {
 		return dialSubscriber(ctx, "tcp", address)
-	})))
+	}))
+	client, err := clientlib.Dial(address, append([]clientlib.Option{dialer}, options...)...)
 	if err != nil {
 		return nil, err
 	}
