@@ -37,9 +37,9 @@ can run as many edges as you need.
 --tls-cert-file and --tls-key-file enable HTTPS for browsers. --tls or
 --tls-ca-file enables TLS on the connections to the servers.
 
-An edge is read-only. It serves /v1/events, /v1/presence, /v1/signed-url,
-/fanfare.js, /metrics, /healthz and /livez. To publish over HTTP, use the HTTP
-port of "fanfare serve".
+An edge is read-only. It serves /v1/events, /v1/watch, /v1/presence,
+/v1/signed-url, /fanfare.js, /metrics, /healthz and /livez. To publish over
+HTTP, use the HTTP port of "fanfare serve".
 /healthz returns 200 while the edge is connected to a server that is ready and
 accepts the edge's token, and while any revocations are up to date.
 
