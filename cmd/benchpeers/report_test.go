@@ -186,7 +186,7 @@ func writeReport(b *testing.B, dir string, rows []row, description string) {
 
 func table(sec section, rows []row) string {
 	var s strings.Builder
-	fmt.Fprintf(&s, "| %s | Flushes before acknowledging |", sec.title)
+	fmt.Fprintf(&s, "| %s | Flushes first |", sec.title)
 	for _, m := range sec.metrics {
 		fmt.Fprintf(&s, " %s |", metrics[m].title)
 	}
