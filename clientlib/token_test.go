@@ -55,7 +55,7 @@ func retries(a *authState, e *Error) bool {
 
 func TestAuthState_WaitsForBackdatedTokens(t *testing.T) {
 	// Each token is rejected as revoked. The waits in seconds precede the second and later tokens.
-	for tokens, want := range map[string][]time.Duration{"abcdd": {0, 30, 30, 30}, "aa": {0}} {
+	for tokens, want := range map[string][]time.Duration{"abcdd": {0, 30, 30, 30}, "aaa": {0, 1}, "aabb": {0, 1, 30}} {
 		next := 0
 		cache := newTokenCache(func(_ context.Context, refresh bool) (string, error) {
 			if refresh {

@@ -34,6 +34,8 @@ class AuthState:
         # The first token that was rejected since the server last accepted one, or else the latest
         # one after which the call waited for a reissue.
         self._outdated_token = ""
+        # Set if the call has waited for a token since then.
+        self._waited = False
         self.ever_accepted = False
 
     def needs_refresh(self, latest_token: str) -> bool:
@@ -75,18 +77,22 @@ class AuthState:
         if error is None or error.code is not grpc.StatusCode.UNAUTHENTICATED or not self._has_token:
             return False
         if self._refresh_attempted and not error.retry_in:
-            if not error._reissue_in or self._sent_token == self._outdated_token:
+            repeated = self._sent_token == self._outdated_token
+            if not error._reissue_in or (repeated and self._waited):
                 return False
-            error.retry_in, self._outdated_token = error._reissue_in, self._sent_token
+            # Tokens that are signed in the same second can be equal.
+            error.retry_in = 1.0 if repeated else error._reissue_in
+            self._outdated_token = self._sent_token
         else:
             self._refresh_attempted = not error.retry_in
+        self._waited = self._waited or bool(error.retry_in)
         self._rejected_token = self._sent_token
         self._outdated_token = self._outdated_token or self._sent_token
         return True
 
     def mark_accepted(self) -> None:
         """Records that the server accepted the token."""
-        self._refresh_attempted = self._tried_cached = False
+        self._refresh_attempted = self._tried_cached = self._waited = False
         self._outdated_token = ""
         self.ever_accepted = True
 

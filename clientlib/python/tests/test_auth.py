@@ -365,3 +365,14 @@ class AioTokenTest(unittest.IsolatedAsyncioTestCase):
             self.assertEqual(calls, 1)
             token_ready.set()
             self.assertEqual((await asyncio.wait_for(watch.__anext__(), TIMEOUT)).members, [])
+
+
+class BackdatedTokenTest(unittest.TestCase):
+    def test_repeated_token_gets_one_more_try(self):
+        auth, waits = AuthState(True), []
+        for token in "aabb":
+            auth.metadata(token)
+            error = FanfareError(grpc.StatusCode.UNAUTHENTICATED, "revoked")
+            error._reissue_in = 30.0
+            waits.append((auth.try_refresh(error), error.retry_in))
+        self.assertEqual(waits, [(True, None), (True, 1.0), (True, 30.0), (False, None)])

@@ -137,6 +137,8 @@ export class AuthState {
    * after which the call waited for a reissue.
    */
   #outdatedToken: string | undefined;
+  /** Set if the call has waited for a token since then. */
+  #waited = false;
 
   constructor(tokens: TokenCache | undefined) {
     this.#tokens = tokens;
@@ -173,14 +175,17 @@ export class AuthState {
     }
     if (this.#refreshAttempted && !error.retryIn) {
       const reissueIn = Number(error.metadata.reissue_in_ms);
-      if (!(reissueIn > 0) || this.#sentToken === this.#outdatedToken) {
+      const repeated = this.#sentToken === this.#outdatedToken;
+      if (!(reissueIn > 0) || (repeated && this.#waited)) {
         return false;
       }
-      Object.assign(error, { retryIn: reissueIn });
+      // Tokens that are signed in the same second can be equal.
+      Object.assign(error, { retryIn: repeated ? 1000 : reissueIn });
       this.#outdatedToken = this.#sentToken;
     } else {
       this.#refreshAttempted = !error.retryIn;
     }
+    this.#waited ||= Boolean(error.retryIn);
     this.#rejectedToken = this.#sentToken;
     this.#outdatedToken ??= this.#sentToken;
     return true;
@@ -196,6 +201,7 @@ export class AuthState {
     this.#refreshAttempted = false;
     this.#triedCached = false;
     this.#outdatedToken = undefined;
+    this.#waited = false;
   }
 }
 

@@ -210,3 +210,16 @@ test('refreshes a JWT that is about to expire', async (t) => {
   }
   assert.ok(expiresSoon(jwt(0)));
 });
+
+test('a backdated token that repeats gets one more try, a second later', async () => {
+  const tokens = ['a', 'a', 'b', 'b'];
+  const auth = new AuthState(new TokenCache(() => tokens.shift() ?? '', 1000, new AbortController().signal));
+  const waits = [];
+  for (;;) {
+    await auth.metadata(new AbortController().signal);
+    const error = new FanfareError('UNAUTHENTICATED', 'revoked', { metadata: { reissue_in_ms: '30000' } });
+    if (!auth.tryRefresh(error)) break;
+    waits.push(error.retryIn ?? 0);
+  }
+  assert.deepEqual(waits, [0, 1000, 30_000]);
+});
