@@ -9,7 +9,6 @@ import (
 	"maps"
 	"math/rand/v2"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -301,26 +300,22 @@ type storeRead struct {
 // readPages applies the heads in the request's ranges.
 func (r *storeRead) readPages(ctx context.Context, request backlog.HeadsRequest) error {
 	request.Channel, request.MaxStreams = r.copy.prefix.Channel, r.cfg.pageStreams
-	withFrames := request.MaxBytes > 0
-	page, version, err := r.readPage(ctx, request)
-	for more := true; more && err == nil; {
-		current, currentVersion := page, version
-		var next sync.WaitGroup // the store reads the next page while this one is applied
-		var nextErr error
-		if more = page.IsFull(&request); more {
-			request.Advance(page.Heads[len(page.Heads)-1].Scope)
-			next.Go(func() { page, version, nextErr = r.readPage(ctx, request) })
+	for {
+		page, version, err := r.readPage(ctx, request)
+		if err != nil {
+			return err
 		}
-		if withFrames {
-			r.applyFrames(&current, currentVersion)
+		if request.MaxBytes > 0 {
+			r.applyFrames(&page, version)
 			err = r.checkSize(r.copy, r.maxPercent)
 		} else {
-			err = r.readScopes(ctx, r.compare(&current, currentVersion))
+			err = r.readScopes(ctx, r.compare(&page, version))
 		}
-		next.Wait()
-		err = cmp.Or(err, nextErr)
+		if err != nil || !page.IsFull(&request) {
+			return err
+		}
+		request.Advance(page.Heads[len(page.Heads)-1].Scope)
 	}
-	return err
 }
 
 // readPage waits for its turn and reads. It also returns the copy's version from before the read.
