@@ -102,12 +102,17 @@ func TestSendOrder_LaterSendsDoNotDelayPublish(t *testing.T) {
 func TestSendOrder_SealPublishesBulkInRounds(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	fx.execute(t, `create table public.published (xid xid8);
+		create function public.record() returns trigger language plpgsql security definer as
+		'begin insert into public.published values (pg_current_xact_id()); return null; end';
+		create trigger record after insert on fanfare.channel_frames for each row execute function public.record()`)
 	fx.send(fx.conn, "a", numberedPayloads(5000)...)
 	outcome, err := fx.SealStream(t.Context(), publication("a", "").Stream)
 	require.NoError(t, err)
 	require.EqualValues(t, 5000, outcome.Last.Sequence)
-	require.Equal(t, 1, pgtest.Query[int](t, fx.conn, `select count(*) from fanfare.channel_frames f, fanfare.streams s
-		where f.sequence = s.head and age(f.xmin) > age(s.xmin) + 2`), "the seal has a transaction of its own")
+	require.Equal(t, 5000, pgtest.Query[int](t, fx.conn, "select count(*) from public.published"))
+	largestRound := pgtest.Query[int](t, fx.conn, "select count(*) from public.published group by xid order by 1 desc limit 1")
+	require.LessOrEqual(t, largestRound, pgtest.Query[int](t, fx.conn, "select 8 * fanfare._outbox_batch_rows()"), "one call of _flush_stream")
 }
 
 func TestSendOrder_BesideRunningSequencer(t *testing.T) {
