@@ -202,6 +202,7 @@ func TestDjango_Page(t *testing.T) {
 			awaitTexts(t, ann, "#viewers", "ann")
 
 			t.Log("An error page is not shown, and the request is retried without another signal.")
+			eve.Close() // a renamed column reloads the pages of every team
 			ann.Allow("status of 500")
 			a.exec(`
 				alter table tickets_ticket rename title to broken;
@@ -213,7 +214,6 @@ func TestDjango_Page(t *testing.T) {
 			awaitStale(ann, false)
 
 			t.Log("The page works while Fanfare is down.")
-			eve.Close()
 			ann.Allow("net::ERR_")
 			a.server.Kill()
 			ann.Reload()
