@@ -78,6 +78,22 @@ func TestAuthState_WaitsForBackdatedTokens(t *testing.T) {
 	}
 }
 
+func TestAuthState_ShortRetryTimeDoesNotOutlastToken(t *testing.T) {
+	cache := newTokenCache(func(context.Context, bool) (string, error) { return "a", nil }, maxTokenWait)
+	a := authState{tokens: &cache}
+	var waits []time.Duration
+	for retryIn := 50 * time.Millisecond; ; retryIn = 0 {
+		_, err := a.authorize(t.Context())
+		require.NoError(t, err)
+		delay, retry := a.requestRefresh(&Error{Code: codes.Unauthenticated, Revoked: true, RetryIn: retryIn, reissueIn: 30 * time.Second})
+		if !retry {
+			break
+		}
+		waits = append(waits, delay)
+	}
+	require.Equal(t, []time.Duration{50 * time.Millisecond, 0, time.Second}, waits)
+}
+
 func TestAuthState_CachedTokenDoesNotUseUpRefresh(t *testing.T) {
 	refreshes := 0
 	cache := newTokenCache(func(_ context.Context, refresh bool) (string, error) {

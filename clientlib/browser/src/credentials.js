@@ -30,8 +30,8 @@ export class Credentials {
   #pending;
   #refresh = false;
   /**
-   * The latest credential whose rejection began a wait for a reissue.
-   * @type {Credential | undefined}
+   * The latest token whose rejection began a wait for a reissue, and the end of that wait.
+   * @type {{ token: string, until: number } | undefined}
    */
   #awaited;
   // The earliest time at which to ask for a new credential.
@@ -83,14 +83,21 @@ export class Credentials {
   }
 
   /**
-   * Reports whether a later token may pass a revocation that this one has not. An issuer that
-   * backdates its tokens needs time, but a callback that repeats itself after a wait never gets there.
+   * Reports whether a token from reissueIn milliseconds later may pass a revocation that this one has
+   * not. An issuer that backdates its tokens needs time, but a callback that repeats itself after
+   * the wait never gets there. Another connection may ask sooner, and get the same token.
    * @param {Credential | undefined} credential
+   * @param {number} reissueIn
    */
-  expectReissue(credential) {
-    const previous = this.#awaited;
-    this.#awaited = credential;
-    return !credential?.token || credential === previous || credential.token !== previous?.token;
+  expectReissue(credential, reissueIn) {
+    if (!credential?.token) {
+      return true;
+    }
+    if (credential.token === this.#awaited?.token) {
+      return credential.requestedAt < this.#awaited.until;
+    }
+    this.#awaited = { token: credential.token, until: this.#clock.now() + reissueIn };
+    return true;
   }
 
   /**
@@ -240,7 +247,7 @@ export class Credentials {
     if (delay > 0) {
       await sleep(this.#env, delay, this.#signal);
     }
-    const number = ++this.requests;
+    const [number, requestedAt] = [++this.requests, this.#clock.now()];
     try {
       const token = this.#options.token && (await this.#call('token', { refresh }));
       // fetch would refuse such a token without asking the server, so it would stay cached.
@@ -253,6 +260,7 @@ export class Credentials {
         token,
         refresh: new Set(refresh ? [eventsRoute, watchRoute] : []),
         number,
+        requestedAt,
         renewAt: Infinity,
       });
     } catch (error) {

@@ -398,7 +398,9 @@ export class Link {
     const rejected = error.status === 401 && error.retryIn === undefined && !this.#current;
     const rejectedAgain = rejected && this.#rejected;
     const reissueIn =
-      rejectedAgain && this.#credentials.expectReissue(connection.credential) ? error.reissueIn : undefined;
+      rejectedAgain && error.reissueIn && this.#credentials.expectReissue(connection.credential, error.reissueIn)
+        ? error.reissueIn
+        : undefined;
     const delay = error.retryIn ?? reissueIn;
     if (error.status === 401 || error.reason === 'TOKEN_EXPIRED') {
       this.#credentials.reject(connection.credential, delay);

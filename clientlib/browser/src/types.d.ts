@@ -24,7 +24,8 @@ export interface Credential {
   refresh: Set<Route>;
   /** Counts the client's credentials, from 1. */
   number: number;
-  /** When to renew, by `Clock.now()`. */
+  /** When it was requested, and when to renew it, by `Clock.now()`. */
+  requestedAt: number;
   renewAt: number;
 }
 

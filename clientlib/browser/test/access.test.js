@@ -1,7 +1,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
-import { setup } from './fake-server.js';
+import { seededRandom, setup } from './fake-server.js';
 import { FakeWatch } from './fake-watch.js';
 
 const revocation = { reason: 'TOKEN_EXPIRED', retry_in_ms: 2700, metadata: { revoked: 'true' } };
@@ -85,5 +85,24 @@ test('waits for the tokens of an issuer that backdates them, unless the callback
     await env.advance(340_000);
     assert.equal(a.status.state, state);
     assert.ok(calls < 15, `${calls} token requests`);
+  }
+});
+
+test('two connections that are rejected in any order wait for a backdated token, but not for a constant one', async () => {
+  for (let seed = 1; seed <= 100; seed++) {
+    const [random, fresh] = [seededRandom(Math.imul(seed, 0x9e3779b1)), seed % 4 !== 0];
+    let second = 0;
+    const { env, client, send } = await setupValues({ token: () => `t${second}` });
+    env.random = () => random(1000) / 1000;
+    env.onrequest = (request) => {
+      const body = { reason: 'TOKEN_EXPIRED', metadata: { revoked: 'true', reissue_in_ms: '8000' } };
+      env.setTimeout(() => request.respond(401, body), random(200));
+    };
+    await send('fanfare.reconnect', revocation);
+    for (let i = 0; i < 30; i++) {
+      second += Number(fresh);
+      await env.advance(1000);
+    }
+    assert.equal(client.status.state === 'ended', !fresh, `seed ${seed}`);
   }
 });

@@ -34,7 +34,7 @@ class AuthState:
         # The first token that was rejected since the server last accepted one, or else the latest
         # one after which the call waited for a reissue.
         self._outdated_token = ""
-        # Set if the call has waited for a token since then.
+        # Set if the call has waited at least a second for a token since then.
         self._waited = False
         self.ever_accepted = False
 
@@ -85,7 +85,7 @@ class AuthState:
             self._outdated_token = self._sent_token
         else:
             self._refresh_attempted = not error.retry_in
-        self._waited = self._waited or bool(error.retry_in)
+        self._waited = self._waited or (error.retry_in or 0) >= 1
         self._rejected_token = self._sent_token
         self._outdated_token = self._outdated_token or self._sent_token
         return True

@@ -376,3 +376,12 @@ class BackdatedTokenTest(unittest.TestCase):
             error._reissue_in = 30.0
             waits.append((auth.try_refresh(error), error.retry_in))
         self.assertEqual(waits, [(True, None), (True, 1.0), (True, 30.0), (False, None)])
+
+    def test_short_retry_time_does_not_outlast_token(self):
+        auth, waits = AuthState(True), []
+        for retry_in in 0.05, None, None, None:
+            auth.metadata("a")
+            error = FanfareError(grpc.StatusCode.UNAUTHENTICATED, "revoked")
+            error.retry_in, error._reissue_in = retry_in, 30.0
+            waits.append((auth.try_refresh(error), error.retry_in))
+        self.assertEqual(waits, [(True, 0.05), (True, None), (True, 1.0), (False, None)])

@@ -137,7 +137,7 @@ export class AuthState {
    * after which the call waited for a reissue.
    */
   #outdatedToken: string | undefined;
-  /** Set if the call has waited for a token since then. */
+  /** Set if the call has waited at least a second for a token since then. */
   #waited = false;
 
   constructor(tokens: TokenCache | undefined) {
@@ -185,7 +185,7 @@ export class AuthState {
     } else {
       this.#refreshAttempted = !error.retryIn;
     }
-    this.#waited ||= Boolean(error.retryIn);
+    this.#waited ||= (error.retryIn ?? 0) >= 1000;
     this.#rejectedToken = this.#sentToken;
     this.#outdatedToken ??= this.#sentToken;
     return true;

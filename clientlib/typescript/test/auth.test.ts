@@ -223,3 +223,15 @@ test('a backdated token that repeats gets one more try, a second later', async (
   }
   assert.deepEqual(waits, [0, 1000, 30_000]);
 });
+
+test('a token may repeat after a retry time of under a second', async () => {
+  const auth = new AuthState(new TokenCache(() => 'a', 1000, new AbortController().signal));
+  const waits = [];
+  for (let retryIn = 50; ; retryIn = 0) {
+    await auth.metadata(new AbortController().signal);
+    const error = new FanfareError('UNAUTHENTICATED', 'revoked', { retryIn, metadata: { reissue_in_ms: '30000' } });
+    if (!auth.tryRefresh(error)) break;
+    waits.push(error.retryIn);
+  }
+  assert.deepEqual(waits, [50, 0, 1000]);
+});
