@@ -167,11 +167,12 @@ func TestOwnBackendGuide(t *testing.T) {
 			browsers.Kill()
 			testenv.Eventually(t, "the closed tabs' subscriptions to end", func() bool { return b.subscribers() == 0 })
 
-			// The page stops after a seal, which lets Node.js exit.
+			// A page without a position learns that the sealed stream has lost its start. It then stops,
+			// which lets Node.js exit.
 			b.publish(12, 12, "--seal")
 			browsers = b.openBrowsers(1)
 			require.NoError(t, browsers.AwaitExit(t.Context()))
-			require.Contains(t, browsers.Log(), "history: 9 10 11 12.")
+			require.Contains(t, browsers.Log(), "history: gap 9 10 11 12.")
 		})
 	}
 }
