@@ -146,7 +146,9 @@ func (d *deployment) awaitStable(nodes ...*node) {
 func (d *deployment) startEdge() string {
 	address := testenv.FreeIP(d.t) + ":7480"
 	command := servicetest.Command(d.t, append([]string{"edge", "--http", address, "--server", strings.Join(d.addresses(), ",")}, d.authFlags...)...)
-	command.Env = append(command.Env, "FANFARE_TOKEN="+d.token("service:edge"))
+	if d.authFlags != nil {
+		command.Env = append(command.Env, "FANFARE_TOKEN="+d.token("service:edge"))
+	}
 	_, err := servicetest.Launch(d.t, command).AwaitOutput(d.ctx, "serving")
 	require.NoError(d.t, err)
 	return address
