@@ -172,13 +172,19 @@ func TestBalancer_MaxCallAgeEndsReconnectBackoff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var closesB atomic.Bool
 		closesB.Store(true)
+		dialsToB := make(chan struct{}, 100)
 		f := fakeCluster{onDial: func(address string, conn net.Conn) {
 			if address == "b" && closesB.Load() {
 				time.AfterFunc(time.Millisecond, func() { _ = conn.Close() })
+				dialsToB <- struct{}{}
 			}
 		}}
 		client := f.newClient(t, []string{"a", "b"})
-		time.Sleep(5 * time.Minute)
+		// Subscribe early in a backoff of at least 30 s, and not while "b" is briefly connected.
+		for range 14 {
+			<-dialsToB
+		}
+		time.Sleep(time.Second)
 		for range 2 {
 			subscribe(t, client, "s", clientlib.Oldest())
 		}
