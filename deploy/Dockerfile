@@ -1,5 +1,5 @@
 # Build from the repository root: docker build -f deploy/Dockerfile -t fanfare .
-FROM --platform=$BUILDPLATFORM golang:1.26 AS build
+FROM --platform=$BUILDPLATFORM golang:1.27 AS build
 WORKDIR /src
 COPY go.mod go.sum ./
 RUN go mod download

@@ -1,6 +1,6 @@
 module github.com/fanfare-io/fanfare/proto/openapi
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/getkin/kin-openapi v0.154.0

@@ -300,8 +300,8 @@ type FanfareServiceClient interface {
 	// call GetPresence again after a Gap. The payload of each frame is JSON, in which the
 	// lists may be empty, a name occurs only once, and count is the new number of members:
 	//
-	//	{"joined": [{"name": "ann", "info": "…"}], "updated": [{"name": "bo", "info": "…"}],
-	//	 "left": ["cy"], "count": 2}
+	//   {"joined": [{"name": "ann", "info": "…"}], "updated": [{"name": "bo", "info": "…"}],
+	//    "left": ["cy"], "count": 2}
 	//
 	// Both calls require the presence permission on the stream. Errors: INVALID_ARGUMENT,
 	// UNAVAILABLE.
@@ -822,8 +822,8 @@ type FanfareServiceServer interface {
 	// call GetPresence again after a Gap. The payload of each frame is JSON, in which the
 	// lists may be empty, a name occurs only once, and count is the new number of members:
 	//
-	//	{"joined": [{"name": "ann", "info": "…"}], "updated": [{"name": "bo", "info": "…"}],
-	//	 "left": ["cy"], "count": 2}
+	//   {"joined": [{"name": "ann", "info": "…"}], "updated": [{"name": "bo", "info": "…"}],
+	//    "left": ["cy"], "count": 2}
 	//
 	// Both calls require the presence permission on the stream. Errors: INVALID_ARGUMENT,
 	// UNAVAILABLE.
