@@ -132,8 +132,7 @@ test-web-guides: $(COMPAT_PACKAGES) $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)
 	$(WITH_POSTGRES) $(GO_TEST) -tags e2e,compat -count 1 -run '^Test(Django|Vue)' ./clientlib/browser/e2e
 
 .PHONY: test-python-versions
-test-python-versions: $(TOOLS)/generate/pip-installed # Test the Python client with the oldest supported and newest grpcio and protobuf
-	FANFARE_TEST_PYTHON='$(TOOLS)/generate/bin/python' clientlib/python/test.sh
+test-python-versions: # Test the Python client with the newest grpcio and protobuf; test-python uses the oldest supported
 	rm -rf '$(TOOLS)/python-newest'
 	deploy/dev/venv.sh '$(TOOLS)/python-newest' grpcio protobuf
 	FANFARE_TEST_PYTHON='$(TOOLS)/python-newest/bin/python' clientlib/python/test.sh

@@ -92,7 +92,7 @@ class Subscription:
     async def next(self, timeout):
         """Returns the next response, or an empty one after the timeout."""
         try:
-            async with asyncio.timeout(timeout):  # Before Python 3.12, wait_for can swallow a cancellation.
+            async with asyncio.timeout(timeout):
                 return await self.responses.get()
         except asyncio.TimeoutError:
             return pb.SessionResponse()
@@ -168,7 +168,7 @@ class Adapter:
                     response = await subscription.next(KEEPALIVE_INTERVAL)
                 async with asyncio.timeout(WRITE_TIMEOUT):
                     await stream.write_eof()
-            except (asyncio.TimeoutError, ConnectionError):
+            except asyncio.TimeoutError, ConnectionError:
                 if request.transport:
                     request.transport.abort()  # A normal close would wait for the browser to read.
             return stream

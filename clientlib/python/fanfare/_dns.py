@@ -26,7 +26,7 @@ class Name(NamedTuple):
         """
         try:
             found = socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             return None
         families = {address[0]: family for family, _, _, _, address in found if _has_route(family, address)}
         if len(families) == len(set(families.values())):

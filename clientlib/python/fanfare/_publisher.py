@@ -213,7 +213,7 @@ class PublisherBase(abc.ABC):
                 self._fail(next(result for result in results if isinstance(result, Exception)))
             finished = [self._queue.popleft() for _ in range(count)]
             self._bytes -= sum(queued.size for queued in finished)
-        for queued, result in zip(finished, results):
+        for queued, result in zip(finished, results, strict=True):
             # The future's callbacks must not change the context of later callbacks, or of the token callback.
             if isinstance(result, Exception):
                 contextvars.copy_context().run(queued.result.set_exception, result)

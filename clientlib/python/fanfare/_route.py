@@ -160,7 +160,7 @@ class Outages(Generic[Connection]):
 
     def add(self, route: Route[Connection], call: Any) -> None:
         received_at = time.monotonic()
-        # Python 3.12 starts no threads at exit. The call then stays on its replica.
+        # Python starts no threads at exit. The call then stays on its replica.
         with self._lock, contextlib.suppress(RuntimeError):
             if self._closed or route.closed:
                 return

@@ -185,7 +185,7 @@ class Targets(Generic[Connection]):
                 if now - self._last_lookup > 2 * LOOKUP_SECONDS:
                     self._wait_until = now + LOOKUP_WAIT_SECONDS
                 self._last_lookup, self._next_lookup = now, now + LOOKUP_SECONDS
-                # Python 3.12 starts no threads at exit. The known addresses then stay in use.
+                # Python starts no threads at exit. The known addresses then stay in use.
                 with contextlib.suppress(RuntimeError):
                     threading.Thread(target=self._look_up, args=(self._name,), name="fanfare-dns", daemon=True).start()
                     self.lookup_done.clear()

@@ -138,10 +138,10 @@ class ClientTest(unittest.TestCase):
             Start.live(): [],
         }
         subscriptions = [client.subscribe("c", self.scope, start) for start in expected]
-        for start, subscription in zip(expected, subscriptions):
+        for start, subscription in zip(expected, subscriptions, strict=True):
             self.assertEqual(next_event(subscription, Subscribed).resumed, start == Start.after(third_position))
         self.publish(b"6")
-        for subscription, payloads in zip(subscriptions, expected.values()):
+        for subscription, payloads in zip(subscriptions, expected.values(), strict=True):
             self.assertEqual(next_payloads(subscription, len(payloads) + 1), [*payloads, b"6"])
 
     def test_duplicate_key_returns_original_position(self) -> None:

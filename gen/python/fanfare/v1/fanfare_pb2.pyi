@@ -126,7 +126,7 @@ class Frame(_message.Message):
     headers: _containers.ScalarMap[str, str]
     created: _timestamp_pb2.Timestamp
     ephemeral: bool
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., event_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., created: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ephemeral: bool = ...) -> None: ...
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., event_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., created: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ephemeral: _Optional[bool] = ...) -> None: ...
 
 class FrameInput(_message.Message):
     __slots__ = ("channel", "scope", "payload", "content_type", "event_type", "headers", "idempotency_key", "expected_sequence", "expected_epoch", "ephemeral", "generated_key", "seal")
@@ -161,7 +161,7 @@ class FrameInput(_message.Message):
     ephemeral: bool
     generated_key: bool
     seal: bool
-    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., event_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., idempotency_key: _Optional[str] = ..., expected_sequence: _Optional[int] = ..., expected_epoch: _Optional[int] = ..., ephemeral: bool = ..., generated_key: bool = ..., seal: bool = ...) -> None: ...
+    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., event_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., idempotency_key: _Optional[str] = ..., expected_sequence: _Optional[int] = ..., expected_epoch: _Optional[int] = ..., ephemeral: _Optional[bool] = ..., generated_key: _Optional[bool] = ..., seal: _Optional[bool] = ...) -> None: ...
 
 class PublishRequest(_message.Message):
     __slots__ = ("frame",)
@@ -175,7 +175,7 @@ class PublishResponse(_message.Message):
     DUPLICATE_FIELD_NUMBER: _ClassVar[int]
     position: Position
     duplicate: bool
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., duplicate: bool = ...) -> None: ...
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., duplicate: _Optional[bool] = ...) -> None: ...
 
 class PublishBatchRequest(_message.Message):
     __slots__ = ("frames",)
@@ -203,7 +203,7 @@ class PublishPipelineRequest(_message.Message):
     independent_frames: bool
     allow_incomplete_seal: bool
     timeouts_ms: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, request_id: _Optional[int] = ..., frame: _Optional[_Union[FrameInput, _Mapping]] = ..., more_frames: _Optional[_Iterable[_Union[FrameInput, _Mapping]]] = ..., independent_frames: bool = ..., allow_incomplete_seal: bool = ..., timeouts_ms: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[int] = ..., frame: _Optional[_Union[FrameInput, _Mapping]] = ..., more_frames: _Optional[_Iterable[_Union[FrameInput, _Mapping]]] = ..., independent_frames: _Optional[bool] = ..., allow_incomplete_seal: _Optional[bool] = ..., timeouts_ms: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PublishPipelineResponse(_message.Message):
     __slots__ = ("request_id", "published", "error", "more_responses", "supports_independent_frames")
@@ -217,7 +217,7 @@ class PublishPipelineResponse(_message.Message):
     error: Error
     more_responses: _containers.RepeatedCompositeFieldContainer[PublishPipelineResponse]
     supports_independent_frames: bool
-    def __init__(self, request_id: _Optional[int] = ..., published: _Optional[_Union[PublishResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., more_responses: _Optional[_Iterable[_Union[PublishPipelineResponse, _Mapping]]] = ..., supports_independent_frames: bool = ...) -> None: ...
+    def __init__(self, request_id: _Optional[int] = ..., published: _Optional[_Union[PublishResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., more_responses: _Optional[_Iterable[_Union[PublishPipelineResponse, _Mapping]]] = ..., supports_independent_frames: _Optional[bool] = ...) -> None: ...
 
 class Error(_message.Message):
     __slots__ = ("code", "message", "reason", "field", "position", "retry_in")
@@ -255,7 +255,7 @@ class SubscribeRequest(_message.Message):
     resume_token: str
     join: Member
     report_revocations: bool
-    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., oldest: bool = ..., live: bool = ..., after: _Optional[_Union[Position, _Mapping]] = ..., last: _Optional[int] = ..., resume_token: _Optional[str] = ..., join: _Optional[_Union[Member, _Mapping]] = ..., report_revocations: bool = ...) -> None: ...
+    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., oldest: _Optional[bool] = ..., live: _Optional[bool] = ..., after: _Optional[_Union[Position, _Mapping]] = ..., last: _Optional[int] = ..., resume_token: _Optional[str] = ..., join: _Optional[_Union[Member, _Mapping]] = ..., report_revocations: _Optional[bool] = ...) -> None: ...
 
 class Member(_message.Message):
     __slots__ = ("name", "info")
@@ -305,7 +305,7 @@ class Subscribed(_message.Message):
     ephemeral: bool
     closed: bool
     sealed: bool
-    def __init__(self, head: _Optional[_Union[Position, _Mapping]] = ..., oldest: _Optional[int] = ..., resume_after: _Optional[_Union[Position, _Mapping]] = ..., resumed: bool = ..., ephemeral: bool = ..., closed: bool = ..., sealed: bool = ...) -> None: ...
+    def __init__(self, head: _Optional[_Union[Position, _Mapping]] = ..., oldest: _Optional[int] = ..., resume_after: _Optional[_Union[Position, _Mapping]] = ..., resumed: _Optional[bool] = ..., ephemeral: _Optional[bool] = ..., closed: _Optional[bool] = ..., sealed: _Optional[bool] = ...) -> None: ...
 
 class CaughtUp(_message.Message):
     __slots__ = ("position",)
@@ -337,7 +337,7 @@ class Status(_message.Message):
     __slots__ = ("listening",)
     LISTENING_FIELD_NUMBER: _ClassVar[int]
     listening: bool
-    def __init__(self, listening: bool = ...) -> None: ...
+    def __init__(self, listening: _Optional[bool] = ...) -> None: ...
 
 class Closed(_message.Message):
     __slots__ = ("last", "sealed")
@@ -345,7 +345,7 @@ class Closed(_message.Message):
     SEALED_FIELD_NUMBER: _ClassVar[int]
     last: Position
     sealed: bool
-    def __init__(self, last: _Optional[_Union[Position, _Mapping]] = ..., sealed: bool = ...) -> None: ...
+    def __init__(self, last: _Optional[_Union[Position, _Mapping]] = ..., sealed: _Optional[bool] = ...) -> None: ...
 
 class Reconnect(_message.Message):
     __slots__ = ("resume_after", "retry_in")
@@ -455,7 +455,7 @@ class WatchRequest(_message.Message):
     channel: str
     scope_prefix: str
     report_revocations: bool
-    def __init__(self, channel: _Optional[str] = ..., scope_prefix: _Optional[str] = ..., report_revocations: bool = ...) -> None: ...
+    def __init__(self, channel: _Optional[str] = ..., scope_prefix: _Optional[str] = ..., report_revocations: _Optional[bool] = ...) -> None: ...
 
 class WatchResponse(_message.Message):
     __slots__ = ("changes", "synced", "heartbeat", "status", "reconnect", "revocations")
@@ -499,7 +499,7 @@ class ConfirmWatchResponse(_message.Message):
     __slots__ = ("found",)
     FOUND_FIELD_NUMBER: _ClassVar[int]
     found: bool
-    def __init__(self, found: bool = ...) -> None: ...
+    def __init__(self, found: _Optional[bool] = ...) -> None: ...
 
 class ReadFramesRequest(_message.Message):
     __slots__ = ("channel", "scope", "after", "limit")
@@ -527,7 +527,7 @@ class ReadFramesResponse(_message.Message):
     head: Position
     closed: bool
     sealed: bool
-    def __init__(self, frames: _Optional[_Iterable[_Union[Frame, _Mapping]]] = ..., gap: _Optional[_Union[Gap, _Mapping]] = ..., next: _Optional[_Union[Position, _Mapping]] = ..., head: _Optional[_Union[Position, _Mapping]] = ..., closed: bool = ..., sealed: bool = ...) -> None: ...
+    def __init__(self, frames: _Optional[_Iterable[_Union[Frame, _Mapping]]] = ..., gap: _Optional[_Union[Gap, _Mapping]] = ..., next: _Optional[_Union[Position, _Mapping]] = ..., head: _Optional[_Union[Position, _Mapping]] = ..., closed: _Optional[bool] = ..., sealed: _Optional[bool] = ...) -> None: ...
 
 class GetStreamRequest(_message.Message):
     __slots__ = ("channel", "scope")
@@ -565,7 +565,7 @@ class Stream(_message.Message):
     updated: _timestamp_pb2.Timestamp
     behind: int
     sealed: bool
-    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., head: _Optional[_Union[Position, _Mapping]] = ..., oldest: _Optional[int] = ..., closed: bool = ..., subscribers: _Optional[int] = ..., created: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., updated: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., behind: _Optional[int] = ..., sealed: bool = ...) -> None: ...
+    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., head: _Optional[_Union[Position, _Mapping]] = ..., oldest: _Optional[int] = ..., closed: _Optional[bool] = ..., subscribers: _Optional[int] = ..., created: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., updated: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., behind: _Optional[int] = ..., sealed: _Optional[bool] = ...) -> None: ...
 
 class ListStreamsRequest(_message.Message):
     __slots__ = ("channel", "page_size", "page_token", "search", "order")
@@ -605,7 +605,7 @@ class CloseStreamResponse(_message.Message):
     ALREADY_CLOSED_FIELD_NUMBER: _ClassVar[int]
     last: Position
     already_closed: bool
-    def __init__(self, last: _Optional[_Union[Position, _Mapping]] = ..., already_closed: bool = ...) -> None: ...
+    def __init__(self, last: _Optional[_Union[Position, _Mapping]] = ..., already_closed: _Optional[bool] = ...) -> None: ...
 
 class SealStreamRequest(_message.Message):
     __slots__ = ("channel", "scope")
@@ -621,7 +621,7 @@ class SealStreamResponse(_message.Message):
     ALREADY_SEALED_FIELD_NUMBER: _ClassVar[int]
     last: Position
     already_sealed: bool
-    def __init__(self, last: _Optional[_Union[Position, _Mapping]] = ..., already_sealed: bool = ...) -> None: ...
+    def __init__(self, last: _Optional[_Union[Position, _Mapping]] = ..., already_sealed: _Optional[bool] = ...) -> None: ...
 
 class Policy(_message.Message):
     __slots__ = ("channel", "prefix", "backlog", "retention_age", "stream_retention", "feed_backlog")
@@ -637,7 +637,7 @@ class Policy(_message.Message):
     retention_age: _duration_pb2.Duration
     stream_retention: _duration_pb2.Duration
     feed_backlog: int
-    def __init__(self, channel: _Optional[str] = ..., prefix: bool = ..., backlog: _Optional[int] = ..., retention_age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., stream_retention: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., feed_backlog: _Optional[int] = ...) -> None: ...
+    def __init__(self, channel: _Optional[str] = ..., prefix: _Optional[bool] = ..., backlog: _Optional[int] = ..., retention_age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., stream_retention: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., feed_backlog: _Optional[int] = ...) -> None: ...
 
 class Bounds(_message.Message):
     __slots__ = ("backlog", "retention_age", "stream_retention")
@@ -655,7 +655,7 @@ class GetPolicyRequest(_message.Message):
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     channel: str
     prefix: bool
-    def __init__(self, channel: _Optional[str] = ..., prefix: bool = ...) -> None: ...
+    def __init__(self, channel: _Optional[str] = ..., prefix: _Optional[bool] = ...) -> None: ...
 
 class GetPolicyResponse(_message.Message):
     __slots__ = ("policy", "effective")
@@ -725,7 +725,7 @@ class DeadLetter(_message.Message):
     reason: str
     rejected: _timestamp_pb2.Timestamp
     resendable: bool
-    def __init__(self, id: _Optional[int] = ..., channel: _Optional[str] = ..., scope: _Optional[str] = ..., reason: _Optional[str] = ..., rejected: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., resendable: bool = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., channel: _Optional[str] = ..., scope: _Optional[str] = ..., reason: _Optional[str] = ..., rejected: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., resendable: _Optional[bool] = ...) -> None: ...
 
 class GetReplicaRequest(_message.Message):
     __slots__ = ("search",)
@@ -783,7 +783,7 @@ class RevocationReport(_message.Message):
     listed: _containers.RepeatedCompositeFieldContainer[Revocation]
     incomplete: bool
     newest: _timestamp_pb2.Timestamp
-    def __init__(self, listed: _Optional[_Iterable[_Union[Revocation, _Mapping]]] = ..., incomplete: bool = ..., newest: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    def __init__(self, listed: _Optional[_Iterable[_Union[Revocation, _Mapping]]] = ..., incomplete: _Optional[bool] = ..., newest: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class ReadRevocationsRequest(_message.Message):
     __slots__ = ("cursor",)
@@ -805,7 +805,7 @@ class ReadRevocationsResponse(_message.Message):
     newest_old: _timestamp_pb2.Timestamp
     restarted: bool
     lost: bool
-    def __init__(self, revocations: _Optional[_Iterable[_Union[Revocation, _Mapping]]] = ..., cursor: _Optional[str] = ..., more: bool = ..., newest_old: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., restarted: bool = ..., lost: bool = ...) -> None: ...
+    def __init__(self, revocations: _Optional[_Iterable[_Union[Revocation, _Mapping]]] = ..., cursor: _Optional[str] = ..., more: _Optional[bool] = ..., newest_old: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., restarted: _Optional[bool] = ..., lost: _Optional[bool] = ...) -> None: ...
 
 class GetOldRevocationsRequest(_message.Message):
     __slots__ = ("subjects",)
@@ -855,7 +855,7 @@ class PresenceChange(_message.Message):
     scope: str
     member: Member
     left: bool
-    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., member: _Optional[_Union[Member, _Mapping]] = ..., left: bool = ...) -> None: ...
+    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., member: _Optional[_Union[Member, _Mapping]] = ..., left: _Optional[bool] = ...) -> None: ...
 
 class ReportPresenceResponse(_message.Message):
     __slots__ = ("rejected",)

@@ -5,7 +5,7 @@ import warnings
 
 from fanfare.v1 import fanfare_pb2 as fanfare_dot_v1_dot_fanfare__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class FanfareServiceStub(object):
+class FanfareServiceStub:
     """FanfareService publishes frames to streams and delivers them to subscribers.
 
     A stream is identified by a channel and a scope, and is the unit of ordering and
@@ -183,7 +183,7 @@ class FanfareServiceStub(object):
                 _registered_method=True)
 
 
-class FanfareServiceServicer(object):
+class FanfareServiceServicer:
     """FanfareService publishes frames to streams and delivers them to subscribers.
 
     A stream is identified by a channel and a scope, and is the unit of ordering and
@@ -680,7 +680,7 @@ def add_FanfareServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class FanfareService(object):
+class FanfareService:
     """FanfareService publishes frames to streams and delivers them to subscribers.
 
     A stream is identified by a channel and a scope, and is the unit of ordering and

@@ -105,7 +105,7 @@ class EnqueueRequest(_message.Message):
     release_key_on_claim: bool
     idempotency_key: str
     generated_key: bool
-    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_attempts: _Optional[int] = ..., unique_key: _Optional[str] = ..., release_key_on_claim: bool = ..., idempotency_key: _Optional[str] = ..., generated_key: bool = ...) -> None: ...
+    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_attempts: _Optional[int] = ..., unique_key: _Optional[str] = ..., release_key_on_claim: _Optional[bool] = ..., idempotency_key: _Optional[str] = ..., generated_key: _Optional[bool] = ...) -> None: ...
 
 class EnqueueResponse(_message.Message):
     __slots__ = ("task_id", "duplicate")
@@ -113,7 +113,7 @@ class EnqueueResponse(_message.Message):
     DUPLICATE_FIELD_NUMBER: _ClassVar[int]
     task_id: int
     duplicate: bool
-    def __init__(self, task_id: _Optional[int] = ..., duplicate: bool = ...) -> None: ...
+    def __init__(self, task_id: _Optional[int] = ..., duplicate: _Optional[bool] = ...) -> None: ...
 
 class WorkRequest(_message.Message):
     __slots__ = ("request_id", "credits", "start", "complete", "fail", "extend")
@@ -223,7 +223,7 @@ class FailTaskRequest(_message.Message):
     retry_after: _duration_pb2.Duration
     permanent: bool
     release: bool
-    def __init__(self, task_id: _Optional[int] = ..., lease_token: _Optional[str] = ..., error: _Optional[str] = ..., retry_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., permanent: bool = ..., release: bool = ...) -> None: ...
+    def __init__(self, task_id: _Optional[int] = ..., lease_token: _Optional[str] = ..., error: _Optional[str] = ..., retry_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., permanent: _Optional[bool] = ..., release: _Optional[bool] = ...) -> None: ...
 
 class FailTaskResponse(_message.Message):
     __slots__ = ("state", "due")
@@ -263,7 +263,7 @@ class ListTasksRequest(_message.Message):
     page_size: int
     page_token: str
     retrying: bool
-    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., state: _Optional[_Union[TaskState, str]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., retrying: bool = ...) -> None: ...
+    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., state: _Optional[_Union[TaskState, str]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., retrying: _Optional[bool] = ...) -> None: ...
 
 class ListTasksResponse(_message.Message):
     __slots__ = ("tasks", "next_page_token")

@@ -5,7 +5,7 @@ import warnings
 
 from fanfare.v1 import task_pb2 as fanfare_dot_v1_dot_task__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class TaskServiceStub(object):
+class TaskServiceStub:
     """TaskService is a task queue. A task belongs to a channel and a group, and is leased to
     one worker of that group at a time, on any replica. A task may run more than once, but
     only one completion is accepted.
@@ -100,7 +100,7 @@ class TaskServiceStub(object):
                 _registered_method=True)
 
 
-class TaskServiceServicer(object):
+class TaskServiceServicer:
     """TaskService is a task queue. A task belongs to a channel and a group, and is leased to
     one worker of that group at a time, on any replica. A task may run more than once, but
     only one completion is accepted.
@@ -269,7 +269,7 @@ def add_TaskServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class TaskService(object):
+class TaskService:
     """TaskService is a task queue. A task belongs to a channel and a group, and is leased to
     one worker of that group at a time, on any replica. A task may run more than once, but
     only one completion is accepted.
