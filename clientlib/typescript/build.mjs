@@ -4,11 +4,9 @@
 // outside its directory.
 import { execFileSync } from 'node:child_process';
 import { cpSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';
-import { createRequire } from 'node:module';
-import { fileURLToPath } from 'node:url';
 
-process.chdir(fileURLToPath(new URL('.', import.meta.url)));
-const tsc = createRequire(import.meta.url).resolve('typescript/bin/tsc');
+process.chdir(import.meta.dirname);
+const tsc = 'node_modules/typescript/bin/tsc';
 
 for (const outputDir of ['dist', 'build/js', 'src/gen']) {
   rmSync(outputDir, { recursive: true, force: true });
@@ -21,7 +19,7 @@ mkdirSync('dist/cjs', { recursive: true });
 // CommonJS, which requires overriding the module settings. The second run skips type
 // checking, because the first run has already checked the same files.
 compile('--project', 'tsconfig.json');
-compile('--project', 'tsconfig.json', '--noCheck', '--outDir', 'dist/cjs', '--module', 'commonjs', '--moduleResolution', 'node10', '--verbatimModuleSyntax', 'false');
+compile('--project', 'tsconfig.json', '--noCheck', '--outDir', 'dist/cjs', '--module', 'commonjs', '--moduleResolution', 'bundler', '--verbatimModuleSyntax', 'false');
 writeFileSync('dist/cjs/package.json', '{ "type": "commonjs" }\n');
 compile('--project', 'tsconfig.test.json');
 

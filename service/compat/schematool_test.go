@@ -52,7 +52,7 @@ func TestSchemaTool_FailsOnDefaultsAndWorksWithTheGuide(t *testing.T) {
 				cmd := frameworkCommand(t, t.TempDir(), `ln -s "${FANFARE_TEST_SCHEMA_TOOLS:?}/node_modules" .
 					cp "$FANFARE_TEST_SCHEMA_TOOLS/package.json" .
 					cat > `+tool.config+`.js
-					"${FANFARE_TEST_NEW_NODE:?}" node_modules/.bin/`+tool.command+flags)
+					node_modules/.bin/`+tool.command+flags)
 				cmd.Stdin = strings.NewReader(strings.Replace(string(config), "...settings", settings, 1))
 				cmd.Env = append(cmd.Env, "DATABASE_URL="+url)
 				output, err := cmd.CombinedOutput()

@@ -1,8 +1,4 @@
 import assert from 'node:assert/strict';
-import { webcrypto } from 'node:crypto';
-
-// Node.js 18 has no global crypto.
-globalThis.crypto ??= webcrypto;
 
 /** A fake browser whose clock, network and page state the test controls. */
 export class FakeBrowser {

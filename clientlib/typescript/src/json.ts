@@ -25,7 +25,7 @@ type Change<Row> = { readonly table: string } & (
 export function parseJSON<T = unknown>(input: string | Uint8Array): T {
   const text = typeof input === 'string' ? input : new TextDecoder().decode(input);
   // Parse the original first, because adding quotes could make invalid JSON valid. A reviver
-  // cannot do the work, because it gets the source text only in Node.js 21 and later.
+  // would be slower, and overflow the stack on deeply nested values.
   const value = JSON.parse(text) as T;
   let inString = false;
   // A pattern that matched whole strings would overflow the stack on long ones.

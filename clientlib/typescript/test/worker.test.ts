@@ -23,7 +23,7 @@ async function setUp(t: TestContext, workOptions: WorkOptions = {}, handler: Tas
   const received = on(sent, 'data');
   let responses: PassThrough;
   const respond = (item: NonNullable<MessageInitShape<typeof WorkResponseSchema>['item']>) => responses.write(create(WorkResponseSchema, { item }));
-  const next = async () => fromBinary(WorkRequestSchema, (await received.next()).value[0]);
+  const next = async () => fromBinary(WorkRequestSchema, (await received.next()).value![0]);
   const errors: unknown[] = [];
   const stop = new AbortController();
   const done = new Worker('c', 'g', handler, { stopTimeout: Infinity, onError: (error) => errors.push(error), ...workOptions }, {
