@@ -15,7 +15,7 @@ concurrency:
 jobs:
   make:
     name: make ${{ matrix.target }}
-    # This image includes PostgreSQL, Chrome, nginx, Node.js, Python, Java, Maven and conda.
+    # This image includes PostgreSQL, Chrome, nginx and conda.
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     strategy:
@@ -34,6 +34,16 @@ jobs:
       - uses: actions/setup-go@v6
         with:
           go-version-file: go.mod
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v6
+        with:
+          node-version-file: clientlib/typescript/package.json
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: 25
       - run: make ${{ matrix.target }}
 
   macos:

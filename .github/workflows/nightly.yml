@@ -31,6 +31,16 @@ jobs:
       - uses: actions/setup-go@v6
         with:
           go-version-file: go.mod
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v6
+        with:
+          node-version-file: clientlib/typescript/package.json
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: 25
       # The tests verify HAProxy and PgBouncer packages from Debian.
       - run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
       # test-cluster and test-browsers need unprivileged user namespaces.

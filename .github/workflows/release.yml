@@ -25,10 +25,17 @@ jobs:
       - uses: actions/setup-go@v6
         with:
           # The toolchain in go.mod may lack the latest security fixes.
-          go-version: '1.26'
+          go-version: '1.27'
           check-latest: true
           # Other workflows can write to the cache.
           cache: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v6
+        with:
+          node-version-file: clientlib/typescript/package.json
+          package-manager-cache: false
       - if: github.ref_type == 'tag'
         run: deploy/dev/version.sh "$GITHUB_REF_NAME"
       - run: make vulncheck

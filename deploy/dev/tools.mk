@@ -19,14 +19,14 @@ endif
 
 # Portable targets use gotestsum, so its path is relative.
 GOTESTSUM := .tools/gotestsum-v1.13.0/gotestsum
-GOLANGCI_LINT := $(TOOLS)/golangci-lint-v2.15.0/golangci-lint
+GOLANGCI_LINT := $(TOOLS)/golangci-lint-v2.16.0/golangci-lint
 ACTIONLINT := $(TOOLS)/actionlint-v1.7.12/actionlint
 GOVULNCHECK := $(TOOLS)/govulncheck-v1.11.0/govulncheck
-APIDIFF := $(TOOLS)/apidiff-v0.0.0-20261121134650-e1094eeca1b5/apidiff
-HEALTH_PROBE := $(TOOLS)/grpc-health-probe-v0.4.63/grpc-health-probe
+APIDIFF := $(TOOLS)/apidiff-v0.0.0-20261211212107-2c960c75c82f/apidiff
+HEALTH_PROBE := $(TOOLS)/grpc-health-probe-v0.4.65/grpc-health-probe
 PROTOC_GEN_GO := $(TOOLS)/protoc-gen-go-v1.36.12/protoc-gen-go
 PROTOC_GEN_GO_GRPC := $(TOOLS)/protoc-gen-go-grpc-v1.6.2/protoc-gen-go-grpc
-PROTOC_GEN_OPENAPIV2 := $(TOOLS)/protoc-gen-openapiv2-v2.33.0/protoc-gen-openapiv2
+PROTOC_GEN_OPENAPIV2 := $(TOOLS)/protoc-gen-openapiv2-v2.35.0/protoc-gen-openapiv2
 
 .tools/gotestsum-%/gotestsum:
 	GOBIN="$$PWD/$(@D)" go install gotest.tools/gotestsum@$*
@@ -147,7 +147,7 @@ $(WITH_PROMETHEUS):
 
 # The servers that bench-peers compares with Fanfare.
 CENTRIFUGO := $(TOOLS)/centrifugo-v6.9.1/centrifugo
-NATS_SERVER := $(TOOLS)/nats-server-v2.15.3/nats-server
+NATS_SERVER := $(TOOLS)/nats-server-v2.15.4/nats-server
 NCHAN := $(TOOLS)/nchan
 
 $(TOOLS)/centrifugo-%/centrifugo:
@@ -201,16 +201,23 @@ $(TOOLS)/conda/%:
 		{ echo '$(@F) not found; put it on PATH, for example with: conda install -c conda-forge $(package)' >&2; exit 1; }; \
 	[ -x '$@' ] || "$$conda" create --yes --quiet --prefix '$(TOOLS)/conda/$(package)' --override-channels --channel conda-forge '$(package)'
 
-MAVEN := $(call prebuilt,maven,mvn)
+# examples/java needs Maven 3.10, which neither Debian nor conda-forge has.
+MAVEN_VERSION := 3.10.3
+MAVEN_SHA256 := b1700e1b386c37af31b844749c33b478b7074646af6bd7f399eede47538176a1
+MAVEN := $(TOOLS)/apache-maven-$(MAVEN_VERSION)/bin/mvn
+
+$(MAVEN):
+	curl --fail --silent --show-error --create-dirs --output '$(TOOLS)/maven.tar.gz' \
+		https://repo.maven.apache.org/maven2/org/apache/maven/apache-maven/$(MAVEN_VERSION)/apache-maven-$(MAVEN_VERSION)-bin.tar.gz
+	sha256sum --check --quiet <<<'$(MAVEN_SHA256)  $(TOOLS)/maven.tar.gz'
+	tar -xzf '$(TOOLS)/maven.tar.gz' -C '$(TOOLS)'
 
 export FANFARE_TEST_GRPCURL ?= $(call prebuilt,grpcurl,grpcurl)
 COMPAT_TOOLS += $(filter $(TOOLS)/%,$(FANFARE_TEST_GRPCURL) $(FANFARE_TEST_HEALTH_PROBE))
 
-# MikroORM 7 needs Node.js 22.17 or later, which is newer than the other tests need.
-export FANFARE_TEST_NEW_NODE ?= $(TOOLS)/conda/nodejs/bin/node
 export FANFARE_TEST_SCHEMA_TOOLS := $(TOOLS)/schema-tools
 export FANFARE_TEST_JEST := $(TOOLS)/jest
-COMPAT_TOOLS += $(filter $(TOOLS)/%,$(FANFARE_TEST_NEW_NODE)) $(FANFARE_TEST_SCHEMA_TOOLS)/npm-installed $(FANFARE_TEST_JEST)/npm-installed
+COMPAT_TOOLS += $(FANFARE_TEST_SCHEMA_TOOLS)/npm-installed $(FANFARE_TEST_JEST)/npm-installed
 
 # Ruby with Rails 6.1, from Debian 12. It starts in the same way as PgBouncer above.
 export FANFARE_TEST_RAILS := $(TOOLS)/rails-bookworm/ruby

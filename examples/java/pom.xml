@@ -13,6 +13,7 @@
   <version>1.0-SNAPSHOT</version>
 
   <properties>
+    <java.version>25</java.version>
     <!-- Fixes hash collisions in property names. Remove this once Spring Boot has this version. -->
     <jackson-bom.version>3.1.10</jackson-bom.version>
   </properties>
@@ -81,6 +82,23 @@
       </extension>
     </extensions>
     <plugins>
+      <plugin>
+        <artifactId>maven-enforcer-plugin</artifactId>
+        <executions>
+          <execution>
+            <goals>
+              <goal>enforce</goal>
+            </goals>
+            <configuration>
+              <rules>
+                <requireMavenVersion>
+                  <version>3.10</version>
+                </requireMavenVersion>
+              </rules>
+            </configuration>
+          </execution>
+        </executions>
+      </plugin>
       <plugin>
         <groupId>org.xolstice.maven.plugins</groupId>
         <artifactId>protobuf-maven-plugin</artifactId>
