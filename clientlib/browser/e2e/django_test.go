@@ -125,7 +125,7 @@ func (a *djangoApp) serve(htmxPackage string) {
 	a.exec(`grant select, insert, update, delete on all tables in schema public to helpdesk_web`)
 	a.exec(a.example("grant usage"))
 	django := a.launch("PGUSER=helpdesk_web exec " + strings.TrimSpace(a.example("runserver")) + " --noreload " + a.address)
-	_, err = django.AwaitOutput(a.t.Context(), "Starting development server")
+	_, err = django.AwaitOutput(a.t.Context(), "development server at")
 	require.NoError(a.t, err)
 }
 
@@ -366,8 +366,14 @@ class Migration(migrations.Migration):
 	}
 
 	writeMigration(`RemoveField("ticket", "team")`)
-	a.shell("python manage.py migrate")
 	output, err := a.try(ci)
+	require.Error(t, err, output)
+	require.Contains(t, output, "cannot drop column team_id")
+
+	// Django 5 adds CASCADE.
+	writeMigration(`RunSQL("alter table tickets_ticket drop column team_id cascade")`)
+	a.shell("python manage.py migrate")
+	output, err = a.try(ci)
 	require.Error(t, err, output)
 	require.Regexp(t, `(?i)fail +triggers`, output)
 }

@@ -32,6 +32,8 @@ for (let user = 0; user < users; user++) {
           return new Response(response.body?.pipeThrough(countHeartbeats()), response);
         },
       });
+      // Without a timer, Node.js exits during a reconnect.
+      const timer = setInterval(() => this.readyState === EventSource.CLOSED && clearInterval(timer), 1000);
       this.addEventListener('fanfare.subscribed', () => count(`subscribed ${++subscriptions}`));
     }
   }
