@@ -79,6 +79,7 @@ func TestLifecycle_KnownCases(t *testing.T) {
 		"opened and expired while a read is parked":    "mjwhsjEmjPmkTkCXPErkkmShCXbhdbEC",
 		"disconnected while a read is parked":          "EjrbmPSmwjCsEhCXdEj",
 		"predecessor of an ephemeral frame lost":       "jmPsPEFFP",
+		"reopened and expired after a lost close":      "kEmChrPXPj",
 	} {
 		t.Run(name, func(t *testing.T) {
 			runScript(t, Config{}, script)
