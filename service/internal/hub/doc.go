@@ -68,8 +68,8 @@
 //
 // One load runs at a time. Subscriptions that arrive during a load share the next one,
 // which begins as soon as that load ends. A stream has one load or refresh at a time: a load
-// replaces a refresh, and a refresh waits for a load. Resident streams that need no old frames
-// are therefore loaded first, in a query of their own.
+// usually replaces a refresh, and a refresh waits for a load. Resident streams that need no old
+// frames are therefore loaded first, in a query of their own.
 //
 // Old frames may be on a slow disk, so the store may omit them from a load, and may end a page
 // early. Pages are read round-robin by stream, so a slow replay cannot hold up the others for long.

@@ -80,6 +80,9 @@ func TestLifecycle_KnownCases(t *testing.T) {
 		"disconnected while a read is parked":          "EjrbmPSmwjCsEhCXdEj",
 		"predecessor of an ephemeral frame lost":       "jmPsPEFFP",
 		"reopened and expired after a lost close":      "kEmChrPXPj",
+		"sealed and expired while a read is parked":    "lkEsXEhSX",
+		"load after a parked read of a new stream":     "lkEsXEhPXj",
+		"load after a parked read of a close":          "EkmChrXEXj",
 	} {
 		t.Run(name, func(t *testing.T) {
 			runScript(t, Config{}, script)

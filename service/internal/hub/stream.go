@@ -462,7 +462,7 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 		return
 	}
 	removed := !loaded.State.Exists || loaded.State.StreamEpoch != t.streamEpoch && loaded.State.PreviousStreamEpoch == 0
-	if removed && t.state == tailActive && s.state.NeverStored() && !s.isRemovedFrameAnnouncedLocked(snap, loaded.State) {
+	if removed && t.state == tailActive && s.state.NeverStored() && !s.isRemovedOpeningAnnouncedLocked(snap, loaded.State) {
 		// Nothing was lost, so t waits for the stream to be created again.
 		t.streamEpoch, t.base, t.head = 0, backlog.Position{}, backlog.Position{}
 		s.transitionLocked(t, tailWaiting, hooks)
@@ -480,11 +480,12 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 	s.applySealLocked(snap, loaded.State, hooks)
 }
 
-// isRemovedFrameAnnouncedLocked reports whether a stream that a read found removed is known to have
-// stored a frame, in the current tail's epoch or in one that came and went since.
-func (s *stream) isRemovedFrameAnnouncedLocked(snap readSnapshot, state backlog.StreamState) bool {
+// isRemovedOpeningAnnouncedLocked reports whether a stream that a read found removed is known to have
+// stored a frame, a close or a seal, in the current tail's epoch or in one that came and went since.
+func (s *stream) isRemovedOpeningAnnouncedLocked(snap readSnapshot, state backlog.StreamState) bool {
 	return s.isSequenceAnnouncedLocked(s.current.streamEpoch, 1) || slices.ContainsFunc(s.held.list, func(a heldAnnouncement) bool {
-		return a.id <= snap.lastHeldID && a.Frame.Position.Sequence > 0 && a.StreamEpoch != state.StreamEpoch && !s.endedEpochs.has(a.StreamEpoch)
+		showsOpening := a.Kind != backlog.AnnounceEphemeral || a.Frame.Position.Sequence > 0
+		return a.id <= snap.lastHeldID && showsOpening && a.StreamEpoch != state.StreamEpoch && !s.endedEpochs.has(a.StreamEpoch)
 	})
 }
 
