@@ -323,6 +323,34 @@ func TestRelay_RemovalGapSkipsLaterClients(t *testing.T) {
 	})
 }
 
+// A relay that resumes from 0-0 gets a Gap if the stream has opened and closed since. A client that
+// already knows the stream's epoch can still read its frames.
+func TestRelay_GapBeforeEpochSkipsClientsInIt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{})
+		earlier := f.openCaughtUp(streamPath)
+		u.holdSubscribesMatching(isPageRead)
+		time.AfterFunc(time.Second, func() { // after the later client's request is confirmed
+			u.setDeliveryPaused(true)
+			u.publish(2)
+			u.holdSubscribes(false)
+		})
+		later := f.open(streamPath + "?after=9-9")
+		later.await("fanfare.gap")
+		synctest.Wait()
+		u.closeStream()
+		u.locked(func() {
+			for c := range u.calls {
+				c.pending, c.paused = nil, false
+			}
+		})
+		u.interrupt()
+		earlier.await("fanfare.gap")
+		later.await("1-2")
+		later.await("fanfare.closed")
+	})
+}
+
 // The answer to relay.resolveBase arrives after a Gap has moved the relay to a later epoch.
 func TestRelay_IgnoresOutdatedBase(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -36,6 +36,9 @@ type entry struct {
 	// removal is true for a gap that leads from another position to 0-0. A client that is
 	// already at 0-0 subscribed after the stream was removed, and has missed nothing.
 	removal bool
+	// aliasEpoch is set for a gap that starts at the ring's base position, if that has an alias. A
+	// client at the alias knows its epoch, so a server may still resume it without a gap.
+	aliasEpoch uint64
 	// position is the stream's position after the event.
 	position clientlib.Position
 	// frame is nil for control events and in completed pages.
