@@ -183,12 +183,14 @@ func TestLiveQuery_WithSubscribingChildrenStaysIdle(t *testing.T) {
 	f := newFixture(t, nil)
 	publishFrame(t, f.client, clientlib.FrameInput{Stream: lobby, Ephemeral: true})
 	page := openPage(t, f.url)
-	page.Run(`client = new fanfare.Client(); fetches = 0; child = undefined;
-		query = client.liveQuery(` + lobbyJS + `, () => ++fetches, {onchange() {
+	// If subscribing is slow, the query also fetches before that. Only the later fetches count.
+	page.Run(`client = new fanfare.Client(); fetches = 0; child = undefined; subscribed = false;
+		client.subscribe(` + lobbyJS + `, {from: "live", onsubscribed() { subscribed = true }});
+		query = client.liveQuery(` + lobbyJS + `, () => subscribed ? ++fetches : 0, {onchange() {
 			child?.close();
 			child = client.subscribe({channel: "child"});
 		}})`)
-	page.Wait("the first result", `!query.state.loading && query.state.status === "open" && child.status.state === "open"`, "query.state")
+	page.Wait("the first result", `query.state.data > 0 && query.state.status === "open" && child.status.state === "open"`, "query.state")
 	time.Sleep(12 * time.Second) // a marker frame would itself cause a fetch
 	require.Equal(t, 1, browsertest.Eval[int](page, "fetches"))
 }

@@ -215,7 +215,7 @@ func TestServerLog_HasOnlyProblemsByDefault(t *testing.T) {
 		openEvents(t, base+"/v1/events/c/s", "Authorization", "Bearer "+healthy).await("^data: x$")
 		openEvents(t, base+"/v1/events?stream=c/s&stream=c/t&reconnect=silent,16000,2", "Authorization", bearer)
 		process.await(`"subscription interrupted" subject=` + subject + ` channel=c scope=s cause=silent stale=16s failed_fetches=2 others=c/t protocol=sse`)
-		openEvents(t, base+"/v1/watch?channel=c&prefix=&reconnect=%0Ajunk", "Authorization", bearer)
+		openEvents(t, base+"/v1/watch?channel=c&prefix=&reconnect=%0Ajunk", "Authorization", bearer).await("^event: fanfare.synced$")
 		process.await(`"subscription interrupted" subject=` + subject + ` channel=c prefix="" cause=unknown protocol=sse`)
 		openEvents(t, base+signed.String()+"&reconnect=closed,1,0")
 		process.await(`"subscription interrupted" subject=signed channel=c scope=s cause=closed `)
