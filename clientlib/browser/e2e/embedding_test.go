@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -21,12 +22,17 @@ import (
 
 const embeddingGuide = "docs/guides/embedding.md"
 
-// startEmbeddingGuide builds and starts the guide's application, and returns its URL.
+// startEmbeddingGuide builds and starts the guide's application, with its optional live maps, and
+// returns its URL.
 func startEmbeddingGuide(t *testing.T, database string) string {
 	p := project{dir: t.TempDir()}
 	for _, file := range testenv.ReadDoc(t, embeddingGuide).Files("") {
 		p.write(t, file.Name, file.Code)
 	}
+	p.write(t, "main.go", strings.NewReplacer(
+		"sse.Config{", "sse.Config{AuthorizeWatch: app.authorizeWatch, ",
+		"app.addRoutes(mux)", `app.addRoutes(mux); mux.Handle("/v1/watch", events)`,
+	).Replace(p.read(t, "main.go")))
 	sources, err := filepath.Glob(filepath.Join(p.dir, "*.go"))
 	require.NoError(t, err)
 	binary, address := filepath.Join(p.dir, "shop"), testenv.FreeAddress(t)
@@ -43,6 +49,30 @@ func startEmbeddingGuide(t *testing.T, database string) string {
 	})
 	pgtest.Exec(t, pgtest.Dial(t, database), p.read(t, "schema.sql"))
 	return "http://" + address
+}
+
+func TestEmbeddingGuide_LiveMap(t *testing.T) {
+	t.Parallel()
+	database := pgtest.NewDatabase(t)
+	url, db := startEmbeddingGuide(t, database), pgtest.Dial(t, database)
+	pgtest.Exec(t, db, "select fanfare.publish('orders', scope, 'x') from unnest('{acme/17,acme-corp/17}'::text[]) scope")
+	page := browsertest.Start(t).Open(url + "/login?tenant=acme&user=ann")
+	page.Allow(`favicon|status of 403`)
+	page.Run(`import('/fanfare.js').then(({ Client }) => {
+	  const client = new Client();
+	  window.maps = {};
+	  for (const prefix of ['acme/', 'acme', 'acme-corp/', '']) {
+	    client.liveMap({ channel: 'orders', prefix }, {
+	      onchange: ({ data, error }) => { maps[prefix] = error ? 'refused' : [...data.keys()].join(); },
+	    });
+	  }
+	})`)
+	page.Wait("a result for each prefix", `Object.values(window.maps ?? {}).filter(Boolean).length === 4`, "maps")
+	require.Equal(t, map[string]string{"acme/": "acme/17", "acme": "refused", "acme-corp/": "refused", "": "refused"},
+		browsertest.Eval[map[string]string](page, "maps"))
+
+	pgtest.Exec(t, db, "select fanfare.publish('orders', 'acme/18', 'x'), fanfare.close_stream('orders', 'acme/17')")
+	page.Wait("the changes", `maps['acme/'] === 'acme/18'`, "maps")
 }
 
 // watchTwice subscribes twice to a tenant's stream. Each element of window.watches records the
