@@ -69,9 +69,6 @@ func registerChildRole(role string, run func(path string) error) struct{} {
 }
 
 // childCommand returns a command that runs role. The process is killed when the test ends.
-//
-// Callers must not use t.Parallel: between fork and exec a child shares this process's
-// file locks, which could make another test's Open fail.
 func childCommand(t *testing.T, role, path string) *exec.Cmd {
 	t.Helper()
 	testenv.Integration(t)

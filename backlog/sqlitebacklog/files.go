@@ -141,6 +141,7 @@ func (s *Store) unlockDatabaseFile() {
 	openDatabases.mu.Lock()
 	defer openDatabases.mu.Unlock()
 	if s.lockedFile != nil {
+		unflockDatabase(s.lockedFile)
 		_ = s.lockedFile.Close() // nothing was written through it
 	}
 	delete(openDatabases.files, s)

@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// flockDatabase locks the database's inode until file is closed. On Linux's local file
+// flockDatabase locks the database's inode until unflockDatabase. On Linux's local file
 // systems, flock(2) locks do not conflict with SQLite's fcntl(2) locks.
 //
 // It returns an error only if the file is already locked. After any other failure, such as
@@ -20,6 +20,12 @@ func flockDatabase(file *os.File) (locked bool, err error) {
 		return false, err
 	}
 	return err == nil, nil
+}
+
+// unflockDatabase releases the lock at once. Closing file is not enough, because a child process
+// that is being started shares the lock until it calls exec.
+func unflockDatabase(file *os.File) {
+	_ = unix.Flock(int(file.Fd()), unix.LOCK_UN) // after a failure, closing file releases the lock
 }
 
 // availableBytes returns the free space that an unprivileged user has on the volume of path. Some

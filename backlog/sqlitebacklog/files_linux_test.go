@@ -2,6 +2,7 @@ package sqlitebacklog
 
 import (
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -36,4 +37,18 @@ func TestLock_HoldsWithHardLinkOrRemovedLockFile(t *testing.T) {
 		}
 	}
 	require.Len(t, storedPayloads(t, s, "a"), 2)
+}
+
+// A child process shares all descriptors, and their flock(2) locks, from fork until exec. This
+// child inherits the descriptor, which prolongs that state.
+func TestLock_ReleasedWhileChildHasDescriptor(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, fileConfig(t))
+	publish(t, s, "a", "1")
+	child := exec.CommandContext(t.Context(), "sleep", "3600")
+	child.ExtraFiles = []*os.File{s.lockedFile}
+	require.NoError(t, child.Start())
+	t.Cleanup(func() { _ = child.Wait() }) // the context kills the child
+
+	require.Len(t, storedPayloads(t, s.reopen(t), "a"), 1)
 }

@@ -9,6 +9,8 @@ import "os"
 // a second server from opening the database.
 func flockDatabase(*os.File) (locked bool, err error) { return false, nil }
 
+func unflockDatabase(*os.File) {}
+
 // availableBytes reports that free space is unknown, so the store keeps no reserve outside Linux.
 func availableBytes(string) (bytes int64, known bool) { return 0, false }
 

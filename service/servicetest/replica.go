@@ -3,7 +3,6 @@ package servicetest
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"net"
@@ -78,8 +77,7 @@ type Replica struct {
 	Client     fanfarev1.FanfareServiceClient
 	TaskClient fanfarev1.TaskServiceClient
 
-	sqliteFile string // empty unless the store is a SQLite file
-	stopOnce   sync.Once
+	stopOnce sync.Once
 }
 
 // Start migrates the store at storeURL (postgres://..., sqlite:PATH or sqlite::memory:),
@@ -111,9 +109,6 @@ func Start(t testing.TB, storeURL string, options ...func(*Config)) *Replica {
 	require.NoError(t, err, "open store")
 	r.Store, r.Bus, r.Listener = store.Backend, store.Bus, store.Listener
 	r.ListenerBus, _ = store.Bus.(*listener.Bus)
-	if s, ok := store.Backend.(*sqlitebacklog.Store); ok && s.Path() != sqlitebacklog.MemoryPath {
-		r.sqliteFile = s.Path()
-	}
 	if cfg.WrapStore != nil {
 		cfg.WrapStore(store)
 	}
@@ -166,9 +161,6 @@ func (r *Replica) Stop() (err error) {
 		select {
 		case err = <-r.Failed():
 		default:
-		}
-		if r.sqliteFile != "" {
-			err = errors.Join(err, testenv.AwaitUnlocked(r.sqliteFile))
 		}
 	})
 	return err

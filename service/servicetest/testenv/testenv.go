@@ -6,17 +6,13 @@ package testenv
 
 import (
 	"bytes"
-	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
 	"os"
 	"os/exec"
 	"path"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -63,23 +59,6 @@ func Eventually(t testing.TB, description string, condition func() bool) {
 		}
 		time.Sleep(delay)
 	}
-}
-
-// AwaitUnlocked waits until the SQLite file of a store that this process has closed can be opened
-// again. On Linux the store locks the file with flock(2), and a process that a parallel test is
-// starting shares that lock from fork until exec. It returns an error after [Timeout], and nil if
-// the file does not exist.
-func AwaitUnlocked(file string) error {
-	if runtime.GOOS != "linux" {
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), Timeout)
-	defer cancel()
-	lock := flock.New(file, flock.SetFlag(os.O_RDONLY))
-	if _, err := lock.TryLockContext(ctx, time.Millisecond); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("wait for the lock on %s: %w", file, err)
-	}
-	return lock.Unlock()
 }
 
 // Logs records the output of a logger or a process. The zero value is ready to use, and

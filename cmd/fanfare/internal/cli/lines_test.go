@@ -211,7 +211,6 @@ func TestPublishLines_SurvivesServerRestart(t *testing.T) {
 	publisher.await(`-1\n`)
 	s.stop().expect(exitOK)
 	fmt.Fprintln(writer, "b")
-	require.NoError(t, testenv.AwaitUnlocked(file))
 	s = startServer(t, flags...)
 	require.NoError(t, writer.Close())
 	publisher.wait().expect(exitOK)

@@ -133,7 +133,6 @@ func TestServe_ListenErrors(t *testing.T) {
 	} {
 		for _, flag := range []string{"--grpc", "--http"} {
 			sh.withFreePorts().run("serve", flag, address).expectError(exitFailed, address+": "+want, "use "+flag)
-			require.NoError(t, testenv.AwaitUnlocked(filepath.Join(dir, dataFile)))
 		}
 	}
 }

@@ -6,7 +6,6 @@ import (
 	"io"
 	"net/http"
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -138,7 +137,6 @@ func TestSubscribe_SurvivesRestart(t *testing.T) {
 	subscriber := s.start("subscribe c s --count 2")
 	subscriber.await("caught up")
 	s.stop().expect(exitOK)
-	require.NoError(t, testenv.AwaitUnlocked(filepath.Join(dir, dataFile)))
 	newShell(t).serve(flags...).mustRun("publish c s --data after")
 	r := subscriber.wait().expect(exitOK, "interrupted at "+position, "DRAINING")
 	require.Equal(t, "before\nafter\n", r.stdout)
