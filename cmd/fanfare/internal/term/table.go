@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"io"
 	"strings"
-	"text/tabwriter"
 
 	"github.com/rivo/uniseg"
 )
@@ -50,10 +49,7 @@ func (t *Table) Flush() error {
 		t.headerPrinted = true
 		rows = append([][]Cell{t.header()}, rows...)
 	}
-	if t.display.Terminal || t.display.Colors {
-		return t.printStyled(rows)
-	}
-	return t.printPlain(rows)
+	return t.print(rows)
 }
 
 func (t *Table) header() []Cell {
@@ -64,22 +60,9 @@ func (t *Table) header() []Cell {
 	return header
 }
 
-// printPlain prints left-aligned columns, for scripts.
-func (t *Table) printPlain(rows [][]Cell) error {
-	w := tabwriter.NewWriter(t.out, 0, 0, columnGap, ' ', 0)
-	for _, row := range rows {
-		texts := make([]string, len(row))
-		for i, c := range row {
-			texts[i] = c.Text
-		}
-		fmt.Fprintln(w, strings.Join(texts, "\t"))
-	}
-	return w.Flush()
-}
-
-// printStyled prints the rows for a terminal. It measures cells by display width, so that
-// wide characters and color codes do not misalign the columns.
-func (t *Table) printStyled(rows [][]Cell) error {
+// print measures cells by display width, so that wide characters and color codes do not
+// misalign the columns.
+func (t *Table) print(rows [][]Cell) error {
 	widths := make([]int, len(t.columns))
 	for _, row := range rows {
 		for i := range row {
@@ -102,7 +85,7 @@ func (t *Table) formatRow(row []Cell, widths []int) string {
 	pendingSpaces := 0
 	for i, c := range row {
 		cellPadding := widths[i] - uniseg.StringWidth(c.Text)
-		if t.columns[i].Numeric {
+		if t.columns[i].Numeric && (t.display.Terminal || t.display.Colors) {
 			pendingSpaces += cellPadding
 			cellPadding = 0
 		}

@@ -47,7 +47,7 @@ func TestIsTerminal_FalseForNonTerminals(t *testing.T) {
 
 func TestTable_Alignment(t *testing.T) {
 	for display, want := range map[Display]string{
-		{}:               "NAME  COUNT\n注文    1\né     12\n",
+		{}:               "NAME  COUNT\n注文  1\né     12\n",
 		{Terminal: true}: "NAME  COUNT\n注文      1\né        12\n",
 		{Colors: true}:   "\x1b[1mNAME\x1b[22m  \x1b[1mCOUNT\x1b[22m\n注文      1\né        \x1b[32m12\x1b[0m\n",
 	} {
