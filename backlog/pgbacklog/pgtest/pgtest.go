@@ -36,6 +36,7 @@ import (
 	"github.com/jackc/pgx/v5/pgproto3"
 	"github.com/stretchr/testify/require"
 
+	"github.com/fanfare-io/fanfare/backlog/pgurl"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -135,7 +136,7 @@ func sharedServerURL(t testing.TB) string {
 	t.Helper()
 	testenv.Integration(t)
 	if serverURL := os.Getenv(databaseURLEnv); serverURL != "" {
-		if !strings.HasPrefix(serverURL, "postgres://") && !strings.HasPrefix(serverURL, "postgresql://") {
+		if !pgurl.IsURL(serverURL) {
 			t.Fatalf("%s must be a postgres:// URL", databaseURLEnv)
 		}
 		return serverURL
