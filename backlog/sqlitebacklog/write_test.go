@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"slices"
 	"strings"
@@ -147,9 +146,9 @@ func runPublishingChild(path string) error {
 func TestCrash_KeepsAcknowledgedFrames(t *testing.T) {
 	path := tempPath(t)
 	unlimitedBacklog := int64(backlog.MaxPositionValue)
-	acknowledged := ackedFrames{}
+	acknowledged, random := ackedFrames{}, testenv.NewRandom(t)
 	for round := range testenv.Scale(3, 6) {
-		publishAndKill(t, "publish", path, acknowledged)
+		publishAndKill(t, random, "publish", path, acknowledged)
 		s := openRunning(t, Config{Path: path, Backlog: &unlimitedBacklog})
 		checkAcknowledged(t, s, round, acknowledged)
 		s.stop()
@@ -162,12 +161,12 @@ type ackedFrames map[string]map[backlog.Position]string
 // publishAndKill starts a child process that publishes frames, and kills it at a random
 // time after the first acknowledgment. Each frame that the child reports is added to the
 // acknowledged map.
-func publishAndKill(t *testing.T, role, path string, acknowledged ackedFrames) {
+func publishAndKill(t *testing.T, random testenv.Random, role, path string, acknowledged ackedFrames) {
 	t.Helper()
 	c := childCommand(t, role, path)
 	lines := startChild(t, c)
 	require.True(t, lines.Scan(), "the child acknowledged nothing")
-	killTimer := time.AfterFunc(rand.N(300*time.Millisecond), func() { _ = c.Process.Kill() })
+	killTimer := time.AfterFunc(random.Duration(300*time.Millisecond), func() { _ = c.Process.Kill() })
 	for more := true; more; more = lines.Scan() {
 		recordAck(t, acknowledged, lines.Text())
 	}
@@ -258,10 +257,10 @@ func runEphemeralPublishingChild(path string) error {
 func TestCrash_WithEphemeralFrames(t *testing.T) {
 	path := tempPath(t)
 	unlimitedBacklog := int64(backlog.MaxPositionValue)
-	acknowledged := ackedFrames{}
+	acknowledged, random := ackedFrames{}, testenv.NewRandom(t)
 	var previous backlog.StreamState
 	for round := range testenv.Scale(2, 4) {
-		publishAndKill(t, "publish ephemeral", path, acknowledged)
+		publishAndKill(t, random, "publish ephemeral", path, acknowledged)
 		s := openRunning(t, Config{Path: path, Backlog: &unlimitedBacklog})
 		checkAcknowledged(t, s, round, acknowledged)
 		for channel := range acknowledged {

@@ -8,7 +8,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
@@ -122,14 +121,14 @@ func (d *deployment) startInstance(i int) {
 
 // write changes random orders through both instances until ctx ends. It ignores failures,
 // because the table "changes" tells which requests committed.
-func (d *deployment) write(ctx context.Context) {
+func (d *deployment) write(ctx context.Context, random testenv.Random) {
 	client := http.Client{Timeout: time.Second}
 	for ctx.Err() == nil {
-		state := []string{"rejected", "shipped", fmt.Sprint(rand.Int()), fmt.Sprint(rand.Int())}[rand.N(4)]
+		state := []string{"rejected", "shipped", fmt.Sprint(random.Int()), fmt.Sprint(random.Int())}[random.IntN(4)]
 		// Both instances change the order at once, to compete for its row lock.
 		var requests sync.WaitGroup
-		order := 1 + rand.N(orders)
-		for i, state := range []string{state, fmt.Sprint(rand.Int())} {
+		order := 1 + random.IntN(orders)
+		for i, state := range []string{state, fmt.Sprint(random.Int())} {
 			requests.Go(func() {
 				request, _ := http.NewRequestWithContext(ctx, http.MethodPut, fmt.Sprintf("http://%s/orders/%d/state/%s", d.addresses[i], order, state), nil)
 				if response, err := client.Do(request); err == nil {
@@ -199,7 +198,8 @@ func TestExample_AppliesEachChangeOnceDespiteFailures(t *testing.T) {
 	d.start(2)
 	ctx, stopWriting := context.WithCancel(t.Context())
 	var writer sync.WaitGroup
-	writer.Go(func() { d.write(ctx) })
+	random := testenv.NewRandom(t)
+	writer.Go(func() { d.write(ctx, random) })
 	t.Cleanup(writer.Wait)
 	d.awaitProgress("the start")
 

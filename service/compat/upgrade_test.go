@@ -5,7 +5,6 @@ package compat
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -303,7 +302,8 @@ func (d *deployment) startTraffic(app application) *servicetest.Traffic {
 	})
 	d.saved = next[*clientlib.Frame](t, subscribe(t, d.client, ordersStream)).Position
 
-	d.traffic = servicetest.StartTraffic(t, func() fanfarev1.FanfareServiceClient { return d.stubs[rand.N(len(d.stubs))] })
+	random := testenv.NewRandom(t)
+	d.traffic = servicetest.StartTraffic(t, func() fanfarev1.FanfareServiceClient { return d.stubs[random.IntN(len(d.stubs))] })
 	d.traffic.AddUnkeyedPublishers()
 	d.step("start", func() {})
 	return d.traffic

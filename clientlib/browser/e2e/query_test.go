@@ -7,7 +7,6 @@ import (
 	"crypto/rand"
 	"encoding/json"
 	"fmt"
-	mathrand "math/rand/v2"
 	"net/http"
 	"strings"
 	"sync"
@@ -86,13 +85,14 @@ func testConvergence(t *testing.T, s *site) {
 		return result, err
 	}
 	var fetches, failures, writes atomic.Int64
+	random := testenv.NewRandom(t)
 	s.mux.HandleFunc("GET /api/view", func(w http.ResponseWriter, r *http.Request) {
 		fetches.Add(1)
 		user, tenant := session(r)
 		rows, err := query(r.Context(), user, tenant, r.FormValue("priority"))
 		// The delay lets changes commit while their predecessor's result is in transit.
-		time.Sleep(mathrand.N(100 * time.Millisecond))
-		if err != nil || mathrand.N(5) == 0 {
+		time.Sleep(random.Duration(100 * time.Millisecond))
+		if err != nil || random.IntN(5) == 0 {
 			failures.Add(1)
 			w.WriteHeader(http.StatusServiceUnavailable)
 			return
@@ -130,8 +130,8 @@ func testConvergence(t *testing.T, s *site) {
 		defer stopped.Store(true)
 		for range writers {
 			wg.Go(func() {
-				for ; !stopped.Load(); time.Sleep(mathrand.N(40 * time.Millisecond)) {
-					_, err := s.db.Exec(t.Context(), viewWrites[mathrand.N(len(viewWrites))], mathrand.N(300))
+				for ; !stopped.Load(); time.Sleep(random.Duration(40 * time.Millisecond)) {
+					_, err := s.db.Exec(t.Context(), viewWrites[random.IntN(len(viewWrites))], random.IntN(300))
 					assert.NoError(t, err)
 					writes.Add(1)
 				}

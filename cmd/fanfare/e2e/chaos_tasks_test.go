@@ -34,7 +34,7 @@ import (
 // the same transaction, and the other half are completed through the Work RPC.
 // "make chaos-tasks" runs the test at full size.
 func TestTaskChaos(t *testing.T) {
-	base := &chaosRun{t: t, ctx: t.Context(), db: servicetest.NewPostgreSQL(t)}
+	base := &chaosRun{t: t, ctx: t.Context(), random: testenv.NewRandom(t), db: servicetest.NewPostgreSQL(t)}
 	base.startReplicas()
 	c := newTaskChaosRun(base, 8, base.replicas[0].clientProxy.Addr(), base.replicas[1].clientProxy.Addr())
 	faults := []func(chaosFault) error{

@@ -100,6 +100,7 @@ type chaosRun struct {
 	t        *testing.T
 	ctx      context.Context
 	seed     uint64
+	random   testenv.Random
 	length   time.Duration
 	db       servicetest.Database
 	recorder *servicetest.Recorder
@@ -154,7 +155,7 @@ func newChaosRun(t *testing.T, seed uint64, length time.Duration, db servicetest
 	ctx, cancel := context.WithTimeout(t.Context(), 2*length+5*time.Minute)
 	t.Cleanup(cancel)
 	c := &chaosRun{
-		t: t, ctx: ctx, seed: seed, length: length,
+		t: t, ctx: ctx, seed: seed, random: testenv.NewRandom(t), length: length,
 		db:             db,
 		maxPause:       50 * time.Millisecond,
 		recorder:       servicetest.NewRecorder(),

@@ -121,7 +121,7 @@ func (c *chaosRun) startFollower(kind string, s backlog.StreamName, cfg servicet
 	return f
 }
 
-func (c *chaosRun) randomReplica() *chaosReplica { return c.replicas[rand.N(len(c.replicas))] }
+func (c *chaosRun) randomReplica() *chaosReplica { return c.replicas[c.random.IntN(len(c.replicas))] }
 
 // followerToStall picks one of the steady followers, using the fault's random number.
 func (c *chaosRun) followerToStall(fault chaosFault) *chaosFollower {
@@ -151,7 +151,7 @@ type chaosPublisher struct {
 func (c *chaosRun) newPublisher(name string, i int) *chaosPublisher {
 	return &chaosPublisher{
 		chaosRun: c,
-		rng:      rand.New(rand.NewPCG(c.seed, rand.Uint64())),
+		rng:      rand.New(rand.NewPCG(c.seed, c.random.Uint64())),
 		Publisher: servicetest.Publisher{
 			Name: fmt.Sprint(name, " ", i), Recorder: c.recorder, Timeout: 20 * time.Second,
 			Client: func() fanfarev1.FanfareServiceClient { return c.randomReplica().stubs[i%connsPerReplica] },

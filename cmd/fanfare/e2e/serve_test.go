@@ -8,7 +8,6 @@ import (
 	"debug/elf"
 	"fmt"
 	"math"
-	"math/rand/v2"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -69,8 +68,9 @@ func TestServe_SIGKILLUnderLoad(t *testing.T) {
 	launch := func() *servicetest.Process {
 		return servicetest.Launch(t, command(t, "serve --http off --backlog 100000000 --data-dir", dir, "--grpc", address))
 	}
+	random := testenv.NewRandom(t)
 	killAfterRandomDelay := func(p *servicetest.Process, limit time.Duration) {
-		time.Sleep(rand.N(limit))
+		time.Sleep(random.Duration(limit))
 		p.Kill()
 		require.EqualError(t, p.AwaitExit(t.Context()), "signal: killed")
 	}
@@ -79,7 +79,7 @@ func TestServe_SIGKILLUnderLoad(t *testing.T) {
 	traffic := servicetest.StartTraffic(t, func() fanfarev1.FanfareServiceClient { return client })
 	for n := range testenv.Scale(8, 100) {
 		awaitReady(t, server)
-		traffic.AwaitAcknowledged(1 + rand.Int64N(5000))
+		traffic.AwaitAcknowledged(1 + random.Int64N(5000))
 		killAfterRandomDelay(server, 5*time.Millisecond)
 		if n%4 == 3 { // in every fourth round, also kill a server during startup
 			killAfterRandomDelay(launch(), 60*time.Millisecond)

@@ -86,7 +86,7 @@ type worker struct {
 func (h *host) launchWorker(cmd *exec.Cmd, cfg workerConfig) *worker {
 	h.t.Helper()
 	cfg.Name, cfg.HistoryFile = fmt.Sprint("worker ", len(h.workers)), filepath.Join(h.t.TempDir(), "run")
-	cfg.Database = h.db.URL
+	cfg.Database, cfg.Seed = h.db.URL, testenv.Seed(h.t)+uint64(len(h.workers))
 	config, err := json.Marshal(cfg)
 	require.NoError(h.t, err)
 	hub := ""

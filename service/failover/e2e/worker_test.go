@@ -56,6 +56,7 @@ type workerConfig struct {
 	HubOnly   bool
 	Session   bool // multiplex the subscriptions over one Session call
 	Publishes bool
+	Seed      uint64 // selects the streams to publish to
 	// PublishInterval is the pause after each publish. The default is 5 ms.
 	PublishInterval time.Duration
 	// DefaultTimeouts keeps the clients' default timeouts and backoff.
@@ -147,8 +148,9 @@ func runWorker(cfg workerConfig) error {
 
 // publish publishes frames until stop is set. It exits the process on any error.
 func publish(client *clientlib.Client, cfg workerConfig, stop *atomic.Bool) (history []servicetest.Publish) {
+	random := rand.New(rand.NewPCG(cfg.Seed, 0))
 	for n := 1; !stop.Load(); n++ {
-		s, payload := workerStream(rand.N(workerStreams)), fmt.Appendf(nil, "%s/%d", cfg.Name, n)
+		s, payload := workerStream(random.IntN(workerStreams)), fmt.Appendf(nil, "%s/%d", cfg.Name, n)
 		start := monotonicNow()
 		result, err := client.Publish(context.Background(), clientlib.FrameInput{Stream: clientlib.Stream(s), Payload: payload})
 		if err != nil {

@@ -527,7 +527,6 @@ type fakeBus struct {
 	// pausedAt is when the last pause began.
 	pausedAt time.Time
 	queued   []backlog.Announcement
-	shuffle  func(n int, swap func(i, j int))
 	// copiesToDeliver, if set, returns how many copies of an announcement to deliver.
 	// Ephemeral frames are never duplicated, and dropping one calls OnMissed.
 	copiesToDeliver func() int
@@ -538,7 +537,7 @@ type fakeBus struct {
 }
 
 func newFakeBus(store *fakeStore) *fakeBus {
-	return &fakeBus{store: store, changed: make(chan struct{}), shuffle: rand.Shuffle}
+	return &fakeBus{store: store, changed: make(chan struct{})}
 }
 
 func (b *fakeBus) Ensure(ctx context.Context) (backlog.ListenSession, error) {
@@ -653,17 +652,17 @@ func (b *fakeBus) pause() {
 }
 
 // resume ends a pause and delivers the queued announcements in order.
-func (b *fakeBus) resume() { b.endPause(false) }
+func (b *fakeBus) resume() { b.endPause(nil) }
 
 // resumeShuffled is like resume, but delivers the announcements in random order.
-func (b *fakeBus) resumeShuffled() { b.endPause(true) }
+func (b *fakeBus) resumeShuffled(random *rand.Rand) { b.endPause(random) }
 
-func (b *fakeBus) endPause(shuffled bool) {
+func (b *fakeBus) endPause(random *rand.Rand) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.paused = false
-	if shuffled {
-		b.shuffle(len(b.queued), func(i, j int) { b.queued[i], b.queued[j] = b.queued[j], b.queued[i] })
+	if random != nil {
+		random.Shuffle(len(b.queued), func(i, j int) { b.queued[i], b.queued[j] = b.queued[j], b.queued[i] })
 	}
 	b.flushLocked()
 	if time.Since(b.pausedAt) >= announceGracePeriod {

@@ -122,7 +122,6 @@ func newModelRun(t *testing.T, seed uint64, faults string, maxDirectWakes int) *
 		shuffled: strings.Contains(faults, "shuffle"),
 	}
 	m.store.backlogLimit = 1 << 40
-	m.bus.shuffle = m.random.Shuffle
 	for i := range 4 {
 		m.streams = append(m.streams, &modelStream{
 			name:          streamName(i),
@@ -143,7 +142,12 @@ func (m *modelRun) addFaults(names string) {
 		// The callback returns the number of times to deliver an announcement.
 		"drop":      func() { m.bus.setCopiesToDeliver(func() int { return m.random.IntN(2) }) },
 		"duplicate": func() { m.bus.setCopiesToDeliver(func() int { return 1 + m.random.IntN(2) }) },
-		"shuffle":   func() { m.bus.pause(); m.publishRandomFrames(); m.publishRandomFrames(); m.bus.resumeShuffled() },
+		"shuffle": func() {
+			m.bus.pause()
+			m.publishRandomFrames()
+			m.publishRandomFrames()
+			m.bus.resumeShuffled(m.random)
+		},
 		"lag": func() {
 			m.bus.pause()
 			m.publishRandomFrames()

@@ -31,12 +31,13 @@ func TestAnnounce_PointersKeepOrder(t *testing.T) {
 }
 
 func TestAnnounce_OutOfOrder(t *testing.T) {
+	random := testenv.NewRandom(t)
 	for range 20 {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			s := fx.subscribe(ordersStream, Oldest())
 			fx.bus.pause()
 			fx.publishDurables(ordersStream, 0, 20)
-			fx.bus.resumeShuffled()
+			fx.bus.resumeShuffled(random.Rand)
 			expectPayloads(t, s.readDurables(20), durablePayloads(0, 20))
 			s.expectCaughtUpAndIdle()
 		})
@@ -326,6 +327,7 @@ func TestStream_CloseAndReopen(t *testing.T) {
 // The Closed notice is delivered after all frames published before the close, even if
 // those frames are announced as pointers, out of order, or after the stream has reopened.
 func TestStream_CloseFollowsUnreadFrames(t *testing.T) {
+	random := testenv.NewRandom(t)
 	for _, reopened := range []bool{false, true} {
 		// The shuffled case is repeated to cover several random orders.
 		for _, order := range []string{"in order", "shuffled", "shuffled", "shuffled"} {
@@ -341,7 +343,7 @@ func TestStream_CloseFollowsUnreadFrames(t *testing.T) {
 					fx.publishDurables(ordersStream, 100, 2)
 				}
 				if order == "shuffled" {
-					fx.bus.resumeShuffled()
+					fx.bus.resumeShuffled(random.Rand)
 				} else {
 					fx.bus.resume()
 				}
