@@ -21,7 +21,7 @@ import (
 
 func TestReact(t *testing.T) {
 	p := buildProject(t)
-	// This test runs alone, because its tokens leave little time for a renewal.
+	// This test runs alone, because a replaced connection has only a moment to deliver its last frames.
 	t.Run("Continuity", func(t *testing.T) { testContinuity(t, newHelpDesk(t, p)) })
 	t.Run("TypeCheck", func(t *testing.T) {
 		t.Parallel()
@@ -230,28 +230,27 @@ func testTenTabs(t *testing.T, s *site) {
 // testContinuity navigates between two tickets while numbered frames are published to their
 // comments, and to a third stream that stays subscribed.
 func testContinuity(t *testing.T, s *site) {
-	// A token must outlast its renewal, so on a busy machine the lifetime grows with the
-	// time that the slowest step has taken.
-	lifetime := testenv.Scale(4*time.Second, 12*time.Second) // the long suite runs load tests meanwhile
-	step := func(f func()) {
-		start := time.Now()
-		f()
-		lifetime = max(lifetime, 4*time.Since(start))
-		s.locked(func() { s.lifetime = lifetime })
-	}
 	s.allowAll()
 	page := browsertest.Start(t).OpenBlank()
-	step(func() {
-		page.Navigate(s.url + "/?user=ann")
-		awaitTexts(t, page, "button", "Printer", "Laptop")
-	})
-	page.Reload() // discards the first token, which lasts an hour
+	page.Navigate(s.url + "/?user=ann")
 	awaitTexts(t, page, "button", "Printer", "Laptop")
+	// Short tokens would expire whenever the page lags. These last an hour, but their renewal,
+	// which is the only long timer, fires at each even second.
+	page.Run(`window.renewalDelays = []; window.hastened = true; {
+		const original = setTimeout;
+		window.setTimeout = (callback, delay, ...args) => {
+			if (hastened && delay > 600_000) {
+				renewalDelays.push(delay);
+				delay = 2000 - Date.now() % 2000;
+			}
+			return original(callback, delay, ...args);
+		};
+	}`)
 	s.showRows(page)
 	awaitTexts(t, page, "output", "Laptop,Printer")
 	var snapshots int
 	s.locked(func() { snapshots = s.snapshots })
-	// The hooks hide ephemeral gaps, which tell a late renewal from a silent loss.
+	// The hooks hide ephemeral gaps, which tell a reported loss from a silent one.
 	page.Run(`window.gaps = []; void client.subscribe({channel: 'comments', scope: 'acme/steady'}, {from: 'live', onframe() {}, ongap: (gap) => gaps.push(gap.requested)})`)
 	page.Run(`render({stream: {channel: 'comments', scope: 'acme/steady'}, options: {from: 'live', limit: 0}})`)
 	page.Wait("the subscription", `!renders.at(-1).loading`)
@@ -294,7 +293,6 @@ func testContinuity(t *testing.T, s *site) {
 		return n
 	}
 
-	// The server ends a leaked connection when its token expires, so count them while navigating.
 	peak := 0
 	for i := range 100 {
 		// Most visits end early, so that the streams also change while a connection is being replaced.
@@ -302,22 +300,17 @@ func testContinuity(t *testing.T, s *site) {
 		if i%5 == 4 || testenv.Long() {
 			patience = int(testenv.Timeout.Milliseconds())
 		}
-		step(func() {
-			page.Run(fmt.Sprintf(`Promise.race([visit('%d'), new Promise((resolve) => setTimeout(resolve, %d))])`, 1+i%2, patience))
-		})
+		page.Run(fmt.Sprintf(`Promise.race([visit('%d'), new Promise((resolve) => setTimeout(resolve, %d))])`, 1+i%2, patience))
 		peak = max(peak, s.metric("fanfare_sse_connections"))
 	}
 	// Besides a connection and its replacement, the server counts those whose end it has not
 	// noticed yet. A leak would reach the browser's limit of six.
 	require.LessOrEqual(t, peak, 4, "open connections")
-	for n := 1; n <= 5; n++ {
-		testenv.Eventually(t, fmt.Sprintf("short token %d has been issued", n), func() bool { return s.tokenRequests() > n })
+	for n := 1; n <= 6; n++ {
+		testenv.Eventually(t, fmt.Sprintf("renewal %d", n), func() bool { return s.tokenRequests() > n })
 	}
-	// A disconnected client does not renew its token, so a short one could expire during the
-	// restart below and cause a 401.
-	var lastExpiry time.Time
-	s.locked(func() { s.lifetime, lastExpiry = time.Hour, s.expiries[len(s.expiries)-1] })
-	testenv.Eventually(t, "the last short token has expired", func() bool { return time.Now().After(lastExpiry) })
+	page.Run(`hastened = false`)
+	require.Less(t, browsertest.Eval[float64](page, `Math.max(...renewalDelays)`), float64((45 * time.Minute).Milliseconds()), "a renewal is due well before the expiry")
 	// Ephemeral frames may repeat while two connections overlap, and are lost in a restart.
 	last := awaitNext() - 1
 	ephemeral := slices.Compact(slices.Sorted(slices.Values(received(true))))
@@ -337,7 +330,7 @@ func testContinuity(t *testing.T, s *site) {
 	require.Empty(t, browsertest.Eval[[]any](page, "renders.filter((r) => r.gap || r.error)"))
 	s.locked(func() { assert.Equal(t, snapshots, s.snapshots, "live rows need no reload") })
 	s.awaitMetric("fanfare_sse_connections", 1)
-	t.Logf("%d frames of each kind, %d tokens of up to %v, at most %d connections", last, s.tokenRequests(), lifetime, peak)
+	t.Logf("%d frames of each kind, %d tokens, at most %d connections", last, s.tokenRequests(), peak)
 }
 
 func oneTo(last int64) (numbers []int64) {
