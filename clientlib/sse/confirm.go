@@ -72,9 +72,9 @@ func (r *relay) runConfirmations(ctx context.Context) {
 			}
 			continue
 		}
-		if r.expireIfUnsealed(state) {
-			// The relay held a sealed stream that has since been closed or removed. The
-			// waiting cursors move to a new relay.
+		if r.expireIfUnsealed(state) || r.superseded.Load() {
+			// The relay held a sealed stream that has since been closed, or its stream was
+			// removed. The waiting cursors move to a new relay.
 			return
 		}
 		if r.epoch() != epoch && !r.hasReached(state) {
@@ -146,7 +146,8 @@ func (r *relay) fetchState(ctx context.Context, from clientlib.Start) (*clientli
 //
 // That position changes without an event when an ephemeral frame reopens a closed stream, or
 // when retention removes it. However, whole epochs may also lie between two such positions.
-// Only a server can tell, so resolveBase asks one where the ring's base position leads.
+// Only a server can tell, so resolveBase asks one where the ring's base position leads. After
+// a removal, not even a server knows, and the relay is superseded.
 func (r *relay) resolveBase(ctx context.Context, reported clientlib.Position) error {
 	r.mu.RLock()
 	base, segment := r.ring.basePosition, r.ring.segmentStart
@@ -159,14 +160,18 @@ func (r *relay) resolveBase(ctx context.Context, reported clientlib.Position) er
 	if err != nil {
 		return err
 	}
+	removed := false
 	r.mu.Lock()
-	defer r.mu.Unlock()
 	switch {
 	case r.ring.segmentStart != segment: // a Gap has replaced the base position
 	case state.Resumed:
 		r.setBaseAliasLocked(state.ResumeAfter)
-	case state.Head.IsZero() && backlog.Position(base).PrecedesOpen(): // the closed stream was removed
-		r.setBaseAliasLocked(state.Head)
+	default:
+		removed = state.Head.IsZero() && backlog.Position(base).PrecedesOpen() && r.position.Sequence == 0
+	}
+	r.mu.Unlock()
+	if removed {
+		r.handler.supersede(r)
 	}
 	return nil
 }
@@ -214,7 +219,7 @@ func (r *relay) hasReached(state *clientlib.Subscribed) bool {
 		return false
 	case r.sealedLocked() && state.Sealed:
 		return r.closedEvent.position == state.Head
-	case p == r.ring.baseAlias && p != r.ring.basePosition && !p.IsZero() && !r.ephemeral:
+	case p == r.ring.baseAlias && p != r.ring.basePosition && !r.ephemeral:
 		return r.position.Sequence > 0 // the ephemeral frame that reopened the stream is still on its way
 	default:
 		return r.position.Epoch == p.Epoch && r.position.Sequence >= p.Sequence

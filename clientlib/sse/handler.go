@@ -47,7 +47,9 @@ type Handler struct {
 	mu sync.Mutex // guards the fields below
 	// relays holds each stream's shared upstream subscription and event cache.
 	relays map[clientlib.Stream]*relay
-	// stopSweeper ends runSweeper. It is set while relays is not empty.
+	// superseded holds the running relays that take no new clients.
+	superseded map[*relay]struct{}
+	// stopSweeper ends runSweeper. It is set while a relay is running.
 	stopSweeper context.CancelFunc
 	// relayRefs is the sum of the reference counts of all relays, including retired ones.
 	relayRefs int
@@ -101,7 +103,7 @@ func New(client *clientlib.Client, config Config) *Handler {
 	}
 	h := &Handler{
 		client: client, config: config.withDefaults(), maxDirectWakes: turns.MaxDirect, wakeToken: turns.NewToken(),
-		relays: map[clientlib.Stream]*relay{}, retired: map[*relay]struct{}{},
+		relays: map[clientlib.Stream]*relay{}, superseded: map[*relay]struct{}{}, retired: map[*relay]struct{}{},
 		conns: map[*conn]struct{}{}, shares: map[string]*budget{}, cancels: map[uint64]context.CancelFunc{},
 	}
 	h.relayLoop = config.Loops.Add("sse_relay")
@@ -619,7 +621,7 @@ type Stats struct {
 // Experimental: this method may change in any release.
 func (h *Handler) Stats() Stats {
 	h.mu.Lock()
-	connections, streams := len(h.conns), len(h.relays)
+	connections, streams := len(h.conns), h.runningRelaysLocked()
 	h.mu.Unlock()
 	return Stats{
 		Connections: connections, Streams: streams, Watches: h.watches.Stats(),
@@ -640,12 +642,18 @@ func (h *Handler) SharedSubscriptions(stream clientlib.Stream) int {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if stream == (clientlib.Stream{}) {
-		return h.relayRefs - len(h.relays)
+		return h.relayRefs - h.runningRelaysLocked()
 	}
+	shared := 0
 	if r := h.relays[stream]; r != nil {
-		return r.refs - 1
+		shared = r.refs - 1
 	}
-	return 0
+	for r := range h.superseded {
+		if r.stream == stream {
+			shared += r.refs - 1
+		}
+	}
+	return shared
 }
 
 // ConnContext returns an http.Server.ConnContext hook that closes a connection when sent

@@ -38,7 +38,8 @@ func (h *Handler) CheckInvariants(flowing bool) (err error) {
 	var cached, relayRefs, shareSlots, reads int
 	for r, n := range refs {
 		_, retired := h.retired[r]
-		check(r.refs == n && retired != (h.relays[r.stream] == r), "a relay with %d cursors has %d references, or is not registered once", n, r.refs)
+		_, superseded := h.superseded[r]
+		check(r.refs == n && retired != (superseded || h.relays[r.stream] == r), "a relay with %d cursors has %d references, or is not registered once", n, r.refs)
 		check(r.ring.bytes <= h.config.RelayBytes || len(r.ring.entries) == 1, "a ring has %d bytes", r.ring.bytes)
 		err = errors.Join(err, r.checkRing())
 		cached, relayRefs, reads = cached+r.ring.bytes, relayRefs+n, reads+len(r.reads)
@@ -51,7 +52,7 @@ func (h *Handler) CheckInvariants(flowing bool) (err error) {
 			}
 		}
 	}
-	check(len(refs) == len(h.relays)+len(h.retired) && relayRefs == h.relayRefs, "a relay has no cursor")
+	check(len(refs) == h.runningRelaysLocked()+len(h.retired) && relayRefs == h.relayRefs, "a relay has no cursor")
 	check(int64(cached) == h.relayBytes.Load(), "the handler counts %d bytes in rings, which have %d", h.relayBytes.Load(), cached)
 	check(len(h.budget.readSlots) <= reads, "%d reads hold %d slots", reads, len(h.budget.readSlots))
 	for _, b := range append(slices.Collect(maps.Values(h.shares)), h.budget) {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/turns"
+	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
@@ -303,6 +304,50 @@ func TestRelay_ResumesInStreamReopenedByEphemeralFrame(t *testing.T) {
 		u.setDeliveryPaused(true)
 		u.publishEphemeral()
 		f.open(streamPath + "?after=2-0").await("fanfare.caught_up")
+	})
+}
+
+// A stream is reopened, closed and removed while its relay lags. Only the earlier clients get the
+// frames of that epoch.
+func TestRelay_RemovedEpochSkipsLaterClients(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{})
+		u.publish(1)
+		u.closeStream()
+		earlier := f.openCaughtUp(streamPath)
+		u.setDeliveryPaused(true)
+		u.publish(1)
+		u.closeStream()
+		u.expire()
+		later := f.openCaughtUp(streamPath)
+		u.setDeliveryPaused(false)
+		earlier.await("2-1")
+		earlier.await("fanfare.closed")
+		u.publish(1)
+		synctest.Wait()
+		later.await("3-1")
+		require.NotContains(t, strings.Join(later.seen, "\n"), "2-1")
+	})
+}
+
+// Clients from before and after the removal of a closed stream get its next epoch without a gap, and
+// all of them are counted.
+func TestRelay_ServesClientsOnBothSidesOfRemoval(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{})
+		u.publish(1)
+		u.closeStream()
+		first, second := f.openCaughtUp(streamPath), f.openCaughtUp(streamPath)
+		u.expire()
+		third := f.openCaughtUp(streamPath)
+		synctest.Wait()
+		require.Equal(t, 3, f.Stats().Streams+f.SharedSubscriptions(clientlib.Stream{}))
+		require.Equal(t, 3, f.Stats().Streams+f.SharedSubscriptions(clientlib.Stream{Channel: "orders", Scope: "1"}))
+		u.publish(1)
+		first.await("2-1")
+		second.await("2-1")
+		third.await("2-1")
+		require.Zero(t, f.Stats().Gaps)
 	})
 }
 

@@ -33,9 +33,6 @@ func (k entryKind) replayable() bool { return k == kindDurable || k == kindGap }
 // that formats may be added under the relay's mutex.
 type entry struct {
 	kind entryKind
-	// removal is true for a gap that leads from another position to 0-0. A client that is
-	// already at 0-0 subscribed after the stream was removed, and has missed nothing.
-	removal bool
 	// aliasEpoch is set for a gap that starts at the ring's base position, if that has an alias. A
 	// client at the alias knows its epoch, so a server may still resume it without a gap.
 	aliasEpoch uint64
