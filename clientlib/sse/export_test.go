@@ -29,6 +29,12 @@ func (h *Handler) EvictUnused() { h.evictUnused() }
 // AwaitTasks blocks until the handler's background goroutines have ended.
 func (h *Handler) AwaitTasks() { h.tasks.Wait() }
 
+// AcquireRelay takes a reference to the stream's relay, as an admitted request does.
+func (h *Handler) AcquireRelay(s clientlib.Stream) (release func(), err error) {
+	r, err := h.acquire(s)
+	return func() { h.release(r) }, err
+}
+
 // DelayRounds makes each round of the existing relays start late. They must be idle.
 func (h *Handler) DelayRounds(d time.Duration) {
 	h.mu.Lock()

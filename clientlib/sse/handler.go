@@ -244,8 +244,8 @@ func (h *Handler) removeConn(c *conn) {
 	h.signalDrainedLocked()
 }
 
-// startTask runs task in a goroutine until cancel or Close is called. ok is false if the
-// handler is already closed.
+// startTask runs task in a goroutine until cancel or Close is called. If the handler is already
+// closed, ok is false and cancel does nothing.
 func (h *Handler) startTask(task func(ctx context.Context)) (cancel context.CancelFunc, ok bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -254,7 +254,7 @@ func (h *Handler) startTask(task func(ctx context.Context)) (cancel context.Canc
 
 func (h *Handler) startTaskLocked(task func(ctx context.Context)) (cancel context.CancelFunc, ok bool) {
 	if h.isClosed() {
-		return nil, false
+		return func() {}, false
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	h.lastTaskID++

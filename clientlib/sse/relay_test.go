@@ -501,3 +501,18 @@ func BenchmarkRoomsOnBusyProcessors(b *testing.B) {
 		}
 	}
 }
+
+// A request that was admitted just before Close asks for its relay while others are still stopping.
+func TestRelay_StopsAfterClosedHandlerRefusedAnother(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{})
+		release, err := f.AcquireRelay(clientlib.Stream{Channel: "a", Scope: "early"})
+		require.NoError(t, err)
+		require.Equal(t, 1, u.subscriptions())
+		f.Close()
+		_, err = f.AcquireRelay(clientlib.Stream{Channel: "a", Scope: "late"})
+		require.Error(t, err)
+		require.NotPanics(t, release)
+		require.Zero(t, u.subscriptions())
+	})
+}
