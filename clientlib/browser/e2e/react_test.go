@@ -4,6 +4,7 @@ package e2e
 
 import (
 	"fmt"
+	"net/http"
 	"slices"
 	"strconv"
 	"sync"
@@ -34,6 +35,7 @@ func TestReact(t *testing.T) {
 	})
 	for name, test := range map[string]func(*testing.T, *site){
 		"Page":            testPage,
+		"LateConnection":  testLateConnection,
 		"Hooks":           testHooks,
 		"TenTabs":         testTenTabs,
 		"Revocation":      testRevocation,
@@ -96,6 +98,19 @@ func testPage(t *testing.T, s *site) {
 
 	s.exec(`truncate tickets`)
 	awaitTexts(t, ann, "button")
+}
+
+// The list loads even if the subscription is late. A click would miss if the list then moved.
+func testLateConnection(t *testing.T, s *site) {
+	s.locked(func() { s.renewalStatus = http.StatusServiceUnavailable })
+	page := browsertest.Start(t).OpenBlank()
+	page.Allow(`status of 503`)
+	page.Navigate(s.url + "/?user=ann")
+	awaitTexts(t, page, "nav i", "Reconnecting; this list may be out of date")
+	before := page.Center(`button[value="1"]`)
+	s.locked(func() { s.renewalStatus = 0 })
+	awaitTexts(t, page, "nav > *", "Printer", "Laptop")
+	require.Equal(t, before, page.Center(`button[value="1"]`))
 }
 
 func testTenants(t *testing.T, s *site) {
