@@ -85,6 +85,12 @@ func TestLifecycle_Enumeration(t *testing.T) {
 // Every read ends early, as on a slow disk, and durable and ephemeral frames arrive during the replay.
 func TestLifecycle_ReadsEndEarly(t *testing.T) {
 	parallel(t)
+	for i, start := range []string{"oldest", "last", "after"} {
+		t.Run(start, func(t *testing.T) { testReadsEndEarly(t, i) })
+	}
+}
+
+func testReadsEndEarly(t *testing.T, start int) {
 	const frames, missed = 80, 70 // both take three pages
 	db := postgres(t)
 	pgtest.ShiftStatementStart(t, db.URL, -time.Hour)
@@ -95,33 +101,31 @@ func TestLifecycle_ReadsEndEarly(t *testing.T) {
 		}
 	}
 	for _, transport := range fx.transports {
-		for i := range 3 {
-			fx.streamCount++
-			s := &scriptedStream{name: nthStream(fx.streamCount)}
-			change(s, "E"+strings.Repeat("P", frames))
-			first := len(s.steps) - missed
-			position := s.positions[first-1]
-			sub := &scriptedSubscriber{stream: s, transport: transport, scriptedStart: []scriptedStart{
-				{"from=oldest", fromOldest(s.name), 0},
-				{fmt.Sprint("last=", missed), lastN(s.name, missed), first},
-				{"after=" + position.String(), after(s.name, position), first},
-			}[i]}
+		fx.streamCount++
+		s := &scriptedStream{name: nthStream(fx.streamCount)}
+		change(s, "E"+strings.Repeat("P", frames))
+		first := len(s.steps) - missed
+		position := s.positions[first-1]
+		sub := &scriptedSubscriber{stream: s, transport: transport, scriptedStart: []scriptedStart{
+			{"from=oldest", fromOldest(s.name), 0},
+			{fmt.Sprint("last=", missed), lastN(s.name, missed), first},
+			{"after=" + position.String(), after(s.name, position), first},
+		}[start]}
 
-			pagesBefore := fx.backend.pages.Load()
-			fx.backend.pagesDelayed.Store(true)
-			caughtUp := async(func() error { sub.connect(fx.ctx); return sub.err })
-			testenv.Eventually(t, "the replay to need a page", func() bool { return fx.backend.pages.Load() > pagesBefore })
-			change(s, "EPEEP")
-			fx.backend.pagesDelayed.Store(false)
-			require.NoError(t, <-caughtUp)
-			change(s, "EPS")
-			sub.readToEnd()
+		pagesBefore := fx.backend.pages.Load()
+		fx.backend.pagesDelayed.Store(true)
+		caughtUp := async(func() error { sub.connect(fx.ctx); return sub.err })
+		testenv.Eventually(t, "the replay to need a page", func() bool { return fx.backend.pages.Load() > pagesBefore })
+		change(s, "EPEEP")
+		fx.backend.pagesDelayed.Store(false)
+		require.NoError(t, <-caughtUp)
+		change(s, "EPS")
+		sub.readToEnd()
 
-			label := fmt.Sprintf("%s from %s: observed %v", transport.name, sub.start, sub.observations)
-			require.NoError(t, cmp.Or(sub.err, s.check(sub.first, transport.reportsResumes, sub.observations)), label)
-			require.GreaterOrEqual(t, fx.backend.pages.Load()-pagesBefore, int64(3), label)
-			require.Len(t, fx.readFrames(s.name, nil).GetFrames(), strings.Count(s.steps, "P"), "ReadFrames must not end early")
-		}
+		label := fmt.Sprintf("%s from %s: observed %v", transport.name, sub.start, sub.observations)
+		require.NoError(t, cmp.Or(sub.err, s.check(sub.first, transport.reportsResumes, sub.observations)), label)
+		require.GreaterOrEqual(t, fx.backend.pages.Load()-pagesBefore, int64(3), label)
+		require.Len(t, fx.readFrames(s.name, nil).GetFrames(), strings.Count(s.steps, "P"), "ReadFrames must not end early")
 	}
 	require.Positive(t, fx.backend.earlyLoads.Load())
 }
