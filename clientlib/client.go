@@ -56,10 +56,10 @@ func New(conn grpc.ClientConnInterface, options ...Option) *Client {
 
 func newClient(conn grpc.ClientConnInterface, cfg config) *Client {
 	c := &Client{
-		config: cfg, conn: conn, taskStub: fanfarev1.NewTaskServiceClient(conn),
+		config: cfg, conn: conn, taskStub: fanfarev1.NewTaskServiceClient(halfClosingConn{conn}),
 		closing: make(chan struct{}), cancels: map[uint64]context.CancelCauseFunc{},
 	}
-	c.stub = fanfarev1.NewFanfareServiceClient(reportingConn{conn, &c.reportHandlers})
+	c.stub = fanfarev1.NewFanfareServiceClient(reportingConn{halfClosingConn{conn}, &c.reportHandlers})
 	c.tokenCache = newTokenCache(c.tokenSource, min(maxTokenWait, c.idleTimeout))
 	c.tokenCache.fixed = c.fixedToken
 	if c.multiplexed {
