@@ -43,6 +43,7 @@ func TestStreamChaos(t *testing.T) {
 	// to fail the check of the Isolated guarantee (a stalled subscriber, locked stream or bulk
 	// send must not delay other subscribers or streams).
 	seed, length := chaosSettings(t)
+	t.Logf("to reproduce: make chaos TIME=%s SEED=%d", length, seed)
 	c := newChaosRun(t, seed, length, servicetest.NewPostgreSQL(t))
 	c.startReplicas()
 	c.startWorkload()
@@ -615,7 +616,7 @@ func (c *chaosRun) printReport(run servicetest.Run, results []servicetest.CheckR
 	}
 	table("violations", violations)
 	_ = w.Flush()
-	c.t.Logf("chaos run of %s, seed %d; to reproduce: make chaos TIME=%s SEED=%d\n%s", c.length, c.seed, c.length, c.seed, text.String())
+	c.t.Logf("chaos run of %s, seed %d\n%s", c.length, c.seed, text.String())
 }
 
 func sentTally(run servicetest.Run) (rows tally) {
