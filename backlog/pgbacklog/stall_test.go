@@ -232,6 +232,22 @@ func awaitBlockedCommit(t *testing.T, admin *pgx.Conn) {
 	})
 }
 
+// The listener's probe must wait for the NOTIFY lock, however short the role's lock_timeout is.
+func TestNotify_IgnoresLockTimeout(t *testing.T) {
+	t.Parallel()
+	url := migrateDefaultSchema(t, pgtest.Start(t).NewDatabase(t))
+	admin := pgtest.Dial(t, url)
+	s := startStore(t, url+"&lock_timeout=1ms")
+	release := holdNotifyLock(t, url)
+	result := runConcurrently(1, func(int) error { return s.Notify(t.Context(), "probe", "x") })
+	testenv.Eventually(t, "the probe to fail or to outlast the timeout", func() bool {
+		return len(result) > 0 || pgtest.Query[bool](t, admin,
+			`select exists (select from pg_locks where locktype = 'object' and waitstart < now() - interval '100ms')`)
+	})
+	release()
+	require.NoError(t, <-result)
+}
+
 // While another commit holds the NOTIFY lock, the store must still enforce deadlines and
 // queue limits, and must still serve reads. Afterwards, the queued frames are published
 // exactly once.
