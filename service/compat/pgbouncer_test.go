@@ -110,7 +110,9 @@ func requireDeliveryAndReplay(t *testing.T, flags []string, withTraffic bool) {
 		require.Equal(t, frame.Headers, got.Headers)
 		require.WithinRange(t, got.Created, start, time.Now())
 		if i == 1 {
-			pgtest.Exec(t, pgtest.Dial(t, flags[1]), "select fanfare.send('outbox', '', 'sent')")
+			// The role's lock_timeout applies to an application's commit, which shares the NOTIFY
+			// lock with all other tests.
+			pgtest.Exec(t, pgtest.Dial(t, flags[1]), "set local lock_timeout = 0; select fanfare.send('outbox', '', 'sent')")
 			require.Equal(t, "sent", string(next[*clientlib.Frame](t, subscribe(t, client, clientlib.Stream{Channel: "outbox"})).Payload))
 		}
 		if i == 1 && withTraffic {
