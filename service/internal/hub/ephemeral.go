@@ -155,6 +155,12 @@ func (t *tail) clearEphemerals() {
 func (s *stream) handleEphemeralLocked(t *tail, a *backlog.Announcement, frame *entry, atArrival arrivalState, hooks *wakeHooks) {
 	s.hasEphemerals = true
 	s.lastUsed = time.Now()
+	if s.held.ephemeral.count > 0 {
+		// The held frames precede this one, so they belong to epochs that a read has skipped, and a
+		// Gap reports them. If a failover restored such an epoch, they would be delivered out of order.
+		s.held.dropEphemerals()
+		s.updateHeldBytesLocked()
+	}
 	// Earlier outages must be delivered before this frame.
 	s.reportNewOutagesLocked(atArrival.outages, hooks)
 	if t == s.current {

@@ -93,10 +93,15 @@ func (h *heldQueue) evictEphemerals() (evictedCount int) {
 	evictedCount = h.ephemeral.count
 	if evictedCount > 0 {
 		h.lossUnreported = true
-		h.list = slices.DeleteFunc(h.list, func(a heldAnnouncement) bool { return a.ephemeralFrame != nil })
-		h.ephemeral = heldSize{}
+		h.dropEphemerals()
 	}
 	return evictedCount
+}
+
+// dropEphemerals removes all ephemeral frames without reporting their loss.
+func (h *heldQueue) dropEphemerals() {
+	h.list = slices.DeleteFunc(h.list, func(a heldAnnouncement) bool { return a.ephemeralFrame != nil })
+	h.ephemeral = heldSize{}
 }
 
 func (h *heldQueue) append(size *heldSize, bytes int, a heldAnnouncement) {

@@ -83,6 +83,7 @@ func TestLifecycle_KnownCases(t *testing.T) {
 		"sealed and expired while a read is parked":    "lkEsXEhSX",
 		"load after a parked read of a new stream":     "lkEsXEhPXj",
 		"load after a parked read of a close":          "EkmChrXEXj",
+		"skipped epoch restored":                       "PjlXECErbFF",
 	} {
 		t.Run(name, func(t *testing.T) {
 			runScript(t, Config{}, script)
