@@ -84,6 +84,9 @@ func TestLifecycle_KnownCases(t *testing.T) {
 		"load after a parked read of a new stream":     "lkEsXEhPXj",
 		"load after a parked read of a close":          "EkmChrXEXj",
 		"skipped epoch restored":                       "PjlXECErbFF",
+		"head lost, then reopened before a page":       "PkPPPFFFPPPCP",
+		"head lost, then closed at a lower sequence":   "PkPPPFFFPCP",
+		"head lost and reopened, with ephemerals":      "mPddPCEwljPPjFFwjwjPPdCEjhPd",
 	} {
 		t.Run(name, func(t *testing.T) {
 			runScript(t, Config{}, script)

@@ -63,8 +63,8 @@ const (
 	maxRecentPages = 64
 )
 
-// errPageNotContiguous means that the store did not return the expected frames. The
-// subscriptions that wanted the page must then check their positions against the store again.
+// errPageNotContiguous means that the store has the page's position, but not the frames that lead
+// from there to the window. The subscriptions that wanted the page must then reposition.
 var errPageNotContiguous = errors.New("page is not contiguous with the requested position")
 
 // acquirePageLocked returns a page with the frame after a position, and queues a read if
@@ -343,7 +343,7 @@ func (h *Hub) finishPageLocked(p *page, entries []*entry, err error, hooks *wake
 	}
 	if err == nil && p.tail.contradicts(entries[len(entries)-1].position) {
 		// The page was read after a failover, and the window holds frames that were lost.
-		err = backlog.ErrEpochGone
+		err = errPageNotContiguous
 	}
 	p.done, p.err = true, err
 	reusable := s.canReusePagesLocked(p.tail)

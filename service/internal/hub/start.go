@@ -284,6 +284,8 @@ type pendingStart struct {
 	// isNew is false for an established subscription that needs a new position because its
 	// next frames can no longer be read from the store.
 	isNew bool
+	// cursorIsStored is true if the store still had the established subscription's position.
+	cursorIsStored bool
 	// deadline is when a new subscription stops retrying loads that fail with
 	// ErrOriginMismatch.
 	deadline time.Time
@@ -364,7 +366,7 @@ func (p *pendingStart) placeLocked(target placement, hooks *wakeHooks) {
 	if p.isNew {
 		p.sub.startLocked(target)
 	} else {
-		p.sub.finishRepositionLocked(target)
+		p.sub.finishRepositionLocked(target, p.cursorIsStored)
 	}
 	hooks.add(p.sub)
 }

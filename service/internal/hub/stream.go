@@ -647,6 +647,21 @@ func (s *stream) retireTailLocked(t *tail, l backlog.Loaded, newEntries []*entry
 	}
 }
 
+// rebuildTailLocked returns a tail that continues a replaced epoch from cursor, after a failover has
+// lost the newest frames of its tail t. If the epoch cannot be read to its end, a Gap leads to next.
+func (s *stream) rebuildTailLocked(t *tail, cursor backlog.Position, next *tail) *tail {
+	from := pageStart(cursor)
+	if r := t.rebuilt; r == nil || r.head.Sequence < from.Sequence || r.contradicts(from) {
+		t.rebuilt = &tail{
+			state: tailDraining, streamEpoch: t.streamEpoch, previousEpoch: t.previousEpoch,
+			base: from, head: from, reason: GapEpochChanged, next: next,
+		}
+		s.formerTails = append(s.formerTails, t.rebuilt)
+		s.queueDrainPageLocked(t.rebuilt)
+	}
+	return t.rebuilt
+}
+
 func (s *stream) queueDrainPageLocked(t *tail) {
 	s.hub.pageQueue.push(&page{stream: s, tail: t, after: pageStart(t.head), forEndedEpoch: true})
 }

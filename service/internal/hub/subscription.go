@@ -361,7 +361,7 @@ func (s *Subscription) deliverFromPageLocked(maxBytes int) (Delivery, stepResult
 		if hole, ok := errors.AsType[*backlog.Hole](p.err); ok {
 			s.queueHoleGapLocked(hole)
 		} else {
-			s.repositionLocked()
+			s.repositionLocked(errors.Is(p.err, errPageNotContiguous))
 		}
 		return Delivery{}, stepContinue
 	}
@@ -434,9 +434,9 @@ func (s *Subscription) armWakeIfAtEndLocked() bool {
 
 // repositionLocked is called when the frames after the cursor can no longer be read. It
 // queues a store read to find where delivery can continue, as for a new subscription.
-func (s *Subscription) repositionLocked() {
+func (s *Subscription) repositionLocked(cursorIsStored bool) {
 	s.repositioning = true
-	s.stream.pending = append(s.stream.pending, &pendingStart{start: After(s.resumePositionLocked()), sub: s})
+	s.stream.pending = append(s.stream.pending, &pendingStart{start: After(s.resumePositionLocked()), sub: s, cursorIsStored: cursorIsStored})
 	if s.repositioned {
 		s.stream.queueLoadAfter(repositionDelay)
 	} else {
@@ -548,8 +548,13 @@ func (s *Subscription) startLocked(target placement) {
 }
 
 // finishRepositionLocked continues delivery at target after repositionLocked.
-func (s *Subscription) finishRepositionLocked(target placement) {
+func (s *Subscription) finishRepositionLocked(target placement, cursorIsStored bool) {
 	s.repositioning = false
+	if cursorIsStored && s.tail.streamEpoch != s.stream.state.StreamEpoch {
+		// A load cannot find the cursor in a replaced epoch, but pages can read on from it.
+		s.pendingGap = &pendingGap{tail: s.stream.rebuildTailLocked(s.tail, s.cursor, target.tail), after: s.cursor, needsEphemeralGap: s.stream.hasEphemerals}
+		return
+	}
 	if target.gap == nil && s.cursor.Sequence == 0 {
 		if target.tail == s.tail {
 			return // read the page again

@@ -78,6 +78,8 @@ type tail struct {
 	// reported in the Gap, and next is the tail that the subscriptions move to.
 	reason GapReason
 	next   *tail
+	// rebuilt is the latest result of stream.rebuildTailLocked for this tail.
+	rebuilt *tail
 
 	// readers counts the subscriptions whose cursor is in this tail.
 	readers int
