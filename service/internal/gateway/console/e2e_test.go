@@ -335,6 +335,7 @@ func TestConsole_ShowsAwaitedStreamsOnlyToAdministrators(t *testing.T) {
 	fill(page, "#token", token())
 	page.Press(kb.Enter)
 	page.Wait("the refusal", `performance.getEntriesByType("resource").some((e) => e.name.endsWith("/v1/replica") && e.responseStatus === 403)`)
+	page.Wait("the list", hasText("main", "No streams yet")) // until then, the overview has labels with "memory"
 	require.NotRegexp(t, "typo|memory|Could not", page.Text("main"))
 }
 
