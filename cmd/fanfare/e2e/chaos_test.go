@@ -153,7 +153,10 @@ func raceEnabled() bool {
 
 func newChaosRun(t *testing.T, seed uint64, length time.Duration, db servicetest.Database) *chaosRun {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 2*length+5*time.Minute)
+	// The deadline only ends a run that hangs. A round outlasts its plan until its bulk send is
+	// published, which takes over a minute on two busy cores.
+	bulkTime := time.Duration(int(length/chaosRoundLength)) * chaosTimeout
+	ctx, cancel := context.WithTimeout(t.Context(), 2*length+bulkTime+5*time.Minute)
 	t.Cleanup(cancel)
 	c := &chaosRun{
 		t: t, ctx: ctx, seed: seed, random: testenv.NewRandom(t), length: length,
