@@ -223,13 +223,19 @@ type Grant struct {
 	//
 	// Experimental: this field may change in any release.
 	Watch func(revoke func(retryIn time.Duration)) (stop func())
-	// Paused, if not nil, is called before and after frames are taken, and must not block. While it
+	// Paused, if not nil, is called before frames are taken, and must not block. While it
 	// returns true, frames are held back, heartbeats and memberships continue, and it is called
 	// again every second. Use it while revocations cannot be checked. The client gets a
 	// fanfare.status event when the result changes.
 	//
 	// Experimental: this field may change in any release.
 	Paused func() bool
+	// Behind, if not nil, is called after frames are taken, and must not block. It reports that they may
+	// have overtaken a revocation. The response then ends without them, and the client reconnects. Paused
+	// must return true while Behind does.
+	//
+	// Experimental: this field may change in any release.
+	Behind func() bool
 	// Presence handles the request's "join" parameters. If it is nil, a request that has such
 	// parameters is rejected with 403.
 	//

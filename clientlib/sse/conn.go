@@ -396,13 +396,13 @@ func (c *conn) writePending(ctx context.Context) bool {
 		}
 		done, err := c.collect(b)
 		if len(b.events) > 0 {
-			// A revocation or a pause can arrive at any time before the frames that it applies to. The
-			// client resumes from the last event that was written.
-			paused := !b.paused && c.grant.Paused != nil && c.grant.Paused()
+			// A revocation can arrive at any time before the frames that it applies to, or fall behind them.
+			// The client resumes from the last event that was written. Any other pause starts with the next batch.
+			behind := !b.paused && c.grant.Behind != nil && c.grant.Behind()
 			switch {
 			case c.grantEnd.Load() != nil:
 				return c.sendReconnect(c.expiryReason())
-			case paused:
+			case behind:
 				return c.sendReconnect(reasonUnavailable)
 			case !c.writeBatch(b):
 				return false

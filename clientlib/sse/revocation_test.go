@@ -152,22 +152,23 @@ func TestRevocation_SpreadsOnlyMassReconnects(t *testing.T) {
 }
 
 func TestConn_ChecksGrantAfterTakingFrames(t *testing.T) {
-	for _, reason := range []string{"TOKEN_EXPIRED", "UNAVAILABLE"} {
+	for change, want := range map[string]string{"revoked": "TOKEN_EXPIRED", "behind": "UNAVAILABLE", "stale": ""} {
 		synctest.Test(t, func(t *testing.T) {
-			// The grant changes just after the check that precedes the taking of frames.
 			var revoke func(time.Duration)
-			armed, checks := false, 0
+			armed, changed := false, false
 			f, u := newFakeFixture(t, sse.Config{Authorize: func(*http.Request, []clientlib.Stream) (sse.Grant, error) {
 				return sse.Grant{
 					Watch: func(r func(time.Duration)) func() { revoke = r; return func() {} },
-					Paused: func() bool {
-						if armed {
-							checks++
-						}
-						if checks == 2 && reason == "TOKEN_EXPIRED" {
+					// The grant changes just after the check that precedes the taking of frames.
+					Paused: func() (paused bool) {
+						paused, changed = changed, armed
+						return paused
+					},
+					Behind: func() bool {
+						if changed && change == "revoked" {
 							revoke(0)
 						}
-						return checks == 2
+						return changed && change == "behind"
 					},
 				}, nil
 			}})
@@ -175,7 +176,12 @@ func TestConn_ChecksGrantAfterTakingFrames(t *testing.T) {
 			synctest.Wait()
 			armed = true
 			u.publish(1)
-			require.Contains(t, b.next().data, reason)
+			if want != "" {
+				require.Contains(t, b.next().data, want)
+				return
+			}
+			b.expect("1-1")
+			require.Regexp(t, `^fanfare.status .*"listening":false`, b.next().String())
 		})
 	}
 }

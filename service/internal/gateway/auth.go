@@ -124,6 +124,7 @@ func (a *authorizer) revocableGrant(expires time.Time, subject string, issued ti
 		Subject: subject,
 		Expires: expires,
 		Paused:  func() bool { return a.revocations.Paused(subject, time.Now()) },
+		Behind:  func() bool { return subject != "" && a.revocations.Behind() },
 		Watch: func(revoke func(retryIn time.Duration)) (stop func()) {
 			return a.revocations.Watch(subject, func() {
 				if revoked, ok := errors.AsType[*auth.RevokedError](a.revocations.Check(subject, issued)); ok {

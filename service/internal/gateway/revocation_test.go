@@ -8,6 +8,7 @@ import (
 	"regexp"
 	"strconv"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/golang-jwt/jwt/v5"
@@ -113,4 +114,19 @@ func TestMayDeliver_SeesRevocationAfterAuthorization(t *testing.T) {
 	require.True(t, mayDeliver(grant))
 	a.revocations.Add("alice", time.Now(), time.Now())
 	require.False(t, mayDeliver(grant))
+}
+
+func TestRevocableGrant_IsBehindOnlyAfterUncheckedFrames(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := &authorizer{revocations: auth.NewRevocations(time.Hour)}
+		grant := a.revocableGrant(time.Time{}, "alice", time.Now())
+		require.True(t, grant.Paused(), "the revocations are stale")
+		require.False(t, grant.Behind())
+
+		a.revocations.MarkCurrent(time.Now())
+		a.revocations.CatchUp() // times out, because nothing reads the revocations
+		require.True(t, grant.Paused())
+		require.True(t, grant.Behind())
+		require.False(t, a.revocableGrant(time.Time{}, "", time.Now()).Behind(), "nothing can revoke it")
+	})
 }
