@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"encoding/binary"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -282,6 +283,7 @@ type eventStream struct {
 	t      *testing.T
 	header http.Header
 	close  func()
+	cancel context.CancelCauseFunc
 	// events is closed when the stream ends, after err and endedAt are set.
 	events  chan gosse.Event
 	err     error
@@ -290,11 +292,18 @@ type eventStream struct {
 	last gosse.Event
 }
 
+// openEventStream limits each wait for the stream. The client's timeout does not apply, because it
+// would also count the time that the test spends on other work.
 func openEventStream(t *testing.T, client *http.Client, url string, options ...requestOption) *eventStream {
 	t.Helper()
-	r := roundTrip(t, client, url, "", options...)
+	ctx, cancel := context.WithCancelCause(t.Context())
+	s := &eventStream{t: t, cancel: cancel, events: make(chan gosse.Event, 1000)}
+	defer s.limitWait().Stop()
+	unlimited := *client
+	unlimited.Timeout = 0
+	r := roundTrip(t, &unlimited, url, "", append(options, func(r *http.Request) { *r = *r.WithContext(ctx) })...)
 	require.Equal(t, http.StatusOK, r.StatusCode)
-	s := &eventStream{t: t, header: r.Header, close: func() { _ = r.Body.Close() }, events: make(chan gosse.Event, 1000)}
+	s.header, s.close = r.Header, func() { _ = r.Body.Close() }
 	var wg sync.WaitGroup
 	t.Cleanup(wg.Wait)
 	wg.Go(func() {
@@ -311,10 +320,16 @@ func openEventStream(t *testing.T, client *http.Client, url string, options ...r
 	return s
 }
 
+// limitWait ends the stream unless the timer is stopped in time.
+func (s *eventStream) limitWait() *time.Timer {
+	return time.AfterFunc(testenv.Timeout, func() { s.cancel(errors.New("timed out waiting for the event stream")) })
+}
+
 func isFrame(event gosse.Event) bool { return !strings.HasPrefix(event.Type, "fanfare.") }
 
 func (s *eventStream) next() gosse.Event {
 	s.t.Helper()
+	defer s.limitWait().Stop()
 	event, ok := <-s.events
 	if !ok {
 		s.t.Fatalf("event stream ended: %v", s.err)
@@ -346,6 +361,7 @@ func (s *eventStream) skipTo(eventType string) gosse.Event {
 // readToEnd waits for the stream to end cleanly and returns the remaining frames' data.
 func (s *eventStream) readToEnd() (frames []string) {
 	s.t.Helper()
+	defer s.limitWait().Stop()
 	for s.last = range s.events {
 		if isFrame(s.last) {
 			frames = append(frames, s.last.Data)

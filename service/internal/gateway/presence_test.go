@@ -219,7 +219,7 @@ func TestPerStream_ReplacingConnections(t *testing.T) {
 		closeOld()
 		closeOld = s.close
 	}
-	openEventStream(t, http1Client, f.url+"/v1/events/c/lobby?join=&member=marker")
+	require.Equal(t, "fanfare.subscribed", openEventStream(t, http1Client, f.url+"/v1/events/c/lobby?join=&member=marker").next().Type)
 	require.Contains(t, watcher.nextFrame(), `"ann"`)
 	require.Contains(t, watcher.nextFrame(), `"marker"`)
 
